@@ -250,7 +250,7 @@ impl Instance {
     }
 
     fn run_sql(&self, statements: &str) -> Result<String> {
-        let mut shell = Command::new(find_installation()?.program_path("mysql"));
+        let mut shell = Command::new(find_mysql_installation()?.program_path("mysql"));
         shell
             .args(testbed::sql::MARIADB)
             .args(["--user=root", "--socket"])
@@ -297,12 +297,12 @@ fn create_template_data_dir(rig: &Rig, data: &Path) -> Result<()> {
     Ok(fs::remove_file(data.join("auto.cnf"))?)
 }
 
-fn find_installation() -> Result<&'static Installation> {
+fn find_mysql_installation() -> Result<&'static Installation> {
     Installation::find().context(MYSQL_MISSING)
 }
 
 fn mysqld_command(data: &Path) -> Result<Command> {
-    let mut command = Command::new(find_installation()?.server_path());
+    let mut command = Command::new(find_mysql_installation()?.server_path());
     command
         .args(OPTIONS)
         .arg(format!("--datadir={}", data.display()));

@@ -108,7 +108,8 @@ pub fn format_table(
 fn format_metric_rows(metric: &Metric, series: &Series) -> String {
     let mut out = String::new();
     for config in CONFIGS {
-        let Some(summary) = Summary::from_values(&series.collect_readings(config, metric.name))
+        let Some(summary) =
+            Summary::from_values(&series.collect_measured_values(config, metric.name))
         else {
             continue;
         };
@@ -127,7 +128,11 @@ fn format_metric_rows(metric: &Metric, series: &Series) -> String {
                 config,
                 Reference::To(other),
             ))?;
-            Some(format!("{} × {}", format_range(ratio), other.name()))
+            Some(format!(
+                "{} × {}",
+                format_min_max_and_p95(ratio),
+                other.name()
+            ))
         };
         let ratios: Vec<String> = [Some(BenchConfig::Plain), config.with_earlier_binary()]
             .into_iter()
@@ -136,7 +141,7 @@ fn format_metric_rows(metric: &Metric, series: &Series) -> String {
         let line = format!(
             "    {:<13} {:<28} {}",
             config.name(),
-            format_range(summary),
+            format_min_max_and_p95(summary),
             ratios.join("   ")
         );
         let _ = writeln!(out, "{}", line.trim_end());
@@ -168,14 +173,14 @@ fn format_performance_target(target: &Target, series: &Series) -> String {
             format!(
                 "aim: {}, {subject} = {}, {}{bound}: reached {reached}",
                 target.metric,
-                format_range(summary),
+                format_min_max_and_p95(summary),
                 if target.uses_p95 { "p95 " } else { "" }
             )
         }
     }
 }
 
-fn format_range(summary: Summary) -> String {
+fn format_min_max_and_p95(summary: Summary) -> String {
     let tail = summary
         .p95
         .map_or_else(String::new, |p95| format!(", p95 {}", format_value(p95)));
@@ -210,7 +215,7 @@ pub fn benchmark_to_json(
             let configs: serde_json::Map<String, Value> = CONFIGS
                 .iter()
                 .filter_map(|config| {
-                    let rounds = series.collect_readings(*config, metric.name);
+                    let rounds = series.collect_measured_values(*config, metric.name);
                     let summary = Summary::from_values(&rounds)?;
                     Some((
                         config.name().to_owned(),

@@ -480,12 +480,12 @@ impl Pair {
             probes: 0,
         };
         pair.wait_in_sync()?;
-        pair.check_transport(rig)?;
+        pair.ensure_configured_transport_is_used(rig)?;
         Ok(pair)
     }
 
     /// Fails if an engine has fallen back to another transport than its configuration specifies.
-    fn check_transport(&self, rig: &Rig) -> Result<()> {
+    fn ensure_configured_transport_is_used(&self, rig: &Rig) -> Result<()> {
         let Some(expected) = self.config.transport else {
             return Ok(());
         };

@@ -206,10 +206,10 @@ impl Series {
 
     /// Returns the readings of one metric in one configuration, by round. Rounds without a reading
     /// are omitted.
-    pub fn collect_readings(&self, configuration: BenchConfig, metric: &str) -> Vec<f64> {
+    pub fn collect_measured_values(&self, configuration: BenchConfig, metric: &str) -> Vec<f64> {
         self.rounds
             .iter()
-            .filter_map(|round| find_reading(round, configuration, metric))
+            .filter_map(|round| find_measured_value(round, configuration, metric))
             .collect()
     }
 
@@ -221,11 +221,11 @@ impl Series {
         reference: Reference,
     ) -> Vec<f64> {
         let ratio = |round| {
-            let value = find_reading(round, configuration, metric)?;
+            let value = find_measured_value(round, configuration, metric)?;
             match reference {
                 Reference::Itself => Some(value),
                 Reference::To(other) => {
-                    let base = find_reading(round, other, metric)?;
+                    let base = find_measured_value(round, other, metric)?;
                     (base > 0.0).then_some(value / base)
                 }
             }
@@ -234,7 +234,7 @@ impl Series {
     }
 }
 
-fn find_reading(round: &Round, configuration: BenchConfig, metric: &str) -> Option<f64> {
+fn find_measured_value(round: &Round, configuration: BenchConfig, metric: &str) -> Option<f64> {
     round.get(&configuration)?.get(metric).copied()
 }
 
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn round_without_baseline_reading_has_no_ratio() {
+    fn no_ratio_is_computed_for_round_without_baseline() {
         let mut series = Series::default();
         series.push(build_round(0.0, 5.0));
         assert!(
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn even_count_median_is_mean_of_middle_values() {
+    fn median_of_even_count_is_mean_of_middle_values() {
         assert_eq!(
             Summary::from_values(&[4.0, 1.0, 2.0, 3.0]).map(|s| s.median),
             Some(2.5)
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn p95_uses_nearest_rank_from_twenty_rounds() {
+    fn p95_needs_twenty_rounds_and_uses_nearest_rank() {
         let rounds = |n: u32| {
             Summary::from_values(&(1..=n).map(f64::from).collect::<Vec<_>>()).and_then(|s| s.p95)
         };
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_include_their_limit() {
+    fn value_equal_to_limit_meets_target() {
         assert!(Bound::AtMost(1.25).is_met_by(1.25) && !Bound::AtMost(1.25).is_met_by(1.26));
         assert!(Bound::AtLeast(0.45).is_met_by(0.45) && !Bound::AtLeast(0.45).is_met_by(0.44));
     }

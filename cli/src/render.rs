@@ -347,7 +347,7 @@ pub fn render_pending_conflict_copy(name: &str, node: Option<&str>, copy: &Pendi
 
 /// Describes the data in one directory that would be lost if the resync ran without first making a
 /// conflict copy (`kept waive`).
-pub fn render_data_at_risk(node: &str, data: &DataAtRisk) -> String {
+pub fn render_data_lost_without_conflict_copy(node: &str, data: &DataAtRisk) -> String {
     let mut lines = vec![
         format!("{} on {node}", data.path.display()),
         format_row(

@@ -208,7 +208,7 @@ fn json_output_has_one_object_per_line() {
 }
 
 #[test]
-fn refusal_exits_with_3_and_the_reason() {
+fn refused_command_prints_reason_and_exits_with_3() {
     let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     daemon.lock().expect("not poisoned").response =
         Err((FailureKind::Refused, "the secondary is not ready".into()));
@@ -222,7 +222,7 @@ fn refusal_exits_with_3_and_the_reason() {
 }
 
 #[test]
-fn timeout_exits_with_4_and_blocked_start_with_3() {
+fn start_exits_with_4_on_timeout_and_with_3_if_blocked() {
     let looking = [
         ("WAIT", "not_ready", "looking"),
         ("WAIT", "not_ready", "looking"),
@@ -357,7 +357,7 @@ fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
 }
 
 #[test]
-fn failover_off_and_reset_return_without_waiting() {
+fn failover_off_and_reset_commands_do_not_wait() {
     let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     run_and_assert_output(
         &daemon,

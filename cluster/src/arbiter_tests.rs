@@ -84,8 +84,8 @@ fn bind_unresponsive_listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-fn request_new_generation_as_primary(settings: ArbiterSettings) -> ArbiterDecision {
-    request_generation_for_candidate(
+fn request_permission_to_continue_alone(settings: ArbiterSettings) -> ArbiterDecision {
+    run_arbitration_for_candidate(
         &ClusterArbiter::new(settings),
         primary_that_lost_its_secondary(),
         numbered_generation(2),
@@ -93,7 +93,7 @@ fn request_new_generation_as_primary(settings: ArbiterSettings) -> ArbiterDecisi
 }
 
 /// Requests generation `next` from the arbiter and waits for the decision, without ever cancelling.
-fn request_generation_for_candidate(
+fn run_arbitration_for_candidate(
     arbiter: &ClusterArbiter,
     candidate: Candidate,
     next: Generation,
@@ -117,7 +117,7 @@ fn one_working_network_suffices_to_get_peer_consent() {
         },
     });
     let (_silent, dead) = bind_unresponsive_listener();
-    let decision = request_new_generation_as_primary(arbiter_settings(
+    let decision = request_permission_to_continue_alone(arbiter_settings(
         vec![dead, server.addresses()[0]],
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -139,7 +139,7 @@ fn peer_with_newer_data_refuses_consent() {
         answer: ConsentResponse::No(LeadRefusal::Newer),
     });
     // The tiebreaker is unreachable, so only the peer can decide, however late it responds.
-    let decision = request_new_generation_as_primary(arbiter_settings(
+    let decision = request_permission_to_continue_alone(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -149,7 +149,7 @@ fn peer_with_newer_data_refuses_consent() {
 }
 
 #[test]
-fn request_is_retried_until_a_matching_response() {
+fn consent_request_is_retried_until_response_matches_it() {
     let requests = Arc::new(AtomicUsize::new(0));
     let counted = requests.clone();
     let server = start_peer(move |query| match counted.fetch_add(1, Ordering::SeqCst) {
@@ -163,7 +163,7 @@ fn request_is_retried_until_a_matching_response() {
             answer: ConsentResponse::Yes { abandoned: vec![] },
         },
     });
-    let decision = request_new_generation_as_primary(arbiter_settings(
+    let decision = request_permission_to_continue_alone(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -224,7 +224,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
         in_sync,
     };
     witness.send_request(SET, &register, LONG).unwrap();
-    let decision = request_generation_for_candidate(
+    let decision = run_arbitration_for_candidate(
         &arbiter,
         primary_that_lost_its_secondary(),
         numbered_generation(2),
@@ -240,7 +240,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
     // has superseded that generation.
     let mut rival = primary_that_lost_its_secondary();
     rival.node = NodeId(2);
-    let decision = request_generation_for_candidate(&arbiter, rival, numbered_generation(3));
+    let decision = run_arbitration_for_candidate(&arbiter, rival, numbered_generation(3));
     assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("quorum")));
 }
 
@@ -248,7 +248,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
 fn promotion_is_granted_only_if_tiebreaker_answers_pings() {
     testbed::require_root();
     let (_silent, dead) = bind_unresponsive_listener();
-    let decision = request_new_generation_as_primary(arbiter_settings(
+    let decision = request_permission_to_continue_alone(arbiter_settings(
         vec![dead],
         QuorumClient::Tiebreaker {
             address: "127.0.0.1".parse().unwrap(),
@@ -269,7 +269,7 @@ fn promotion_is_granted_only_if_tiebreaker_answers_pings() {
     );
     short.profile.suspend_timeout = Duration::from_millis(300);
     assert_eq!(
-        request_new_generation_as_primary(short),
+        request_permission_to_continue_alone(short),
         ArbiterDecision::SuspendTimeout
     );
 }
@@ -278,7 +278,7 @@ fn promotion_is_granted_only_if_tiebreaker_answers_pings() {
 fn isolated_node_may_continue_if_no_quorum_is_configured() {
     let (_silent, dead) = bind_unresponsive_listener();
     assert_eq!(
-        request_new_generation_as_primary(arbiter_settings(vec![dead], QuorumClient::None)),
+        request_permission_to_continue_alone(arbiter_settings(vec![dead], QuorumClient::None)),
         ArbiterDecision::Granted {
             by: Granter::NoQuorum,
             superseded: vec![]
@@ -288,7 +288,7 @@ fn isolated_node_may_continue_if_no_quorum_is_configured() {
     lease_holder.replica.lease_holder = LeaseHolder::Here;
     let arbiter = ClusterArbiter::new(arbiter_settings(vec![dead], QuorumClient::None));
     assert_eq!(
-        request_generation_for_candidate(&arbiter, lease_holder, numbered_generation(2)),
+        run_arbitration_for_candidate(&arbiter, lease_holder, numbered_generation(2)),
         ArbiterDecision::Granted {
             by: Granter::LocalLease,
             superseded: vec![]

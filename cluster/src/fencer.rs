@@ -157,7 +157,7 @@ impl Fencer {
 
     /// Returns the result of fencing, if there is one since the last contact with the peer, which
     /// was `since_contact` ago.
-    pub fn recent_fence_status(&self, since_contact: Duration) -> Option<FenceStatus> {
+    pub fn fence_status_since_last_contact(&self, since_contact: Duration) -> Option<FenceStatus> {
         let now = monotonic_now();
         if self.is_power_off_confirmed(since_contact, now) {
             return Some(FenceStatus::Fenced);

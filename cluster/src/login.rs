@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn backoff_grows_only_for_the_failing_address() {
+    fn login_backoff_grows_only_for_the_failing_address() {
         let (login, one, other) = (
             Authenticator::default(),
             IpAddr::from([10, 0, 0, 1]),

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_reply_with_the_token_matches() {
+    fn echo_reply_must_carry_the_token_of_the_request() {
         let (v4, token) = (IpAddr::from([127, 0, 0, 1]), [7; 16]);
         let mut echo = build_echo_request(v4, &token);
         assert_eq!(

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn ipv6_prefix_is_one_source_except_trusted_addresses() {
+    fn untrusted_addresses_in_one_ipv6_prefix_share_a_limit() {
         let (mut policy, now) = (EvictionPolicy::new(8, 2), Instant::now());
         policy.trust_address(None, parse_ip("fd00::9"), now);
         let (known, _) = policy.admit(parse_ip("fd00::9"), now).unwrap();
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn trusted_table_is_bounded_and_keeps_active_entries() {
+    fn trusted_address_table_is_bounded_and_keeps_active_addresses() {
         let (mut policy, now) = (EvictionPolicy::new(8, 2), Instant::now());
         for n in 0..2000_u32 {
             policy.trust_address(None, IpAddr::from((0x0a00_0000 + n).to_be_bytes()), now);

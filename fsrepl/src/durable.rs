@@ -125,7 +125,7 @@ mod tests {
     /// Regression test: with a full disk, an operator's stop was lost at the next boot, and a
     /// witness could not grant any failover request.
     #[test]
-    fn rewriting_reuses_the_same_inodes() {
+    fn replacing_via_spare_file_allocates_no_new_inode() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("record");

@@ -188,7 +188,7 @@ impl Identity {
 
     /// Records that every directory, including an added or replaced one, now holds valid data of
     /// this replica.
-    pub fn mark_directories_current(&mut self) {
+    pub fn mark_directories_up_to_date(&mut self) {
         for member in &mut self.directories {
             member.state = MemberState::Current;
         }
@@ -199,7 +199,7 @@ impl Identity {
     pub fn record_in_sync(&mut self, side: Side, boot: String) {
         self.base = self.current;
         self.state = ReplicaState::in_sync(side);
-        self.mark_directories_current();
+        self.mark_directories_up_to_date();
         self.boot_id = boot;
     }
 
@@ -307,7 +307,7 @@ impl Identity {
         history.append(&mut self.history);
         history.truncate(IDENTITY_HISTORY);
         self.history = history;
-        self.forget_primary_generations_outside_history();
+        self.prune_primary_generation_list();
         self.state = self.state.begin_generation();
         // The activity log of a directory that was replaced or rolled back does not record its
         // differences from the peer.
@@ -316,7 +316,7 @@ impl Identity {
         if !self.directories.iter().all(is_tracked) {
             self.require_full_resync();
         }
-        self.mark_directories_current();
+        self.mark_directories_up_to_date();
         // This node's data is now authoritative and will not be overwritten, so a pending conflict
         // copy is no longer required. If that copy was to contain the whole directory, the activity
         // log is incomplete. Keep that fact by forcing a full comparison, so that a conflict copy
@@ -330,7 +330,7 @@ impl Identity {
         }
         self.lease_holder = LeaseHolder::Here;
         self.boot_id = boot;
-        self.clear_arbitration_state();
+        self.clear_generation_requests();
     }
 
     /// Records that an operator chose this replica's data with `--accept`. Call it after
@@ -349,7 +349,7 @@ impl Identity {
             .collect();
         self.history.splice(0..0, new);
         self.history.truncate(IDENTITY_HISTORY);
-        self.forget_primary_generations_outside_history();
+        self.prune_primary_generation_list();
         self.mark_force_promoted();
     }
 
@@ -414,11 +414,11 @@ impl Identity {
         let previous = std::mem::take(&mut self.peer);
         self.base = Uuid::nil();
         if !previous.is_nil() {
-            self.ban_replicas(&[previous]);
+            self.ban_replaced_replicas(&[previous]);
         }
     }
 
-    fn ban_replicas(&mut self, replicas: &[Uuid]) {
+    fn ban_replaced_replicas(&mut self, replicas: &[Uuid]) {
         let local_node = self.node;
         let new: Vec<Uuid> = replicas
             .iter()
@@ -436,13 +436,13 @@ impl Identity {
         self.current = sender.current;
         self.history.clone_from(&sender.history);
         self.history.truncate(IDENTITY_HISTORY);
-        self.forget_primary_generations_outside_history();
+        self.prune_primary_generation_list();
         self.lease_holder = LeaseHolder::Peer;
-        self.ban_replicas(&sender.replaced);
-        self.clear_arbitration_state();
+        self.ban_replaced_replicas(&sender.replaced);
+        self.clear_generation_requests();
     }
 
-    fn forget_primary_generations_outside_history(&mut self) {
+    fn prune_primary_generation_list(&mut self) {
         let (history, current) = (&self.history, self.current);
         self.primary_generations.sort_unstable();
         self.primary_generations.dedup();
@@ -450,7 +450,7 @@ impl Identity {
             .retain(|generation| *generation == current || history.contains(generation));
     }
 
-    fn clear_arbitration_state(&mut self) {
+    fn clear_generation_requests(&mut self) {
         self.intent = None;
         self.abandoned_intents.clear();
         self.yielded_to = None;
@@ -472,7 +472,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_stays_complete_until_its_conflict_copy_is_made_or_waived() {
+    fn pending_conflict_copy_keeps_replica_from_becoming_inconsistent() {
         let mut identity = Identity::for_new_replica_set("n");
         identity.require_conflict_copy(ConflictScope::Everything);
         identity.require_conflict_copy(ConflictScope::Changes);
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn replaced_peer_stays_banned_on_later_replicas() {
+    fn ban_on_replaced_disk_is_inherited_by_new_replicas() {
         let mut survivor = Identity::for_new_replica_set("a");
         let old = Identity::for_joining_replica(&survivor, "b", "boot");
         survivor.peer = old.node;

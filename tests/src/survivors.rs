@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_or_altered_file_or_conflict_copy_without_manifest_is_detected() {
+    fn lost_file_versions_are_detected() {
         let lab = crate::lab::Lab::new("survivors");
         let root = lab.dir.as_path();
         write_files_with_unique_content(root, "old", &["a", "d/b", "d/c"]);

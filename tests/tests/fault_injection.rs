@@ -36,8 +36,8 @@ fn assert_survives_faults(ack: AckMode, directories: u64) {
             return testbed::skip("mode not selected by UNDERSTUDY_FAULT_ACK");
         }
     }
-    let faults =
-        read_env_number("UNDERSTUDY_FAULTS").unwrap_or(testbed::scale_case_count_to_tier(FAULTS));
+    let faults = read_env_number("UNDERSTUDY_FAULTS")
+        .unwrap_or(testbed::scale_case_count_to_test_tier(FAULTS));
     let options = Options {
         // Each `ack` mode starts at a different round number, so that one seed gives four different
         // fault schedules.

@@ -188,7 +188,7 @@ fn a_filter_that_matches_nothing_fails() {
 }
 
 #[test]
-fn fuller_test_tiers_run_setup_and_more_tests() {
+fn higher_test_tiers_run_setup_and_more_tests() {
     testbed::require_root();
     let workspace = Workspace::new();
     let filters = ["good_", "fuzz", "doctests"];

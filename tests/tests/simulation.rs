@@ -21,11 +21,11 @@ fn no_simulated_fault_sequence_violates_a_guarantee() {
         .unwrap_or(1);
     let simulator = Simulator::new(Defects::default());
     let started_at = Instant::now();
-    let histories = testbed::scale_case_count_to_tier(HISTORIES) * soak;
+    let histories = testbed::scale_case_count_to_test_tier(HISTORIES) * soak;
     let (mut slowest, mut acknowledged) = (0, 0);
     for n in 0..histories {
         let plan = Plan::from_seed(first.wrapping_add(n));
-        let outcome = simulator.run_plan(&plan, Verbosity::Off);
+        let outcome = simulator.run_fault_plan(&plan, Verbosity::Off);
         if let Some(failure) = &outcome.failure {
             panic!("{}", simulator.explain_failure(&plan, failure));
         }
@@ -48,9 +48,9 @@ const FENCING_HISTORIES: u64 = 6_000;
 fn fencing_without_a_quorum_loses_no_acknowledged_write() {
     let first = rng::choose_and_print_seed("fencing");
     let simulator = Simulator::new(Defects::default());
-    for n in 0..testbed::scale_case_count_to_tier(FENCING_HISTORIES) {
+    for n in 0..testbed::scale_case_count_to_test_tier(FENCING_HISTORIES) {
         let plan = Plan::with_fencing(first.wrapping_add(n));
-        if let Some(failure) = &simulator.run_plan(&plan, Verbosity::Off).failure {
+        if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
             panic!("{}", simulator.explain_failure(&plan, failure));
         }
     }
@@ -68,14 +68,14 @@ fn faulty_fencing_is_caught() {
             ..Defects::default()
         },
         Defects {
-            table: Some(defects::inject_start_after_fencing),
+            table: Some(defects::inject_start_without_peer_after_fencing),
             ..Defects::default()
         },
     ];
     for variant in variants {
         let simulator = Simulator::new(variant);
         let loses_writes = |seed| {
-            let outcome = simulator.run_plan(&Plan::with_fencing(seed), Verbosity::Off);
+            let outcome = simulator.run_fault_plan(&Plan::with_fencing(seed), Verbosity::Off);
             outcome
                 .failure
                 .is_some_and(|failure_report| DATA_LOSS_RULES.contains(&failure_report.rule))
@@ -106,7 +106,7 @@ fn assert_defect_caught(defect_name: &str, variant: Defects, rules: &[Rule]) {
     let simulator = Simulator::new(variant);
     let violation = |seed: u64| {
         simulator
-            .run_plan(&Plan::from_seed(seed), Verbosity::Off)
+            .run_fault_plan(&Plan::from_seed(seed), Verbosity::Off)
             .failure
             .filter(|failure_report| rules.is_empty() || rules.contains(&failure_report.rule))
     };
@@ -117,7 +117,7 @@ fn assert_defect_caught(defect_name: &str, variant: Defects, rules: &[Rule]) {
 }
 
 #[test]
-fn ack_before_quorum_grant_is_caught() {
+fn simulator_detects_ack_before_quorum_permits_degrading() {
     assert_defect_caught(
         "acknowledges before the grant",
         Defects {
@@ -129,7 +129,7 @@ fn ack_before_quorum_grant_is_caught() {
 }
 
 #[test]
-fn exit_without_draining_is_caught() {
+fn simulator_detects_exit_without_draining_writes() {
     assert_defect_caught(
         "exits without draining",
         Defects {
@@ -141,7 +141,7 @@ fn exit_without_draining_is_caught() {
 }
 
 #[test]
-fn unpersisted_consent_to_degrade_is_caught() {
+fn simulator_detects_unpersisted_consent_to_degrade() {
     assert_defect_caught(
         "consent is not recorded",
         Defects {
@@ -209,7 +209,7 @@ fn faulty_failover_decisions_are_caught() {
     );
     assert_defect_caught(
         "promotes without a grant",
-        with(defects::inject_promotion_without_grant),
+        with(defects::inject_promotion_without_arbitration),
         DATA_LOSS_RULES,
     );
     assert_defect_caught(
@@ -219,13 +219,13 @@ fn faulty_failover_decisions_are_caught() {
     );
     assert_defect_caught(
         "ignores refusals",
-        with(defects::inject_serving_after_refusal),
+        with(defects::inject_serving_after_losing_arbitration),
         &[],
     );
 }
 
 #[test]
-fn same_seed_gives_same_history() {
+fn same_seed_gives_same_simulation_run() {
     let (first, second) = (
         Simulator::new(Defects::default()),
         Simulator::new(Defects::default()),
@@ -233,8 +233,8 @@ fn same_seed_gives_same_history() {
     for seed in 0..20 {
         let plan = Plan::from_seed(seed);
         assert_eq!(
-            first.run_plan(&plan, Verbosity::Detail).lines,
-            second.run_plan(&plan, Verbosity::Detail).lines
+            first.run_fault_plan(&plan, Verbosity::Detail).lines,
+            second.run_fault_plan(&plan, Verbosity::Detail).lines
         );
     }
 }
@@ -253,7 +253,7 @@ fn print_rule_violation_statistics() {
     let started_at = Instant::now();
     for n in 0..5_000 * soak {
         let plan = Plan::from_seed(first.wrapping_add(n));
-        if let Some(failure) = simulator.run_plan(&plan, Verbosity::Off).failure {
+        if let Some(failure) = simulator.run_fault_plan(&plan, Verbosity::Off).failure {
             broken
                 .entry(failure.rule)
                 .or_default()
@@ -265,7 +265,7 @@ fn print_rule_violation_statistics() {
         eprintln!("=== {rule:?}: {}", cases.len());
         let shortest = cases
             .iter()
-            .map(|(plan, failure)| (simulator.shrink_plan(plan, *rule), failure))
+            .map(|(plan, failure)| (simulator.shrink_fault_plan(plan, *rule), failure))
             .min_by_key(|(plan, _)| plan.faults.len());
         if let Some((plan, failure)) = shortest {
             eprintln!("{}", simulator.explain_failure(&plan, failure));

@@ -82,7 +82,7 @@ fn redis_started_on_the_secondary_never_serves_stale_data() {
 }
 
 #[test]
-fn test_setup_does_not_enable_or_restart_services() {
+fn test_dependency_installer_does_not_enable_or_restart_services() {
     if SLOW.should_run() {
         run_with_image("systemd-apt", "base", apt::check_installation);
     }

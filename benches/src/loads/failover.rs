@@ -243,7 +243,7 @@ impl TestCluster {
             let mut observed =
                 read_all_registers(&self.site.nodes[self.primary].mounted_dir(), self.threads);
             // The ledger records (registers) written in earlier rounds have already been checked.
-            observed.retain(|(register, _)| client_thread_of_ledger_record(*register) >= before);
+            observed.retain(|(register, _)| client_thread_that_wrote_record(*register) >= before);
             let result = check_final_state(&history, &observed);
             assert!(result.acknowledged > 0, "nothing was acknowledged");
             result.assert_no_problems();
@@ -258,7 +258,7 @@ impl TestCluster {
     }
 }
 
-fn client_thread_of_ledger_record(register: Register) -> usize {
+fn client_thread_that_wrote_record(register: Register) -> usize {
     match register {
         Register::Slot(thread, _) | Register::Log(thread) | Register::Name(thread, _) => thread,
     }
@@ -266,7 +266,11 @@ fn client_thread_of_ledger_record(register: Register) -> usize {
 
 /// Starts a two-node cluster with `modules` identical modules, all in sync and with the first node
 /// as their primary.
-pub fn start_many_modules(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Site)> {
+pub fn start_cluster_with_many_modules(
+    name: &str,
+    modules: usize,
+    limit: Duration,
+) -> Result<(Arc<Lab>, Site)> {
     let lab = Lab::new(name);
     let site = catch_panic(&lab, || {
         let mut site = Site::create_without_starting(
@@ -541,7 +545,7 @@ impl Load for Together {
 
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
         let modules = rig.value_for_full_or_quick_run(MODULES, QUICK_MODULES);
-        let (lab, site) = start_many_modules("together", modules, TOGETHER_LIMIT)?;
+        let (lab, site) = start_cluster_with_many_modules("together", modules, TOGETHER_LIMIT)?;
         self.cluster = Some((lab, site, modules));
         Ok(())
     }

@@ -132,7 +132,7 @@ pub fn write_blocks_to_echo_server(
 
 /// Runs `work` in `jobs` threads, each of which performs `ops_per_job` operations. Returns the
 /// total operations per second.
-pub fn measure_parallel_rate(
+pub fn measure_parallel_ops_per_second(
     jobs: u64,
     ops_per_job: u64,
     work: impl Fn(u64) -> Result<()> + Sync,

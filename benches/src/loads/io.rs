@@ -9,8 +9,8 @@
 //! - `read`: cached reads, which never leave the primary and must be unaffected by replication.
 
 use super::files::{
-    BLOCK, LARGE, Latencies, XorShift, create_file, measure_parallel_rate, open_read_write,
-    write_blocks_to_echo_server, write_random_blocks,
+    BLOCK, LARGE, Latencies, XorShift, create_file, measure_parallel_ops_per_second,
+    open_read_write, write_blocks_to_echo_server, write_random_blocks,
 };
 use super::{Load, Needs};
 use crate::options::BenchConfig;
@@ -191,7 +191,7 @@ impl Load for Writers4 {
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let ops_per_job = rig.value_for_full_or_quick_run(20_000, 2_000);
         let dir = rig.working_dir(config);
-        let per_second = measure_parallel_rate(JOBS, ops_per_job, |job| {
+        let per_second = measure_parallel_ops_per_second(JOBS, ops_per_job, |job| {
             let file = open_read_write(&dir.join(job.to_string()))?;
             write_random_blocks(
                 &file,
@@ -368,7 +368,7 @@ impl Load for Fdatasync {
         let files: Vec<_> = (0..JOBS)
             .map(|job| writer_thread_file_paths(rig, config, job))
             .collect();
-        let four = measure_parallel_rate(JOBS, count, |job| {
+        let four = measure_parallel_ops_per_second(JOBS, count, |job| {
             measure_write_and_flush(&files[job as usize], count, job + 1).map(drop)
         })?;
         Ok(Readings::from([

@@ -9,7 +9,7 @@
 
 use super::Load;
 use super::files::{
-    BLOCK, LARGE, XorShift, create_file, measure_parallel_rate, open_read_write,
+    BLOCK, LARGE, XorShift, create_file, measure_parallel_ops_per_second, open_read_write,
     write_random_blocks,
 };
 use super::resync::{create_tree, drop_caches, restart_pair_with_new_files, tree_file_path};
@@ -224,7 +224,7 @@ fn run_write_workload(rig: &Rig, dir: &Path) -> Result<()> {
     let count = rig.value_for_full_or_quick_run(50_000, 1_000);
     let size = rig.value_for_full_or_quick_run(1 << 30, 64 << 20);
     create_file(&dir.join("large"), size, LARGE)?;
-    measure_parallel_rate(JOBS, count, |job| {
+    measure_parallel_ops_per_second(JOBS, count, |job| {
         let file = create_file(&dir.join(job.to_string()), 16 << 20, BLOCK)?;
         write_random_blocks(&file, 16 << 20, count, &mut XorShift::new(job + 1)).map(drop)
     })
@@ -543,7 +543,7 @@ impl Load for Idle {
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
-        let (_, site) = super::failover::start_many_modules(
+        let (_, site) = super::failover::start_cluster_with_many_modules(
             "idle",
             rig.value_for_full_or_quick_run(MODULES, QUICK_MODULES),
             START_TIMEOUT,
@@ -653,7 +653,7 @@ fn measure_console_load(node: &Node, daemon: u32, time: Duration) -> Result<Read
     let bearer = log_in(&user)?;
     let memory = process::read_memory_usage(daemon)?.current;
     let (before, started) = (process::read_cpu_seconds(daemon)?, Instant::now());
-    super::files::measure_parallel_rate(20, 1, |_| {
+    super::files::measure_parallel_ops_per_second(20, 1, |_| {
         let mut number = json!(0);
         while started.elapsed() < time {
             number = request("-H", &bearer, &format!("status?after={number}"))?["number"].take();

@@ -195,7 +195,7 @@ Examples:
 #[command(after_help = JOIN_EXAMPLES)]
 pub struct JoinArgs {
     /// Address of the node on which `understudy invite` is running
-    #[arg(value_name = "IP[:PORT]", value_parser = cluster::invite::parse_host_address)]
+    #[arg(value_name = "IP[:PORT]", value_parser = cluster::invite::parse_inviting_node_address)]
     pub to: SocketAddr,
     /// Invitation code that it printed
     #[arg(value_name = "CODE")]

@@ -42,7 +42,9 @@ struct CheckReport {
 fn run_config_check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
     let report = if args.files.is_empty() {
         let mut report = check_config_directory(&global.config, args)?;
-        report.findings.extend(compare_node_settings(global)?);
+        report
+            .findings
+            .extend(find_setting_differences_between_nodes(global)?);
         report
     } else {
         check_config_files(&args.files, &global.config)?
@@ -81,7 +83,7 @@ fn run_config_check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
 
 /// Returns the differences in settings that must be equal on all nodes. The result is empty if no
 /// daemon is running to query them.
-fn compare_node_settings(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
+fn find_setting_differences_between_nodes(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
     let ConfigComparison {
         mut findings,
         unreachable,
@@ -209,7 +211,7 @@ impl CheckReport {
             .problems
             .first()
             .map(Problem::to_string)
-            .or_else(|| self.config_errors().next().map(format_finding))?;
+            .or_else(|| self.config_errors().next().map(format_config_problem))?;
         let reason = match self.error_count() {
             1 => first,
             count => format!("{first} (and {} more)", count - 1),
@@ -226,7 +228,7 @@ impl CheckReport {
 
 /// Formats a configuration problem for use inside an error message. Its severity and hint are
 /// omitted, because the error has its own.
-fn format_finding(finding: &ConfigFinding) -> String {
+fn format_config_problem(finding: &ConfigFinding) -> String {
     format!("{}: {}", finding.subject, finding.text)
 }
 

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resync_counts_as_blocked_after_three_new_declines_in_the_same_directory() {
+    fn resync_is_blocked_after_secondary_declines_it_three_times() {
         let directory = |name: &str, count| Status {
             directory_name: Some(name.into()),
             reason: format!("reason of {name}"),

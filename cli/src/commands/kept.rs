@@ -28,14 +28,14 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 pub fn run_conflict_copy_command(args: &KeptArgs, global: &Global) -> EngineResult {
     let arguments: Vec<&str> = args.arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        [] => print_copies_and_snapshots(None, global),
+        [] => print_conflict_copies_and_snapshots(None, global),
         [name, "restore"] => restore_pre_resync_snapshot(name, args, global),
         [name, "waive"] => allow_resync_without_conflict_copy(name, args, global),
         ["remove", id] => remove_conflict_copy(None, id, global),
         ["export", id, to] => export_conflict_copy(None, id, to, global),
         [name, "export", id, to] => export_conflict_copy(Some(name), id, to, global),
         [name] if !["remove", "export", "waive"].contains(&name) => {
-            print_copies_and_snapshots(Some(name), global)
+            print_conflict_copies_and_snapshots(Some(name), global)
         }
         [name, "remove", id] => remove_conflict_copy(Some(name), id, global),
         _ => Err(Failure::new(
@@ -338,7 +338,7 @@ fn allow_resync_without_conflict_copy(
             );
         } else if dry_run {
             for data in &at_risk {
-                output::print_text(&render::render_data_at_risk(node, data));
+                output::print_text(&render::render_data_lost_without_conflict_copy(node, data));
             }
             output::print_line(&format!(
                 "the resync of {name} would discard the data that only {node} has; nothing was \
@@ -361,7 +361,7 @@ fn allow_resync_without_conflict_copy(
     }))
 }
 
-fn print_copies_and_snapshots(name: Option<&str>, global: &Global) -> EngineResult {
+fn print_conflict_copies_and_snapshots(name: Option<&str>, global: &Global) -> EngineResult {
     let cluster = fetch_cluster_status(global);
     let empty_status = ClusterStatus::default();
     let snapshots =

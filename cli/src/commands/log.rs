@@ -211,7 +211,7 @@ mod tests {
     use cluster::failover::Readiness;
 
     #[test]
-    fn wait_requires_readiness_except_for_stop_and_wait_states() {
+    fn wait_command_requires_ready_node_only_for_running_states() {
         let node_status = |state: &str, readiness: Readiness, reachable| {
             let last_reported = ModuleState {
                 state: state.into(),

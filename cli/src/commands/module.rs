@@ -47,7 +47,7 @@ fn list_templates(args: &TemplatesArgs, global: &Global) -> EngineResult {
         );
     } else if selected.is_some() {
         all.iter()
-            .for_each(|template| output::print_text(&format_template_keys(template)));
+            .for_each(|template| output::print_text(&format_template_settings(template)));
     } else {
         let width = all
             .iter()
@@ -86,7 +86,7 @@ fn template_to_json(template: &Template) -> Value {
             "proven_on": template.proven_on, "keys": keys })
 }
 
-fn format_template_keys(template: &Template) -> String {
+fn format_template_settings(template: &Template) -> String {
     let mut text = format!(
         "{}  {}\n  {}{}\n",
         template.name,
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn template_listing_shows_every_key() {
         for template in templates::all_templates() {
-            let text = format_template_keys(template);
+            let text = format_template_settings(template);
             assert!(
                 template
                     .keys

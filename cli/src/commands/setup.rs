@@ -56,9 +56,9 @@ pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
 /// files and whether the key was created.
 fn create_cluster_files(text: &str, global: &Global) -> Result<(PathBuf, PathBuf, bool), Failure> {
     let file = global.config.join(CLUSTER_FILE);
-    fs::create_dir_all(&global.config).map_err(|err| build_create_error(&file, &err))?;
+    fs::create_dir_all(&global.config).map_err(|err| build_file_creation_error(&file, &err))?;
     if file.exists() {
-        return Err(build_create_error(
+        return Err(build_file_creation_error(
             &file,
             &io::ErrorKind::AlreadyExists.into(),
         ));
@@ -105,7 +105,7 @@ fn format_addresses(addresses: &[IpAddr]) -> String {
         .join(" and ")
 }
 
-fn build_create_error(file: &Path, err: &io::Error) -> Failure {
+fn build_file_creation_error(file: &Path, err: &io::Error) -> Failure {
     let (err, hint) = match err.kind() {
         io::ErrorKind::AlreadyExists => (
             "it already exists".to_owned(),
@@ -132,11 +132,11 @@ fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineRes
         .suffix(".toml")
         .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))
         .tempfile_in(&global.config)
-        .map_err(|err| build_create_error(file, &err))?;
+        .map_err(|err| build_file_creation_error(file, &err))?;
     temp_file
         .write_all(text.as_bytes())
         .and_then(|()| temp_file.as_file().sync_all())
-        .map_err(|err| build_create_error(file, &err))?;
+        .map_err(|err| build_file_creation_error(file, &err))?;
     if let Err(problems) = load_cluster_file(temp_file.path()) {
         let first = problems.first().map(|problem| {
             format!(
@@ -154,7 +154,7 @@ fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineRes
     }
     temp_file
         .persist_noclobber(file)
-        .map_err(|err| build_create_error(file, &err.error))?;
+        .map_err(|err| build_file_creation_error(file, &err.error))?;
     Ok(())
 }
 
@@ -203,7 +203,7 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     )?;
     let address = host.display_address();
     let command = format!("understudy join {address} {}", host.invitation_code());
-    print_event(
+    print_as_json_or_text(
         global,
         &json!({ "event": "invited", "command": command, "code": host.invitation_code().to_string() }),
         || {
@@ -225,7 +225,7 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
         let Some((event, from, text)) = progress.failed_attempt_details() else {
             return;
         };
-        print_event(
+        print_as_json_or_text(
             global,
             &json!({ "event": event, "from": from, "text": text }),
             || output::to_single_line(&text),
@@ -237,7 +237,7 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     let has_other_nodes =
         cluster::config::load_cluster(&global.config).is_ok_and(|cluster| cluster.nodes.len() > 1);
     let addresses: Vec<String> = joined.addresses.iter().map(ToString::to_string).collect();
-    print_event(
+    print_as_json_or_text(
         global,
         &json!({ "event": "joined", "name": joined.name, "addresses": addresses }),
         || {
@@ -252,7 +252,7 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     daemon_start.map(drop)
 }
 
-fn print_event(global: &Global, event: &Value, text: impl Fn() -> String) {
+fn print_as_json_or_text(global: &Global, event: &Value, text: impl Fn() -> String) {
     if global.json {
         let mut event = event.clone();
         event["schema"] = output::SCHEMA.into();
@@ -456,7 +456,7 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
     } else {
         "until you press Ctrl-C; it was not started by systemd and will not start at the next boot"
     };
-    print_event(
+    print_as_json_or_text(
         global,
         &json!({ "event": "started", "at_boot": at_boot }),
         || format!("This server is set up. understudy runs {duration}."),
@@ -492,14 +492,14 @@ fn replace_node(args: &NodeReplaceArgs, global: &Global) -> EngineResult {
     if global.json {
         output::print_json(&response);
     } else {
-        format_replace_response(&response)
+        format_node_replacement_result(&response)
             .iter()
             .for_each(|line| output::print_line(&output::to_single_line(line)));
     }
     Ok(())
 }
 
-fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
+fn format_node_replacement_result(response: &NodeReplaceResponse) -> Vec<String> {
     let name = &response.node;
     let first = match response.dry_run {
         true => format!(
@@ -620,7 +620,7 @@ mod tests {
             unreachable: vec!["d".into()],
             ..NodeReplaceResponse::default()
         };
-        let lines = format_replace_response(&response);
+        let lines = format_node_replacement_result(&response);
         assert_eq!(lines.len(), 5);
         assert_eq!(
             lines[1],
@@ -632,7 +632,7 @@ mod tests {
         );
         assert!(lines[3].contains("unreachable: d; "));
         assert!(
-            format_replace_response(&NodeReplaceResponse {
+            format_node_replacement_result(&NodeReplaceResponse {
                 dry_run: true,
                 ..response
             })[0]

@@ -318,7 +318,7 @@ fn watch_status(name: Option<&str>, global: &Global) -> EngineResult {
                         now.render_text(stream::should_use_colours(&std::io::stdout()))
                     ));
                 } else {
-                    print_changes(before.as_ref(), &now, global.json);
+                    print_status_changes(before.as_ref(), &now, global.json);
                 }
                 before = Some(now);
             }
@@ -335,7 +335,7 @@ fn watch_status(name: Option<&str>, global: &Global) -> EngineResult {
     }
 }
 
-fn print_changes(before: Option<&Status>, now: &Status, json: bool) {
+fn print_status_changes(before: Option<&Status>, now: &Status, json: bool) {
     let rendered = |status: &Status| strip_volatile_fields(status.to_json());
     if json {
         if before.is_none_or(|before| rendered(before) != rendered(now)) {
@@ -403,13 +403,15 @@ pub fn print_servers_assigned_to_client(args: &FarmArgs, global: &Global) -> Eng
         output::print_json(&response);
     } else {
         response.rules.iter().for_each(|rule| {
-            output::print_line(&output::to_single_line(&describe_client_assignment(rule)))
+            output::print_line(&output::to_single_line(
+                &describe_server_assigned_to_client(rule),
+            ))
         });
     }
     Ok(())
 }
 
-fn describe_client_assignment(rule: &ClientAssignment) -> String {
+fn describe_server_assigned_to_client(rule: &ClientAssignment) -> String {
     let server = match &rule.server {
         Some(server) => format!("goes to {server}"),
         None => "goes to no server: none is serving, or the rule depends on the client's port and \

@@ -26,7 +26,7 @@ pub fn create_support_bundle(args: &SupportArgs, global: &Global) -> EngineResul
         Ok(cluster) => {
             local_files.insert(
                 0,
-                build_file_entry("status.json", to_pretty_json(&json!(cluster))),
+                bundle_file_to_json("status.json", to_pretty_json(&json!(cluster))),
             );
             nodes.push(json!({ "node": cluster.node, "files": local_files }));
             for other in cluster
@@ -58,7 +58,7 @@ pub fn create_support_bundle(args: &SupportArgs, global: &Global) -> EngineResul
     file.write_all(to_pretty_json(&bundle).as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(|err| build_write_error(&args.file, &err))?;
-    print_summary(&args.file, &nodes, &missing, global);
+    print_support_bundle_summary(&args.file, &nodes, &missing, global);
     Ok(())
 }
 
@@ -81,7 +81,7 @@ fn build_write_error(path: &Path, err: &std::io::Error) -> Failure {
     )
 }
 
-fn print_summary(path: &Path, nodes: &[Value], missing: &[Value], global: &Global) {
+fn print_support_bundle_summary(path: &Path, nodes: &[Value], missing: &[Value], global: &Global) {
     let field = |value: &Value, key: &str| value[key].as_str().unwrap_or("?").to_owned();
     if global.json {
         let names: Vec<String> = nodes.iter().map(|node| field(node, "node")).collect();
@@ -120,7 +120,7 @@ fn collect_local_files(global: &Global) -> Vec<Value> {
             |failure| failure.to_string(),
             |status| to_pretty_json(&status),
         );
-        all.push(build_file_entry(
+        all.push(bundle_file_to_json(
             &format!("engine/{name}/status.json"),
             text,
         ));
@@ -128,7 +128,7 @@ fn collect_local_files(global: &Global) -> Vec<Value> {
     all
 }
 
-fn build_file_entry(name: &str, text: String) -> Value {
+fn bundle_file_to_json(name: &str, text: String) -> Value {
     json!({ "name": name, "text": text })
 }
 

@@ -158,7 +158,7 @@ impl SettingCommand<'_> {
         let (name, pace) = (&self.args.module, &self.args.pace);
         let module = node::fetch_module_status(global, name)?;
         if pace.dry_run && !self.has_daemon_dry_run {
-            self.dry_run_locally(&module, global)?;
+            self.dry_run_without_daemon(&module, global)?;
             return Ok(());
         }
         let command = ModuleCommand {
@@ -180,7 +180,7 @@ impl SettingCommand<'_> {
 
     /// Performs a dry run without the daemon, for commands that the daemon cannot simulate. It
     /// fails only if the module is not configured on the given node.
-    fn dry_run_locally(
+    fn dry_run_without_daemon(
         &self,
         module: &crate::model::ModuleStatus,
         global: &Global,

@@ -157,7 +157,7 @@ fn inspect_unit(unit: Unit) -> ServiceFacts {
             .map(|path| (path, Evidence::Declared)),
     );
     find_dirs_owned_by_service_user(&processes, &mut facts);
-    find_changed_dirs(&processes, &mut facts);
+    find_dirs_modified_since_service_start(&processes, &mut facts);
     find_config_files(&mut facts);
     if let Some(pid) = processes.first() {
         find_listening_ports(&PathBuf::from(format!("/proc/{pid}")), &sockets, &mut facts);
@@ -218,7 +218,7 @@ fn has_different_root_dir(process: &Path) -> bool {
     theirs.is_some() && theirs != id(Path::new("/"))
 }
 
-fn read_bounded_text(path: &Path) -> String {
+fn read_text_up_to_size_limit(path: &Path) -> String {
     let mut text = Vec::new();
     // If the process exits during the read, use the part that was read.
     let _ = File::open(path).map(|file| file.take(MAX_TABLE_BYTES).read_to_end(&mut text));
@@ -259,7 +259,7 @@ fn list_files_open_for_writing(process: &Path, sockets: &mut BTreeSet<u64>) -> V
 /// `procfs` is not used here: it rejects the whole table if one name is not valid UTF-8, and panics
 /// on a short name that begins with `/SYSV`.
 fn list_writable_mapped_files(process: &Path) -> Vec<PathBuf> {
-    let text = read_bounded_text(&process.join("maps"));
+    let text = read_text_up_to_size_limit(&process.join("maps"));
     let shared = text.lines().filter(|line| {
         line.split_whitespace()
             .nth(1)
@@ -279,7 +279,7 @@ fn find_dirs_owned_by_service_user(processes: &[u32], facts: &mut ServiceFacts) 
         .filter_map(|pid| Some(fs::metadata(format!("/proc/{pid}")).ok()?.uid()))
         .collect();
     let (accounts, unit_user) = (
-        read_bounded_text(Path::new("/etc/passwd")),
+        read_text_up_to_size_limit(Path::new("/etc/passwd")),
         facts.unit.user().to_owned(),
     );
     let accounts = accounts
@@ -339,7 +339,7 @@ fn list_subdirectories(above: &Path) -> Vec<PathBuf> {
 
 /// Walks the candidate data directories for modified files, because most applications do not keep
 /// their files open.
-fn find_changed_dirs(processes: &[u32], facts: &mut ServiceFacts) {
+fn find_dirs_modified_since_service_start(processes: &[u32], facts: &mut ServiceFacts) {
     let working_dirs = processes
         .iter()
         .filter_map(|pid| fs::read_link(format!("/proc/{pid}/cwd")).ok())
@@ -508,7 +508,7 @@ fn find_listening_ports(process: &Path, sockets: &BTreeSet<u64>, facts: &mut Ser
     }
     let mut bound: HashMap<u16, Vec<IpAddr>> = HashMap::new();
     for name in ["net/tcp", "net/tcp6"] {
-        let text = read_bounded_text(&process.join(name));
+        let text = read_text_up_to_size_limit(&process.join(name));
         // The size limit may have cut the last line, which would invalidate the whole table.
         let (complete_lines, _) = text.rsplit_once('\n').unwrap_or_default();
         let table = TcpNetEntries::from_read(complete_lines.as_bytes(), current_system_info());
@@ -531,7 +531,7 @@ fn find_listening_ports(process: &Path, sockets: &BTreeSet<u64>, facts: &mut Ser
         };
         facts.ports.insert(Port { number, reach });
     }
-    let range = read_bounded_text(Path::new("/proc/sys/net/ipv4/ip_local_port_range"));
+    let range = read_text_up_to_size_limit(Path::new("/proc/sys/net/ipv4/ip_local_port_range"));
     let mut range = range
         .split_whitespace()
         .filter_map(|word| word.parse().ok());

@@ -174,7 +174,7 @@ fn record_client_line(line: &str, now: Instant, state: &mut RecorderState) {
 
 /// Filters `record`, the clients' log of acknowledged operations, to the lines of workers whose
 /// connection has closed. Those workers add no further lines.
-pub fn select_lines_of_closed_connections(record: &str) -> String {
+pub fn select_acks_of_closed_connections(record: &str) -> String {
     let complete_lines = record.rfind('\n').map_or("", |end| &record[..=end]);
     let worker = |line: &'_ str| {
         line.split(' ')
@@ -214,7 +214,7 @@ impl Default for Histogram {
 
 impl Histogram {
     pub fn add(&mut self, nanoseconds: u64) {
-        self.counts[bucket_index(nanoseconds)] += 1;
+        self.counts[histogram_bucket_index(nanoseconds)] += 1;
         self.total += 1;
     }
 
@@ -238,11 +238,11 @@ impl Histogram {
             seen += count;
             seen >= wanted
         })?;
-        Some(bucket_lower_bound(found) as f64 / 1000.0)
+        Some(histogram_bucket_lower_bound(found) as f64 / 1000.0)
     }
 }
 
-fn bucket_index(value: u64) -> usize {
+fn histogram_bucket_index(value: u64) -> usize {
     if value < u64::from(BUCKETS_PER_OCTAVE) {
         return value as usize;
     }
@@ -250,7 +250,7 @@ fn bucket_index(value: u64) -> usize {
     (shift * BUCKETS_PER_OCTAVE) as usize + (value >> shift) as usize
 }
 
-fn bucket_lower_bound(bucket: usize) -> u64 {
+fn histogram_bucket_lower_bound(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     let steps = u64::from(BUCKETS_PER_OCTAVE);
     if bucket < 2 * steps {
@@ -276,13 +276,13 @@ mod tests {
              A 1 0 7\n\
              X 1";
         assert_eq!(
-            select_lines_of_closed_connections(record),
+            select_acks_of_closed_connections(record),
             "H 0 node1\nS 0 0 slot 0 1 x\nA 0 0 5\nS 0 1 slot 0 1 z\nX 0\n"
         );
     }
 
     #[test]
-    fn host_changes_and_gaps_are_measured() {
+    fn serving_host_changes_and_outages_are_measured() {
         let (mut state, begin) = (RecorderState::default(), Instant::now());
         let at = |ms| begin + Duration::from_millis(ms);
         for (line, ms) in [
@@ -318,10 +318,10 @@ mod tests {
         for value in
             (0..63).flat_map(|bit| [1_u64 << bit, (1 << bit) + (1 << bit) / 3, (2 << bit) - 1])
         {
-            let low = bucket_lower_bound(bucket_index(value));
+            let low = histogram_bucket_lower_bound(histogram_bucket_index(value));
             assert!(low <= value && value - low <= value / 32, "{value} {low}");
         }
-        assert!(bucket_index(u64::MAX) < BUCKETS);
+        assert!(histogram_bucket_index(u64::MAX) < BUCKETS);
     }
 
     #[test]

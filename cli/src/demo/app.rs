@@ -116,7 +116,7 @@ impl App {
         let closed_record = env.path("record.over");
         fs::write(
             &closed_record,
-            acknowledged::select_lines_of_closed_connections(&record),
+            acknowledged::select_acks_of_closed_connections(&record),
         )
         .map_err(cannot)?;
         match self {
@@ -132,7 +132,7 @@ impl App {
                 let table_rows = sql::read_rows(env, database)?;
                 let mut findings = Findings::default();
                 check::check_table_rows_against_acks(
-                    &acknowledged::select_lines_of_closed_connections(&record),
+                    &acknowledged::select_acks_of_closed_connections(&record),
                     &table_rows,
                     &mut findings,
                 )

@@ -42,10 +42,10 @@ impl Findings {
         self.lost == 0
             && self.found == self.acknowledged
             && self.problems.is_empty()
-            && self.is_tree_equal()
+            && self.tree_matches_manifest()
     }
 
-    pub fn is_tree_equal(&self) -> bool {
+    pub fn tree_matches_manifest(&self) -> bool {
         self.files_equal == self.files && self.files_unknown == 0
     }
 
@@ -81,7 +81,7 @@ pub fn check_ledger_against_acks(
 ) -> io::Result<()> {
     for (id, worker) in &parse_acknowledgement_record(BufReader::new(File::open(acknowledged)?))? {
         for ((file, position), operations) in &worker.by_position {
-            check_operations_at_position(
+            check_acked_writes_at_file_position(
                 &dir.join(file),
                 *position,
                 operations,
@@ -90,8 +90,10 @@ pub fn check_ledger_against_acks(
             );
         }
         if let Some(pending) = &worker.pending {
-            let outcome =
-                describe_in_flight_outcome(&dir.join(target_file_name(*id, pending)), pending);
+            let outcome = describe_outcome_of_unacked_operation(
+                &dir.join(target_file_name(*id, pending)),
+                pending,
+            );
             findings.in_flight.push(format!(
                 "worker {id}, operation {} ({}): {outcome}",
                 pending.n, pending.kind
@@ -221,7 +223,7 @@ fn target_file_name(worker: u32, operation: &Operation) -> String {
 
 /// Checks one position in a ledger file. `operations` are all acknowledged operations that wrote to
 /// that position, and the data of the last one must be present.
-fn check_operations_at_position(
+fn check_acked_writes_at_file_position(
     path: &Path,
     position: u64,
     operations: &[Operation],
@@ -304,7 +306,7 @@ fn read_record(path: &Path, operation: &Operation) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-fn describe_in_flight_outcome(path: &Path, pending: &Operation) -> &'static str {
+fn describe_outcome_of_unacked_operation(path: &Path, pending: &Operation) -> &'static str {
     match pending.kind.as_str() {
         _ if is_record_present(path, pending) => "is present and complete",
         "append" if fs::metadata(path).is_ok_and(|file| file.len() > pending.position) => {
@@ -475,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_wrong_record_in_slot() {
+    fn checker_detects_block_holding_another_writes_data() {
         let fixture = LedgerRun::new(20);
         let slots = fs::read(fixture.path("ledger/slots-0")).expect("there");
         // Put another operation's valid record in this slot, so the acknowledged one is missing.
@@ -539,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_record_is_rejected() {
+    fn malformed_acknowledgement_log_is_rejected() {
         let fixture = LedgerRun::new(3);
         fs::write(fixture.path("record"), "A 0 5 1\n").expect("written");
         assert!(

@@ -175,7 +175,7 @@ pub fn set_links_up_or_down(
 }
 
 /// Deletes the links of a dead node, because the kernel may keep its veth devices for a while.
-pub fn delete_links(outside: &Host, node: usize) {
+pub fn delete_network_links(outside: &Host, node: usize) {
     for network in 0..NETWORKS {
         // A link that no longer exists is not an error.
         command_succeeds(command_in_host(outside, "ip").args([

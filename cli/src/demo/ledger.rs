@@ -113,7 +113,7 @@ impl Worker {
         let mut pending_lines = String::new();
         let mut n = 0;
         while !until.is_met(n) {
-            let operation = plan_operation(self.id, n, &mut self.log_end);
+            let operation = build_write_operation(self.id, n, &mut self.log_end);
             let _ = writeln!(
                 pending_lines,
                 "{}",
@@ -139,7 +139,7 @@ impl Worker {
 
 /// Builds operation number `n` of worker `id` without performing it. `log_end` is the size of the
 /// worker's append-only file, and is advanced for an append.
-pub fn plan_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
+pub fn build_write_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
     let (kind, position, length) = match n % 10 {
         _ if n % DURABLE_EVERY == DURABLE_EVERY - 1 => ("durable", slot_offset(n), SLOT),
         0..=5 => ("slot", slot_offset(n), SLOT),
@@ -459,7 +459,7 @@ fn run_session(
     print_lines(&format!("H {id} {}\n", server.host))?;
     let (mut n, mut log_end, mut successor) = (0, 0, None);
     while !stop.load(Relaxed) {
-        let operation = plan_operation(id, n, &mut log_end);
+        let operation = build_write_operation(id, n, &mut log_end);
         print_lines(&format!(
             "{}\n",
             format_operation_start_line(id, n, &operation)

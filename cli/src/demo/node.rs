@@ -116,7 +116,7 @@ impl Node {
             .map_err(io_error_mapper(
                 "cannot empty the run directory of a demo node",
             ))?;
-        hosts::delete_links(outside, self.number);
+        hosts::delete_network_links(outside, self.number);
         hosts::connect_node_to_networks(outside, &self.host, self.number)?;
         self.start_daemon()
     }

@@ -342,7 +342,7 @@ pub fn rejoin_node(
         "resync",
         format!(
             "{}, sent {} of the {} marked as changed, in {:.1} s",
-            describe_resync_scan(everything, files),
+            describe_files_scanned_by_resync(everything, files),
             render::format_bytes(sent),
             render::format_bytes(estimate.bytes_at_most.max(sent)),
             elapsed.as_secs_f64()
@@ -372,7 +372,7 @@ pub fn rejoin_node(
 }
 
 /// Describes how many unchanged files the resync scanned.
-fn describe_resync_scan(everything: bool, files: Option<u32>) -> String {
+fn describe_files_scanned_by_resync(everything: bool, files: Option<u32>) -> String {
     match (everything, files) {
         (true, _) => "scanned everything".into(),
         (false, Some(files)) => format!("scanned 0 of {} files", format_thousands(files.into())),
@@ -579,7 +579,7 @@ fn check_tree_matches_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineRes
             format_thousands(findings.files)
         ),
     );
-    if findings.is_tree_equal() {
+    if findings.tree_matches_manifest() {
         Ok(())
     } else {
         Err(guarantee_violation_error(

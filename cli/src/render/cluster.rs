@@ -228,7 +228,7 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
             lag.seconds
         ));
     }
-    lines.extend(format_transports(module));
+    lines.extend(format_replication_transports(module));
     for address in &module.virtual_ips {
         let interface = address
             .interface
@@ -245,7 +245,11 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
         ));
     }
     if !module.checks.is_empty() {
-        let parts: Vec<String> = module.checks.iter().map(format_check).collect();
+        let parts: Vec<String> = module
+            .checks
+            .iter()
+            .map(format_health_check_result)
+            .collect();
         lines.push(format!("  checks    {}", parts.join(", ")));
     }
     lines.extend(module.kept.iter().map(format_conflict_copy));
@@ -263,7 +267,7 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
 
 /// Formats the replication transport (io_uring or plain sockets) of the reachable nodes. It is
 /// listed per node only if they differ.
-fn format_transports(module: &ModuleStatus) -> Option<String> {
+fn format_replication_transports(module: &ModuleStatus) -> Option<String> {
     let in_use: Vec<_> = module
         .nodes
         .iter()
@@ -282,7 +286,7 @@ fn format_transports(module: &ModuleStatus) -> Option<String> {
     Some(format!("  transport {text}"))
 }
 
-fn format_check(check: &crate::model::CheckStatus) -> String {
+fn format_health_check_result(check: &crate::model::CheckStatus) -> String {
     let location = check
         .node
         .as_ref()
@@ -363,7 +367,7 @@ pub fn format_log_line(entry: &Entry) -> String {
         ));
     }
     let state = if entry.state.is_empty() {
-        kind_label(entry.kind)
+        event_kind_label(entry.kind)
     } else {
         &entry.state
     };
@@ -378,7 +382,7 @@ pub fn format_log_line(entry: &Entry) -> String {
     ))
 }
 
-fn kind_label(kind: EventKind) -> &'static str {
+fn event_kind_label(kind: EventKind) -> &'static str {
     match kind {
         EventKind::State => "state",
         EventKind::Command => "cmd",

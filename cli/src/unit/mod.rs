@@ -228,9 +228,9 @@ pub fn propose_module(facts: &ServiceFacts, directory: Option<&str>) -> Result<P
     }
     add_replicated_directories(facts, &directories, &mut proposal);
     add_port_checks(facts, &mut proposal);
-    add_timeouts(unit, &mut proposal);
+    propose_start_and_stop_timeouts(unit, &mut proposal);
     add_settings_that_must_match_on_both_nodes(facts, &directories, &mut proposal);
-    add_related_units(unit, &mut proposal);
+    add_triggers_and_dependencies_to_proposal(unit, &mut proposal);
     add_questions_for_operator(facts, &mut proposal);
     proposal
         .values
@@ -410,7 +410,7 @@ fn add_replicated_directories(
             let Some(pattern) = path
                 .strip_prefix(directory)
                 .ok()
-                .and_then(build_literal_pattern)
+                .and_then(build_exact_exclude_pattern)
             else {
                 continue;
             };
@@ -433,7 +433,7 @@ fn add_replicated_directories(
             .collect();
         let reasons: Vec<&str> = signs
             .iter()
-            .map(|evidence| describe_data_directory_evidence(*evidence))
+            .map(|evidence| explain_why_directory_holds_data(*evidence))
             .collect();
         let reasons = if reasons.is_empty() {
             "it was specified with --set".to_owned()
@@ -476,7 +476,7 @@ fn add_replicated_directories(
         .insert("clear".into(), join_within_length_limit(clear, " "));
 }
 
-fn describe_data_directory_evidence(evidence: Evidence) -> &'static str {
+fn explain_why_directory_holds_data(evidence: Evidence) -> &'static str {
     match evidence {
         Evidence::Open => "files in it are open for writing",
         Evidence::Changed => "files in it have changed since the service started",
@@ -502,7 +502,7 @@ fn join_within_length_limit(items: Vec<String>, separator: &str) -> String {
 
 /// Returns a pattern that matches only `path`, or `None` if the path contains characters that are
 /// special in patterns or lists.
-fn build_literal_pattern(path: &Path) -> Option<String> {
+fn build_exact_exclude_pattern(path: &Path) -> Option<String> {
     let text = path.to_str()?;
     (!text.contains(['*', '?', '[', ']', '{', '}', '\\', '!', ',', '"']))
         .then(|| format!("/{text}"))
@@ -579,7 +579,7 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The margin that lets systemd's own timeout expire first.
 const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
+fn propose_start_and_stop_timeouts(unit: &Unit, proposal: &mut Proposal) {
     let start = unit
         .parse_duration_property("TimeoutStartUSec")
         .unwrap_or(MIN_START_TIMEOUT)
@@ -646,7 +646,7 @@ fn add_settings_that_must_match_on_both_nodes(
 }
 
 /// Records the units that trigger this one, that it needs, and that depend on it.
-fn add_related_units(unit: &Unit, proposal: &mut Proposal) {
+fn add_triggers_and_dependencies_to_proposal(unit: &Unit, proposal: &mut Proposal) {
     let triggers = unit.list_related_units(&["TriggeredBy"]);
     if !triggers.is_empty() {
         let all = triggers.iter().cloned().collect::<Vec<_>>().join(" ");

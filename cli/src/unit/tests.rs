@@ -234,7 +234,7 @@ fn containers_and_chroots_are_refused() {
 }
 
 #[test]
-fn embedded_database_is_replicated_and_template_suggested() {
+fn embedded_database_is_replicated_and_its_module_template_suggested() {
     let mut facts = make_service_facts("", &["/var/lib/shop/pg/base", "/var/lib/shop/files"]);
     facts.programs = make_path_set(["/usr/lib/postgresql/15/bin/postgres", "/usr/bin/java"]);
     // A directory named `log` is not excluded unless it was seen to contain only logs.

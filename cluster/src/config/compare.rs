@@ -100,7 +100,7 @@ fn read_directory_owner(directory: &Path) -> Option<(String, Owner)> {
 
 /// Returns the differences in configuration, version, clock and accounts between two nodes. The
 /// order of the arguments affects only the wording.
-pub fn compare_node_facts(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
+pub fn list_differences_between_nodes(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
     compare_config_digests(a, b, &mut all);
     let mut findings = ConfigFindings {

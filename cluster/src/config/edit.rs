@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn added_node_copies_the_network_roles() {
+    fn added_node_gets_network_roles_of_existing_node() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(CLUSTER_FILE);
         let table = |name: &str, host: u8| {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn node_and_witness_are_inserted_in_place() {
+    fn adding_node_and_witness_preserves_rest_of_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(CLUSTER_FILE);
         fs::write(&path, TEXT).unwrap();

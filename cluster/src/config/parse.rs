@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_space_budgets_including_zero() {
+    fn parses_size_limits_including_zero() {
         assert_eq!(
             (
                 parse_size_limit("10GiB"),

@@ -241,7 +241,7 @@ mod tests {
     /// before it did so, showing it neither suspended nor degraded. The daemon then missed the
     /// change to degraded, and the status showed I/O as suspended indefinitely.
     #[test]
-    fn degraded_primary_is_detected_whatever_the_previous_engine_report() {
+    fn degraded_primary_is_detected_regardless_of_previous_report() {
         let in_sync = EngineReport {
             session: true,
             in_sync: true,

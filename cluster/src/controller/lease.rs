@@ -7,7 +7,7 @@ use crate::Moment;
 use crate::failover::Phase;
 use crate::quorum::lease::{FailoverLease, LeaseAction, LeaseEvent, LeaseMessage, SecondaryLease};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{QuorumKind, build_witness_generation_update};
+use crate::quorum::{QuorumKind, build_request_reporting_generation_to_witness};
 
 /// The failover lease state of this node, for both the primary and the secondary role.
 #[derive(Clone, Debug)]
@@ -173,7 +173,7 @@ impl Controller {
         }
         self.lease.last_notice = Some(self.now);
         self.effects.extend(
-            build_witness_generation_update(self.local_node, &self.stored.replica)
+            build_request_reporting_generation_to_witness(self.local_node, &self.stored.replica)
                 .map(Effect::SendToWitness),
         );
     }

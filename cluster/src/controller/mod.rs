@@ -190,7 +190,7 @@ impl Refusal {
     fn from_step(step: &Step, machine: &Machine) -> Option<Refusal> {
         let required_accept = machine
             .decision_inputs()
-            .required_accept_flag()
+            .accept_flag_required_for_promotion()
             .filter(|_| step.reason_code == "word_needed");
         step.is_refusal().then(|| Refusal {
             reason: step.reason.clone(),
@@ -504,7 +504,7 @@ impl Controller {
             }
             Action::PromoteEngine => return self.promote_engine(),
             Action::CreateSet => return self.granted = Some((None, Vec::new())),
-            Action::OverrideQuorum => return self.apply_operator_override(step),
+            Action::OverrideQuorum => return self.apply_forced_promotion(step),
             Action::RecordOutdated => Effect::Record(IdentityChange::Superseded),
             Action::AddAddresses => {
                 self.wants_addresses = true;
@@ -589,7 +589,7 @@ impl Controller {
 
     /// Applies a forced promotion (`--accept`): all data generations that only the peer has are
     /// superseded by this node's data.
-    fn apply_operator_override(&mut self, step: &Step) {
+    fn apply_forced_promotion(&mut self, step: &Step) {
         let local = &self.stored.replica;
         let peer_replica = self
             .machine
@@ -692,7 +692,7 @@ impl Controller {
             .machine
             .decision_inputs()
             .policy
-            .normalize_replica_for_comparison(self.stored.replica.clone());
+            .adjust_replica_state_for_ack_mode(self.stored.replica.clone());
         let response = decide_consent_to_peer_request(
             &party,
             request,
@@ -742,7 +742,7 @@ mod tests {
     /// Regression test: the command line used to parse the required `--accept` value out of the
     /// refusal's text.
     #[test]
-    fn refused_promotion_names_required_accept_value() {
+    fn refused_promotion_reports_which_accept_option_forces_it() {
         let machine = Machine::new(
             NodeId(0),
             "b",
@@ -812,7 +812,7 @@ mod tests {
     /// Regression test: the primary's failover lease referred to a replication session that had
     /// ended, so the secondary ignored the lease messages and the pair could never fail over.
     #[test]
-    fn failover_lease_follows_unreported_new_replication_session() {
+    fn failover_lease_restarts_when_replication_session_changes() {
         let (mut controller, report) = create_in_sync_controller(true);
         controller.apply_input(Moment::ZERO, replica_state_input_for_session(2));
         controller.apply_input(Moment::ZERO, Input::Engine(report));
@@ -868,7 +868,7 @@ mod tests {
     /// Regression test: scripts received the action `restart` at the first start and after a
     /// takeover.
     #[test]
-    fn promotion_starts_application_with_start_action() {
+    fn scripts_get_action_start_not_restart_on_promotion() {
         let machine = Machine::new(
             NodeId(0),
             "b",

@@ -161,7 +161,7 @@ impl OutboxWorker {
     }
 
     fn send_state(&self) {
-        let (version, modules) = self.status_store.version_and_local_module_statuses();
+        let (version, modules) = self.status_store.local_module_statuses_with_version();
         let text = |shown: &PeerStatus| {
             serde_json::to_string(shown).expect("a module's status should serialize to JSON")
         };

@@ -103,7 +103,7 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
 
 /// Returns copies of the TCP checks of the module's virtual IPs, to be run from another node as a
 /// client would. Their failures are only logged.
-pub fn build_remote_virtual_ip_checks(module: &Module) -> Vec<Check> {
+pub fn build_client_side_virtual_ip_checks(module: &Module) -> Vec<Check> {
     let is_virtual_ip = |address: &SocketAddr| {
         module
             .virtual_ips

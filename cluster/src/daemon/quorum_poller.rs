@@ -273,7 +273,7 @@ mod tests {
     /// Regression test: the password was wrong only on the secondary. The status was OK, but a
     /// failover would have failed.
     #[test]
-    fn quorum_failure_is_detected_without_subscribers() {
+    fn unreachable_quorum_is_detected_even_if_no_module_polls_it() {
         let (poller, thread) =
             start_test_poller(Duration::from_millis(5), |_| Err("wrong password".into()));
         let started = Instant::now();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn new_subscriber_is_queried_immediately_and_separately() {
+    fn new_subscription_triggers_immediate_query_for_its_replica_set_only() {
         let (query_tx, queries) = unbounded();
         let (poller, thread) = start_test_poller(NEVER, move |sets| {
             query_tx.send(sets.to_vec()).unwrap();
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_delivered_and_failures_are_retried() {
+    fn only_changed_quorum_responses_are_delivered_and_failed_queries_retried() {
         let (script_tx, script_rx) = unbounded::<Option<u128>>();
         let (poller, thread) = start_test_poller(Duration::from_millis(5), move |sets| {
             if sets.is_empty() {

@@ -220,7 +220,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
             );
         }
         HeartbeatEvent::Replaced { by, serial } => {
-            stop_serving_as_replaced_server(node, by, serial)
+            stop_serving_after_being_replaced(node, by, serial)
         }
         HeartbeatEvent::Stale { node: peer, serial } => {
             report_replaced_server_reappeared(node, peer, serial)
@@ -232,7 +232,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
 }
 
 /// Stops serving all modules, because node `by` reports that this server was replaced.
-fn stop_serving_as_replaced_server(node: &Node, by: NodeId, serial: u32) {
+fn stop_serving_after_being_replaced(node: &Node, by: NodeId, serial: u32) {
     let text = net::format_replaced_server_message(node.name(), serial);
     tracing::error!(by = node.cluster.node_name(by), "{text}");
     node.replaced.record(serial, &text);

@@ -140,7 +140,7 @@ impl ModuleEntry {
 
     /// Records the current time as the end of service if the module was serving and, according to
     /// its new status snapshot `now`, no longer is.
-    fn record_time_if_serving_stopped(&mut self, now: &ModuleSnapshot) {
+    fn record_end_of_service(&mut self, now: &ModuleSnapshot) {
         // If `mark_not_serving` was called before the stop, it has already recorded the time.
         if self.status.snapshot.serves
             && self.status.snapshot.service.is_some()
@@ -190,7 +190,7 @@ impl StatusStore {
         })
     }
 
-    fn lock_and_increment_change_count(&self) -> MutexGuard<'_, Inner> {
+    fn lock_for_local_change(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
         inner.local_changes += 1;
         inner
@@ -238,7 +238,7 @@ impl StatusStore {
             facts: None,
             snapshot,
         };
-        self.lock_and_increment_change_count().local.insert(
+        self.lock_for_local_change().local.insert(
             module.to_owned(),
             ModuleEntry {
                 status,
@@ -254,7 +254,7 @@ impl StatusStore {
 
     /// Removes a module that no longer runs on this node.
     pub fn remove_module(&self, module: &str) {
-        self.lock_and_increment_change_count().local.remove(module);
+        self.lock_for_local_change().local.remove(module);
     }
 
     /// Stores the current snapshot of a module's status. Returns the new version number of this
@@ -305,7 +305,7 @@ impl StatusStore {
         if entry.status == shown {
             return None;
         }
-        entry.record_time_if_serving_stopped(&shown.snapshot);
+        entry.record_end_of_service(&shown.snapshot);
         entry.status = shown;
         inner.version += 1;
         self.changed.notify_all();
@@ -314,7 +314,7 @@ impl StatusStore {
 
     /// Records since when `node` has been unreachable, or with `None` that it is reachable.
     pub fn set_unreachable_since(&self, node: NodeId, since: Option<SystemTime>) {
-        let mut inner = self.lock_and_increment_change_count();
+        let mut inner = self.lock_for_local_change();
         if let Some(since) = since {
             inner.unreachable_since.entry(node).or_insert(since);
         } else {
@@ -495,7 +495,7 @@ impl StatusStore {
     }
 
     /// Returns the version of the local state and the status of all local modules.
-    pub fn version_and_local_module_statuses(&self) -> (u64, BTreeMap<String, PeerStatus>) {
+    pub fn local_module_statuses_with_version(&self) -> (u64, BTreeMap<String, PeerStatus>) {
         let inner = self.inner.lock();
         (
             inner.version,
@@ -527,7 +527,7 @@ impl StatusStore {
 
     /// Discards the state of a node whose server has been replaced.
     pub fn forget_node(&self, node: NodeId) {
-        self.lock_and_increment_change_count().remote.remove(&node);
+        self.lock_for_local_change().remote.remove(&node);
     }
 
     /// Stores the state that `node` has advertised.

@@ -35,7 +35,11 @@ impl std::fmt::Debug for EngineArbiter {
 }
 
 /// Describes this node, a serving primary, as a candidate for arbitration.
-fn build_local_candidate(local_node: NodeId, identity: &Identity, durable: bool) -> Candidate {
+fn describe_local_node_for_arbitration(
+    local_node: NodeId,
+    identity: &Identity,
+    durable: bool,
+) -> Candidate {
     let replica = Replica::from_identity(identity, &current_boot_id(), durable);
     Candidate {
         node: local_node,
@@ -69,7 +73,7 @@ impl Arbiter for EngineArbiter {
             .unwrap_or(&self.arbiter)
             .request_new_generation(
                 identity.set,
-                build_local_candidate(self.local_node, identity, self.durable),
+                describe_local_node_for_arbitration(self.local_node, identity, self.durable),
                 next,
                 loss,
                 &|| false,

@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_record_applies_to_one_run_only() {
+    fn exit_reason_file_applies_to_one_engine_run_only() {
         let (run, me) = (tempfile::tempdir().unwrap(), std::process::id());
         let refused = Failure::new(
             FailureKind::Refused,

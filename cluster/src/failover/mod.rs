@@ -243,7 +243,7 @@ pub struct Policy {
 
 impl Policy {
     /// Adjusts a node's replica state for comparison with that of the other node.
-    pub fn normalize_replica_for_comparison(&self, mut replica: Replica) -> Replica {
+    pub fn adjust_replica_state_for_ack_mode(&self, mut replica: Replica) -> Replica {
         if self.is_async && replica.role == Role::Primary {
             // With `ack = async`, only the primary's disk is certain to have all flushed data, so
             // even a power cut on the primary does not make the secondary's copy preferable.

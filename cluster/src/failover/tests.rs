@@ -187,7 +187,7 @@ fn promotion_requires_permission_or_operator_command() {
 }
 
 #[test]
-fn fencing_actions_are_in_the_required_order() {
+fn self_fencing_actions_are_in_the_required_order() {
     let order = |action: &Action| match action {
         Action::StopAcknowledging => 1,
         Action::RemoveAddresses => 2,
@@ -272,7 +272,7 @@ fn two_primaries_report_split_brain() {
 /// Found by the simulator: a stopping primary that lost its secondary and was refused degraded mode
 /// waited forever.
 #[test]
-fn degraded_mode_refused_during_shutdown_stops_the_module() {
+fn stopping_primary_still_stops_if_degraded_mode_is_refused() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
     machine.handle_event(moment_at_ms(100), Event::Command(Command::StopAll));
     machine.handle_event(moment_at_ms(110), Event::AppStopped);
@@ -337,7 +337,7 @@ fn old_primary_does_not_request_promotion_after_handover() {
 /// Found by the simulator: if a check fenced the node while I/O was suspended, the application
 /// could never be killed.
 #[test]
-fn fencing_fails_pending_io_before_killing_the_application() {
+fn self_fencing_aborts_pending_io_before_killing_the_application() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
     machine.handle_event(moment_at_ms(100), Event::Suspended("silent".into()));
     machine.handle_event(
@@ -497,7 +497,7 @@ fn failed_switchover_is_reverted_once_old_primary_is_in_sync() {
 }
 
 #[test]
-fn role_is_handed_back_only_after_switchover_from_eligible_peer() {
+fn primary_role_returns_only_to_eligible_peer_that_handed_it_over() {
     let policy = Policy {
         max_restarts: 0,
         ..Policy::new(QuorumKind::Witness, Profile::LAN)
@@ -737,7 +737,10 @@ fn forced_promotion_requires_matching_accept_flag() {
         assert!(
             wrong == Some(Accept::First)
                 || (reason == "promoting this node may lose data"
-                    && machine.decision_inputs().required_accept_flag() == Some(Accept::Outdated)),
+                    && machine
+                        .decision_inputs()
+                        .accept_flag_required_for_promotion()
+                        == Some(Accept::Outdated)),
             "{reason}"
         );
     }

@@ -146,7 +146,7 @@ impl View {
             node: self.node,
             replica: self
                 .policy
-                .normalize_replica_for_comparison(self.replica.clone()),
+                .adjust_replica_state_for_ack_mode(self.replica.clone()),
             willing: !self.phase.is_stopping_or_handing_over()
                 && !self.has_exhausted_restarts()
                 && self.blocking_check.is_none()
@@ -263,7 +263,7 @@ impl View {
             {
                 Some(PromotionBlocker::PowerCut)
             }
-            DataState::Uptodate if self.needs_peer_consent() => {
+            DataState::Uptodate if self.promotion_needs_peer_consent() => {
                 Some(PromotionBlocker::ConsentNeeded)
             }
             DataState::Uptodate if secondary && !self.policy.failover && self.policy.is_async => {
@@ -286,14 +286,14 @@ impl View {
     /// Returns true if the cluster uses fencing instead of a quorum, but this node may not fence
     /// its peer, because the peer may have continued alone. Promotion then needs the peer's
     /// consent.
-    pub fn needs_peer_consent(&self) -> bool {
+    pub fn promotion_needs_peer_consent(&self) -> bool {
         self.policy.arbitrates_by_fencing
             && requirement_to_run_without_peer(&self.replica) == Requirement::Consent
     }
 
     /// Returns the `--accept` value that a promotion currently requires, or `None` if it needs
     /// none.
-    pub fn required_accept_flag(&self) -> Option<Accept> {
+    pub fn accept_flag_required_for_promotion(&self) -> Option<Accept> {
         match (self.reachable_peer(), self.compare_data_with_peer()) {
             _ if self.replica.current.is_none() => Some(Accept::First),
             _ if self.replica.data == DataState::Inconsistent => Some(Accept::Inconsistent),
@@ -423,7 +423,7 @@ guards! {
     LOST_OUTDATED "peer lost, data outdated" |view| is_promotion_blocked_by(view, PromotionBlocker::Outdated);
     LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| is_promotion_blocked_by(view, PromotionBlocker::LeaseAtPeer);
     LOST_POWER_CUT "peer lost, local page cache lost" |view| is_promotion_blocked_by(view, PromotionBlocker::PowerCut);
-    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.needs_peer_consent();
+    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.promotion_needs_peer_consent();
     LOST_MAY_LAG "peer lost, replication was asynchronous" |view| is_promotion_blocked_by(view, PromotionBlocker::MayLag);
     LOST_FAILOVER_OFF "peer lost, failover off" |view| is_promotion_blocked_by(view, PromotionBlocker::FailoverOff);
     LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| is_promotion_blocked_by(view, PromotionBlocker::SecondaryWaits);
@@ -475,8 +475,8 @@ guards! {
     };
     PEER_IS_PRIMARY "peer is primary" |view| view.serving_peer().is_some();
     ACCEPT_MATCHES "--accept matches the possible loss" |view| {
-        let needed = view.required_accept_flag();
+        let needed = view.accept_flag_required_for_promotion();
         needed.is_some() && needed != Some(Accept::First) && view.accept == needed
     };
-    NO_ACCEPT_NEEDED "no --accept needed" |view| view.required_accept_flag().is_none();
+    NO_ACCEPT_NEEDED "no --accept needed" |view| view.accept_flag_required_for_promotion().is_none();
 }

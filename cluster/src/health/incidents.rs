@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn switchover_is_reported_once_and_quick_restart_never() {
+    fn switchover_is_reported_once_and_quick_restart_is_ignored() {
         let swap = [
             (60, Ok, "in_sync", "a"),
             (1, Critical, "moving", ""),

@@ -27,7 +27,7 @@ pub fn evaluate_module_health(
     let (case, node, peer) = if module.is_mirror() {
         classify_mirror_health(module)
     } else {
-        classify_unreplicated_module(module)
+        classify_service_or_farm_health(module)
     };
     MessageRenderer {
         module,
@@ -209,7 +209,7 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
     }
 }
 
-fn classify_unreplicated_module(module: &ModuleStatus) -> Classification<'_> {
+fn classify_service_or_farm_health(module: &ModuleStatus) -> Classification<'_> {
     let is_drained = |node_status: &&ModuleOnNode| node_status.reason_code == "drained";
     let drained = module.nodes.iter().find(is_drained);
     let idle = module

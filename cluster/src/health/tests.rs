@@ -111,7 +111,7 @@ fn unreachable_peer_is_reported_with_the_outage() {
 /// Regression test: after a split brain replaced 300 records of one node, the summary claimed that
 /// no acknowledged writes were lost.
 #[test]
-fn summary_mentions_conflict_copy_instead_of_claiming_no_data_loss() {
+fn summary_reports_conflict_copy_as_possible_data_loss() {
     let mut module = make_healthy_status();
     module["kept"] = json!([{ "node": "node2", "time": "2026-11-23T17:43:59Z" }]);
     assert_eq!(

@@ -260,7 +260,7 @@ fn heartbeats_recorded_before_local_restart_are_ignored() {
 /// Heartbeats recorded on a disconnected network never arrived, so each appears new. Replaying them
 /// must not keep a dead peer reachable.
 #[test]
-fn replay_from_disconnected_network_does_not_hide_loss() {
+fn heartbeats_replayed_from_disconnected_network_do_not_hide_peer_loss() {
     let mut pair = Pair::new();
     pair.exchange_heartbeats(20, |_, _| true);
     let mut recorded = Vec::new();
@@ -300,7 +300,7 @@ fn restarted_daemon_is_reachable_after_one_round_trip() {
 /// Regression test: a peer with a restored disk had a lower epoch and stayed unreachable until the
 /// local daemon restarted.
 #[test]
-fn peer_with_restored_disk_is_accepted_after_a_fresh_round_trip() {
+fn peer_with_restored_disk_is_reachable_after_heartbeat_round_trip() {
     let mut pair = Pair::new();
     pair.two = new_peer_monitor(1, 7);
     pair.exchange_heartbeats(20, |_, _| true);

@@ -98,7 +98,7 @@ struct Attempts {
 impl Attempts {
     /// Reserves one guess at the invitation code. Returns false if the invitation is used or no
     /// guesses remain.
-    fn try_reserve_code_attempt(&mut self) -> bool {
+    fn try_reserve_invitation_code_guess(&mut self) -> bool {
         let allowed = !self.used && self.guesses > 0;
         if allowed {
             self.guesses -= 1;
@@ -109,7 +109,7 @@ impl Attempts {
 
     /// Finishes an attempt at the invitation code. It does not count as a guess if the code was
     /// correct. Returns the remaining guesses, including those in progress.
-    fn finish_code_attempt(&mut self, proved: bool) -> u32 {
+    fn finish_invitation_code_guess(&mut self, proved: bool) -> u32 {
         self.in_progress -= 1;
         self.guesses += u32::from(proved);
         self.guesses + self.in_progress
@@ -240,7 +240,9 @@ impl Host {
         let server = if daemon {
             None
         } else {
-            Some(listen_without_daemon(&cluster, me, run)?)
+            Some(listen_on_control_port_in_place_of_daemon(
+                &cluster, me, run,
+            )?)
         };
         let (worker, acceptor) = (
             handler.clone(),
@@ -360,7 +362,7 @@ impl Drop for Host {
 
 /// Listens on the control port in place of the daemon. Connections of joining machines are passed
 /// to the invitation, as the daemon would do, and other clients get an error.
-fn listen_without_daemon(
+fn listen_on_control_port_in_place_of_daemon(
     cluster: &Cluster,
     me: &NodeConfig,
     run: &Path,
@@ -427,14 +429,14 @@ impl JoinHandler {
         match exchange::authenticate_joining_node(
             stream,
             &self.verifier,
-            || self.attempts.lock().try_reserve_code_attempt(),
+            || self.attempts.lock().try_reserve_invitation_code_guess(),
             &self.hello,
             deadline,
         ) {
             Ok(secure) => {
                 {
                     let mut attempts = self.attempts.lock();
-                    attempts.finish_code_attempt(true);
+                    attempts.finish_invitation_code_guess(true);
                     attempts.guests += 1;
                 }
                 if let Err(err) = self.serve_join_requests(secure, from) {
@@ -445,7 +447,10 @@ impl JoinHandler {
             Err(ExchangeError::WrongCode) => {
                 let (attempts, is_busy) = {
                     let mut all = self.attempts.lock();
-                    (all.finish_code_attempt(false), all.used || all.guests > 0)
+                    (
+                        all.finish_invitation_code_guess(false),
+                        all.used || all.guests > 0,
+                    )
                 };
                 // Wrong codes must not close the invitation while a guest with the right code is
                 // being admitted.

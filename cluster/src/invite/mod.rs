@@ -184,7 +184,7 @@ pub fn source_address_for(to: IpAddr) -> io::Result<IpAddr> {
 }
 
 /// Parses the address of an inviting node. The port defaults to the control port.
-pub fn parse_host_address(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_inviting_node_address(text: &str) -> Result<SocketAddr, String> {
     let port = crate::config::Ports::default().control;
     text.parse()
         .or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port)))

@@ -120,7 +120,7 @@ fn refusal_message<T>(outcome: Result<T, Failure>) -> String {
 }
 
 #[test]
-fn codes_parse_with_or_without_separators() {
+fn invitation_codes_parse_with_or_without_separators() {
     let code = Code::generate();
     let formatted = code.to_string();
     assert_eq!((formatted.len(), formatted.as_bytes()[4]), (9, b'-'));
@@ -151,7 +151,7 @@ fn codes_parse_with_or_without_separators() {
 }
 
 #[test]
-fn node_receives_all_files_and_code_is_single_use() {
+fn joining_node_receives_all_files_and_invitation_is_single_use() {
     let pair = Pair::new(1);
     let host = pair.open_invitation(InvitedAs::Node);
     let joined = guest::join_cluster(&pair.join_options(host.invitation_code())).unwrap();

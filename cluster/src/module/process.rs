@@ -748,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn reused_pid_does_not_match_identity() {
+    fn reused_pid_is_not_mistaken_for_original_process() {
         let current = ProcessIdentity::from_pid(std::process::id()).unwrap();
         assert!(current.is_alive());
         let other = ProcessIdentity {

@@ -98,14 +98,15 @@ impl Inspector {
     pub fn find_units_and_instances(&self) -> Result<Findings, StaleError> {
         let (mut names, instances) = match &self.application.probe {
             Some(script) => parse_probe_output(&self.run_probe_script(script)?),
-            None => (self.list_mirror_template_units(), Vec::new()),
+            None => (self.list_units_of_legacy_mirror_template(), Vec::new()),
         };
         if let Launch::Unit(unit) = &self.application.launch {
             names.push(unit.clone());
         }
         let units = match &self.context.systemd {
-            Some(systemd) => query_units_including_part_of_units(systemd, &names)
-                .map_err(StaleError::Inspection)?,
+            Some(systemd) => {
+                query_units_and_their_subunits(systemd, &names).map_err(StaleError::Inspection)?
+            }
             None => Vec::new(),
         };
         Ok(Findings { units, instances })
@@ -124,7 +125,7 @@ impl Inspector {
             report(&found.to_string());
             self.kill_units_and_instances(&found);
             found = self.wait_for_exit()?;
-        } else if let Some(evidence) = self.describe_local_checks_if_all_pass() {
+        } else if let Some(evidence) = self.detect_running_application_via_checks() {
             // A passing health check may be observing a process that does not belong to the module.
             // So stop the application, but do not refuse the start if the check still passes.
             report(&evidence);
@@ -219,7 +220,7 @@ impl Inspector {
 
     /// Returns the units of a module that was created from the `mirror` template before that
     /// template had a probe script.
-    fn list_mirror_template_units(&self) -> Vec<String> {
+    fn list_units_of_legacy_mirror_template(&self) -> Vec<String> {
         let variables = &self.context.environment.variables;
         ["APP_UNIT", "APP_TRIGGERS"]
             .into_iter()
@@ -233,7 +234,7 @@ impl Inspector {
     ///
     /// The stop script is not called without such evidence, because it might signal a process ID
     /// from a PID file that was replicated from the other node.
-    fn describe_local_checks_if_all_pass(&self) -> Option<String> {
+    fn detect_running_application_via_checks(&self) -> Option<String> {
         let has_scripts = matches!(self.application.launch, Launch::Scripts { .. });
         if !has_scripts || self.application.probe.is_some() {
             return None;
@@ -293,7 +294,7 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
 
 /// Queries the named units and the units that are `PartOf=` them, as `postgresql@15-main.service`
 /// is part of `postgresql.service`.
-fn query_units_including_part_of_units(
+fn query_units_and_their_subunits(
     systemd: &Systemd,
     names: &[String],
 ) -> Result<Vec<Unit>, String> {

@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_or_slow_attempt_does_not_delay_the_next() {
+    fn failed_or_slow_connection_attempt_does_not_delay_the_next() {
         let winner = race_connection_attempts(&["bad", "good"], LONG, far_deadline(), |name, _| {
             if *name == "good" {
                 Ok(7)
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn all_failures_are_returned_and_deadline_is_honoured() {
+    fn connection_race_returns_all_failures_by_the_deadline() {
         let failures = race_connection_attempts(&[1, 2, 3], LONG, far_deadline(), |number, _| {
             Err::<(), _>(io::Error::other(number.to_string()))
         })

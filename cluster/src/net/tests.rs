@@ -373,7 +373,7 @@ fn replication_connection_is_handed_over_before_its_handshake() {
 }
 
 #[test]
-fn garbage_closes_only_its_own_connection() {
+fn invalid_data_closes_only_the_senders_connection() {
     let server = start_server(&["127.0.0.2:0"], &[1]);
     let to = server.addresses()[0];
     let hello: Vec<u8> = message::Preface::Control.encode().unwrap();
@@ -441,7 +441,7 @@ fn control_port_rejects_witness_protocol_and_unsolicited_responses() {
 }
 
 #[test]
-fn silent_connections_are_limited_and_time_out() {
+fn connections_that_send_nothing_are_limited_and_time_out() {
     let server = start_server(&["127.0.0.2:0"], &[1]);
     let to = server.addresses()[0];
     let silent: Vec<TcpStream> = (0..limits::MAX_UNAUTHENTICATED + 8)
@@ -463,7 +463,7 @@ fn silent_connections_are_limited_and_time_out() {
 }
 
 #[test]
-fn binds_unassigned_address_and_reports_address_in_use() {
+fn listen_accepts_unconfigured_address_but_not_one_in_use() {
     let server = start_server(&["127.0.0.2:0", "192.0.2.77:0"], &[1]);
     assert_eq!(server.addresses().len(), 2);
     let taken = server.addresses()[0];

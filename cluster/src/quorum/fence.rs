@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn one_agent_runs_at_a_time_and_retries_are_spaced() {
+    fn fence_agent_runs_never_overlap_and_retries_are_delayed() {
         let query = FenceQuery {
             since_contact: secs(100),
             may_run: true,
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn delayed_node_fences_later_in_every_profile_and_role() {
+    fn node_with_fence_delay_always_fences_after_its_peer() {
         let delay = secs(5);
         for profile in [Profile::FAST, LAN, Profile::VIRTUAL, Profile::WAN] {
             let wait =

@@ -152,7 +152,7 @@ impl FailoverLease {
     /// may name either the old or the new holder. After a delay, the secondary is made to give up
     /// its right to claim the lease, and the lease transfer starts again.
     pub fn restart_after_failed_lease_write(&mut self, now: Moment) {
-        self.begin_return_to_primary(now, &mut Vec::new());
+        self.begin_returning_lease_to_primary(now, &mut Vec::new());
     }
 
     /// Processes an event and returns the actions. For a response from the quorum, the caller may
@@ -194,7 +194,7 @@ impl FailoverLease {
                     // The witness has lost its records, or the record was modified by another
                     // party.
                     Stage::Armed if !record.as_ref().is_some_and(is_current) => {
-                        self.begin_return_to_primary(now, actions)
+                        self.begin_returning_lease_to_primary(now, actions)
                     }
                     Stage::Armed => {}
                     _ => self.on_quorum_reachable(
@@ -207,7 +207,7 @@ impl FailoverLease {
             }
             witness::Reply::Granted { generation } if *generation == self.generation => {
                 if matches!(self.stage, Stage::Registering { .. }) {
-                    self.transfer_to_quorum(now, actions);
+                    self.transfer_lease_to_quorum(now, actions);
                 }
             }
             _ => {
@@ -256,7 +256,7 @@ impl FailoverLease {
                     };
                     self.quorum_queried_at = None;
                 } else {
-                    self.transfer_to_quorum(now, actions);
+                    self.transfer_lease_to_quorum(now, actions);
                 }
             }
             (LeaseMessage::Given(round), Stage::Disarming) if round == self.round => {
@@ -270,14 +270,14 @@ impl FailoverLease {
         }
     }
 
-    fn transfer_to_quorum(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
+    fn transfer_lease_to_quorum(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
         self.registered_at = now;
         actions.push(LeaseAction::Record(LeaseHolder::Quorum));
         self.stage = Stage::Arming;
         self.send_to_peer(now, LeaseMessage::Take(self.round), actions);
     }
 
-    fn begin_return_to_primary(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
+    fn begin_returning_lease_to_primary(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
         self.round += 1;
         self.stage = Stage::Disarming;
         self.send_to_peer(now, LeaseMessage::Give(self.round), actions);
@@ -296,13 +296,13 @@ impl FailoverLease {
                 self.on_quorum_reachable(now, Uuid::nil(), 0, actions)
             }
             Stage::Armed | Stage::Arming if quorum_unreachable && self.kind != QuorumKind::None => {
-                self.begin_return_to_primary(now, actions)
+                self.begin_returning_lease_to_primary(now, actions)
             }
             // The secondary's daemon may have restarted and forgotten the round number, so restart
             // the lease transfer with a new one.
             Stage::Arming if now.saturating_sub(self.registered_at) >= self.arming_timeout => {
                 self.arming_timeout *= 2;
-                self.begin_return_to_primary(now, actions);
+                self.begin_returning_lease_to_primary(now, actions);
             }
             Stage::Registering { .. } if quorum_unreachable => self.stage = Stage::HeldByPrimary,
             _ => {}

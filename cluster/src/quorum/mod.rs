@@ -15,7 +15,8 @@ pub mod witness;
 
 pub use request::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, Granter, LeadDecision,
-    LeadRefusal, LeadRequest, build_witness_generation_update, decide_consent_to_peer_request,
+    LeadRefusal, LeadRequest, build_request_reporting_generation_to_witness,
+    decide_consent_to_peer_request,
 };
 
 use serde::{Deserialize, Serialize};

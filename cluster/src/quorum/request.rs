@@ -98,7 +98,7 @@ enum WitnessResponse {
 ///
 /// It is repeated until the witness grants it, so that a peer whose disk has been rolled back
 /// learns that it is outdated.
-pub fn build_witness_generation_update(
+pub fn build_request_reporting_generation_to_witness(
     by: NodeId,
     replica: &Replica,
 ) -> Option<witness::WitnessRequest> {
@@ -289,7 +289,7 @@ impl LeadRequest {
     /// A tiebreaker keeps no records, so a node that was cut off from it or was paused may already
     /// have been superseded. Once such a node reaches the tiebreaker it can also reach a live peer,
     /// so it waits long enough for the peer to respond.
-    fn is_granted_by_tiebreaker(&self, now: Moment) -> bool {
+    fn tiebreaker_allows_continuing_alone(&self, now: Moment) -> bool {
         let Profile {
             heartbeat_interval,
             degrade,
@@ -374,7 +374,9 @@ impl LeadRequest {
                     reason: "the quorum has already allowed the other node to continue",
                 })
             }
-            (QuorumKind::Tiebreaker, _) if peer_timed_out && self.is_granted_by_tiebreaker(now) => {
+            (QuorumKind::Tiebreaker, _)
+                if peer_timed_out && self.tiebreaker_allows_continuing_alone(now) =>
+            {
                 granted(Granter::Tiebreaker)
             }
             (QuorumKind::None, _) if peer_timed_out && !self.has_peer_refused(now) => {

@@ -78,7 +78,7 @@ fn claim_request(by: u16, lineage: &[u128], next: u128) -> WitnessRequest {
 }
 
 #[test]
-fn witness_grants_only_first_claim_and_is_idempotent() {
+fn witness_lets_only_the_first_requesting_node_continue() {
     let mut witness = registered_witness();
     for changed in [true, false] {
         assert_eq!(
@@ -146,7 +146,7 @@ fn witness_without_records_grants_nothing_until_pair_registers() {
 }
 
 #[test]
-fn registration_overrides_only_the_observed_record_version() {
+fn witness_rejects_registration_with_outdated_record_version() {
     let mut witness = registered_witness();
     witness.handle_request(MODULE, &claim_request(2, &[1], 9));
     assert!(matches!(
@@ -199,7 +199,7 @@ fn start_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequ
 }
 
 #[test]
-fn secondary_lets_suspended_primary_continue_alone() {
+fn secondary_consents_to_primary_continuing_alone() {
     let (mut primary, mut secondary) = in_sync_pair();
     secondary
         .replica
@@ -296,7 +296,7 @@ fn promotion_queries_peer_first_and_waits_for_live_peer() {
 }
 
 #[test]
-fn request_refused_by_witness_waits_for_peer_response() {
+fn node_refused_by_witness_waits_for_peer_before_giving_up() {
     let (mut primary, secondary) = in_sync_pair();
     let mut witness = registered_witness();
     witness.handle_request(MODULE, &claim_request(2, &[1], 3));
@@ -386,7 +386,7 @@ fn promotion_needs_peer_consent_while_peer_holds_lease() {
 }
 
 #[test]
-fn without_quorum_request_is_granted_when_peer_is_silent() {
+fn without_quorum_node_may_continue_when_peer_is_silent() {
     let (mut primary, _) = in_sync_pair();
     let mut request = start_request(QuorumKind::None, &mut primary, 2);
     assert_eq!(
@@ -486,7 +486,7 @@ fn late_tiebreaker_reply_delays_permission_to_continue() {
 /// link returned, the tiebreaker responded to the old primary's new request before the peer became
 /// reachable.
 #[test]
-fn recent_peer_loss_is_distinguished_from_old_one() {
+fn peer_loss_counts_as_recent_only_shortly_after_last_contact() {
     use crate::failover::{Event, Machine, Policy};
     use crate::heartbeat::Presence;
     let mut machine = Machine::new(
@@ -569,7 +569,7 @@ fn run_lease_protocol(
 }
 
 #[test]
-fn lease_is_released_before_it_is_acquired() {
+fn old_holder_releases_failover_lease_before_new_one_acquires_it() {
     let mut witness = Witness::without_records(Uuid::from_u128(5));
     let mut lease = FailoverLease::new(
         QuorumKind::Witness,

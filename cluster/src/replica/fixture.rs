@@ -47,7 +47,7 @@ impl Replica {
     pub(crate) fn sync_from(&mut self, sender: &Replica) {
         self.apply_metadata_change(|identity| {
             identity.begin_receiving(BOOT.into());
-            identity.adopt_history(&sender.to_identity());
+            identity.adopt_history(&sender.to_replica_metadata());
             identity.record_in_sync(Side::Secondary, BOOT.into());
         });
     }
@@ -56,7 +56,7 @@ impl Replica {
     pub(crate) fn simulate_reboot(&mut self, durable: bool) {
         let mut identity = Identity {
             boot_id: PREVIOUS_BOOT.into(),
-            ..self.to_identity()
+            ..self.to_replica_metadata()
         };
         if durable && identity.state == ReplicaState::in_sync(Side::Primary) {
             identity.state = ReplicaState::in_sync(Side::DiskPrimary);
@@ -65,7 +65,7 @@ impl Replica {
     }
 
     fn apply_metadata_change<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
-        let mut identity = self.to_identity();
+        let mut identity = self.to_replica_metadata();
         let result = change(&mut identity);
         *self = Replica::from_identity(&identity, BOOT, false);
         result
@@ -73,7 +73,7 @@ impl Replica {
 
     /// Builds the durable replica metadata (an `Identity`) that corresponds to this `Replica`
     /// summary.
-    fn to_identity(&self) -> Identity {
+    fn to_replica_metadata(&self) -> Identity {
         let activity = match self.role {
             _ if self.alone => Activity::Alone(Origin::Complete),
             role if self.clean => Activity::Clean(role),

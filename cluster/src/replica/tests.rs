@@ -55,7 +55,7 @@ fn last_primary_wins_when_in_sync() {
 }
 
 #[test]
-fn node_with_intact_page_cache_wins() {
+fn election_prefers_node_that_kept_its_page_cache() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     primary.simulate_reboot(false);
     assert_election(&primary, &secondary, false, Election::Peer);
@@ -74,7 +74,7 @@ fn power_cut_loses_nothing_with_disk_acks() {
 /// Regression test from the simulator: with `ack = "disk"`, a primary whose disk was rolled back to
 /// a snapshot was elected over a complete secondary.
 #[test]
-fn node_that_did_not_reboot_wins() {
+fn election_prefers_node_that_did_not_reboot() {
     let (mut primary, secondary) = create_in_sync_pair();
     primary.simulate_reboot(true);
     assert_election(&primary, &secondary, false, Election::Peer);
@@ -98,7 +98,7 @@ fn outdated_secondary_can_win_until_peer_starts_new_generation() {
 }
 
 #[test]
-fn degraded_primary_wins_over_consenting_secondary() {
+fn election_prefers_primary_that_continued_alone() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     let next = primary.record_intended_generation(generation_id(2));
     secondary.consent_to_generation(next);
@@ -111,7 +111,7 @@ fn degraded_primary_wins_over_consenting_secondary() {
 }
 
 #[test]
-fn election_ignores_consent_to_unstarted_generation() {
+fn node_is_electable_if_generation_it_consented_to_never_started() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     let next = primary.record_intended_generation(generation_id(2));
     secondary.consent_to_generation(next);
@@ -195,7 +195,7 @@ fn abandoned_promotion_does_not_count_as_split_brain() {
 }
 
 #[test]
-fn pending_promotion_intent_is_not_replaced() {
+fn second_promotion_attempt_reuses_pending_generation() {
     let (mut primary, _) = create_in_sync_pair();
     let first = primary.record_intended_generation(generation_id(2));
     assert_eq!(primary.record_intended_generation(generation_id(3)), first);
@@ -230,7 +230,7 @@ fn node_with_peer_consent_wins_until_it_abandons_promotion() {
 
 const BOOT: &str = "boot";
 
-fn replica_state_from_identity(identity: &Identity) -> Replica {
+fn replica_state_from_metadata(identity: &Identity) -> Replica {
     Replica::from_identity(identity, BOOT, false)
 }
 
@@ -252,7 +252,7 @@ fn power_cut_while_in_sync_is_detected() {
         "a degraded primary has no peer with more data"
     );
     identity.begin_mirroring(Side::Primary, BOOT.into());
-    assert!(replica_state_from_identity(&identity).has_all_acked_writes);
+    assert!(replica_state_from_metadata(&identity).has_all_acked_writes);
     assert!(!Replica::from_identity(&identity, "other", false).has_all_acked_writes);
     assert!(
         !Replica::from_identity(&identity, "other", true).has_all_acked_writes,

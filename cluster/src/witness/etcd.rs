@@ -155,7 +155,8 @@ impl EtcdStore {
             std::slice::from_ref(&module)
         };
         loop {
-            let (metadata, stored) = self.read_state_and_reinitialize_if_invalid(sets, deadline)?;
+            let (metadata, stored) =
+                self.read_records_and_reset_if_etcd_was_restored(sets, deadline)?;
             let mut records = BTreeMap::new();
             for (set, stored) in sets.iter().zip(&stored[1..]) {
                 let entry: Option<EtcdEntry> = stored.decode()?;
@@ -221,7 +222,8 @@ impl EtcdStore {
         previous: Option<u64>,
     ) -> Result<u64, CallError> {
         let deadline = Instant::now() + COUNTER_TIMEOUT;
-        let (mut metadata, stored) = self.read_state_and_reinitialize_if_invalid(&[], deadline)?;
+        let (mut metadata, stored) =
+            self.read_records_and_reset_if_etcd_was_restored(&[], deadline)?;
         if previous.is_none_or(|previous| previous == metadata.count) {
             let next = StoreMetadata {
                 count: metadata.count.saturating_add(1),
@@ -248,7 +250,7 @@ impl EtcdStore {
     /// Reads the store metadata and the records of `sets`. If the metadata is missing or shows that
     /// etcd was restored, first begins a new incarnation, which invalidates all earlier records.
     /// Returns the metadata and the raw values: that of the metadata, then those of `sets`.
-    fn read_state_and_reinitialize_if_invalid(
+    fn read_records_and_reset_if_etcd_was_restored(
         &self,
         sets: &[Uuid],
         deadline: Instant,

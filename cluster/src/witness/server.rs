@@ -264,7 +264,9 @@ impl VoteHandler {
                 witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
             ),
             MessageKind::Response | MessageKind::Pong => {
-                return Err(SecureError::Malformed("the client sent a response, not a request"));
+                return Err(SecureError::Malformed(
+                    "the client sent a response, not a request",
+                ));
             }
         };
         secure.send(

@@ -127,7 +127,7 @@ fn register_pair(client: &WitnessClient) {
 }
 
 #[test]
-fn granted_claim_survives_witness_restart() {
+fn witness_remembers_its_decision_after_restart() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
     register_pair(&dirs.create_client(&server, "one"));
@@ -149,7 +149,7 @@ fn granted_claim_survives_witness_restart() {
 }
 
 #[test]
-fn only_one_concurrent_claim_is_granted() {
+fn witness_grants_only_one_of_concurrent_takeover_requests() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
     register_pair(&dirs.create_client(&server, "one"));
@@ -263,7 +263,7 @@ fn record_with_newer_schema_is_not_modified() {
 }
 
 #[test]
-fn key_is_limited_to_its_own_cluster() {
+fn witness_key_gives_access_only_to_its_own_cluster() {
     let dirs = WitnessDirs::new(&["one", "two"]);
     let server = dirs.start_witness();
     let (one, two) = (
@@ -362,7 +362,7 @@ fn keys_are_added_rotated_and_removed_without_restart() {
 }
 
 #[test]
-fn claim_is_not_granted_if_write_fails() {
+fn witness_grants_nothing_if_it_cannot_write_its_state_file() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
     let client = dirs.create_client(&server, "one");

@@ -180,7 +180,7 @@ impl RegionKey {
 
 /// Returns the regions that cover `len` bytes at `offset`: the affected extents, or the entire
 /// content if there are too many.
-pub fn covering_extent_keys(
+pub fn region_keys_for_byte_range(
     object: ObjectId,
     offset: u64,
     len: u64,

@@ -329,7 +329,7 @@ impl ActivityLog {
             .max(highest_id.0);
         let resynced = std::mem::take(&mut core.resynced);
         core.set
-            .retire_coarse_regions(epoch, resynced, &mut &self.index);
+            .deactivate_coarse_regions(epoch, resynced, &mut &self.index);
         self.open_ops.advance_epoch();
         core.draining = Some((epoch, ObjectId(high_water)));
         self.record_finished_epoch_max_seq(&mut core);
@@ -337,7 +337,7 @@ impl ActivityLog {
 
     /// Returns true if every operation of the previous epoch (checkpoint interval) has its sequence
     /// number. Flushing all operations numbered so far then makes that whole epoch durable.
-    pub fn is_epoch_drained(&self) -> bool {
+    pub fn are_previous_epoch_ops_finished(&self) -> bool {
         let mut core = self.core.lock();
         self.record_finished_epoch_max_seq(&mut core);
         core.draining.is_none()
@@ -366,7 +366,7 @@ impl ActivityLog {
             .current_epoch()
             .saturating_sub(limits::ACTIVITY_LOG_IDLE_CUTS);
         core.set
-            .clear_stable_regions(stable_epoch, idle, &mut &self.index);
+            .clear_regions_flushed_on_both_nodes(stable_epoch, idle, &mut &self.index);
         self.flush_all(core)
     }
 
@@ -469,7 +469,7 @@ impl ActivityLog {
             return Err(io::Error::other("the activity log is closed"));
         }
         let mut required_ticket = 0;
-        for key in keys.filter(|key| !op.is_above_high_water(key.object_id_range().0)) {
+        for key in keys.filter(|key| !op.is_above_id_high_water_mark(key.object_id_range().0)) {
             core.set.reset_burst_detection();
             required_ticket = core
                 .set
@@ -504,7 +504,7 @@ impl ActivityLog {
             let marked = core
                 .set
                 .mark_region_dirty(key, epoch, stable_epoch, &mut &self.index);
-            self.index_region_if_on_disk(&core, marked);
+            self.activate_region_if_mark_is_on_disk(&core, marked);
             required_ticket = marked.ticket.max(required_ticket);
         }
         self.wait_until_durable(core, required_ticket)
@@ -513,7 +513,7 @@ impl ActivityLog {
     /// Adds a region to the index of active regions if its dirty mark is already on disk, so that
     /// later operations need not lock the slot table. This happens, for example, when a region that
     /// was about to be cleared is marked again.
-    fn index_region_if_on_disk(&self, core: &Core, marked: MarkedRegion) {
+    fn activate_region_if_mark_is_on_disk(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
             self.index
                 .insert_persisted_region(marked.key, marked.last_used);
@@ -578,7 +578,10 @@ impl ActivityLog {
         core.high_water_written = high_water;
         for change in changes {
             core.written += 1;
-            if let Some(last) = core.set.last_use_if_slot_unchanged(change, core.written) {
+            if let Some(last) = core
+                .set
+                .last_used_epoch_if_region_still_in_slot(change, core.written)
+            {
                 self.index.insert_persisted_region(change.key, last);
             }
         }
@@ -625,11 +628,13 @@ pub struct LoggedOp<'a> {
 impl LoggedOp<'_> {
     /// Durably marks `len` bytes of a file's content at `offset` as dirty.
     pub fn mark_extent_dirty(&self, object: ObjectId, offset: u64, len: u64) -> io::Result<()> {
-        if self.is_above_high_water(object) {
+        if self.is_above_id_high_water_mark(object) {
             return Ok(());
         }
-        self.activity_log
-            .mark_dirty_durably(key::covering_extent_keys(object, offset, len), self.epoch)
+        self.activity_log.mark_dirty_durably(
+            key::region_keys_for_byte_range(object, offset, len),
+            self.epoch,
+        )
     }
 
     /// Durably marks the entries of a directory as dirty.
@@ -645,13 +650,13 @@ impl LoggedOp<'_> {
     /// Durably marks all of `keys` as dirty, sharing one flush.
     pub fn mark_regions_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
         self.activity_log.mark_dirty_durably(
-            keys.filter(|key| !self.is_above_high_water(key.object_id_range().0)),
+            keys.filter(|key| !self.is_above_id_high_water_mark(key.object_id_range().0)),
             self.epoch,
         )
     }
 
     fn mark_object_dirty(&self, aspect: Aspect, object: ObjectId) -> io::Result<()> {
-        if self.is_above_high_water(object) {
+        if self.is_above_id_high_water_mark(object) {
             return Ok(());
         }
         self.activity_log.mark_dirty_durably(
@@ -660,7 +665,7 @@ impl LoggedOp<'_> {
         )
     }
 
-    fn is_above_high_water(&self, object: ObjectId) -> bool {
+    fn is_above_id_high_water_mark(&self, object: ObjectId) -> bool {
         object.0 > self.activity_log.published_high_water.load(SeqCst)
     }
 

@@ -136,7 +136,7 @@ impl SlotTable {
         let mut key = key;
         let mut counted = false;
         loop {
-            if let Some(slot) = self.find_covering_slot(key) {
+            if let Some(slot) = self.find_slot_containing_region(key) {
                 return self.record_use(slot, epoch);
             }
             if !counted {
@@ -149,7 +149,7 @@ impl SlotTable {
             }
             if let Some(slot) = self.allocate_slot(stable_epoch, active) {
                 self.store_in_slot(slot, key, epoch);
-                self.premark_following_files(key, epoch);
+                self.mark_following_files_dirty_in_advance(key, epoch);
                 return self.record_use(slot, epoch);
             }
             self.coarsen_regions(epoch, active);
@@ -166,7 +166,7 @@ impl SlotTable {
         }
     }
 
-    fn find_covering_slot(&self, key: RegionKey) -> Option<u32> {
+    fn find_slot_containing_region(&self, key: RegionKey) -> Option<u32> {
         let above = Level::COARSER
             .iter()
             .filter(|l| **l > key.level())
@@ -274,7 +274,7 @@ impl SlotTable {
     /// Marks the next files dirty in advance when files are written in creation order, so that one
     /// flush covers several. Only first extents are marked, which limits needless resync reads, and
     /// only while enough slots are free.
-    fn premark_following_files(&mut self, key: RegionKey, epoch: Epoch) {
+    fn mark_following_files_dirty_in_advance(&mut self, key: RegionKey, epoch: Epoch) {
         let Some(object) = key.object_if_first_extent() else {
             return;
         };
@@ -298,14 +298,14 @@ impl SlotTable {
             self.sequential_run.0 = ObjectId(last);
             self.mark_first_extents_dirty(object.0 + 1..=last, epoch);
         } else {
-            self.premark_neighbouring_files(object, epoch);
+            self.mark_neighbouring_files_dirty_in_advance(object, epoch);
         }
     }
 
     /// Marks the first extent of every file in a range of neighbouring object IDs as dirty once
     /// enough files in that range have been written, in any order, because the others are likely to
     /// follow.
-    fn premark_neighbouring_files(&mut self, object: ObjectId, epoch: Epoch) {
+    fn mark_neighbouring_files_dirty_in_advance(&mut self, object: ObjectId, epoch: Epoch) {
         let first = object.0 - object.0 % limits::ACTIVITY_LOG_NEIGHBOURS;
         let count = self.neighbour_counts.entry(first).or_default();
         *count += 1;
@@ -320,7 +320,7 @@ impl SlotTable {
 
     fn mark_first_extents_dirty(&mut self, objects: std::ops::RangeInclusive<u64>, epoch: Epoch) {
         for key in objects.map(|id| RegionKey::for_extent(ObjectId(id), 0)) {
-            if self.find_covering_slot(key).is_some() || self.retiring.contains_key(&key) {
+            if self.find_slot_containing_region(key).is_some() || self.retiring.contains_key(&key) {
                 continue;
             }
             if self.free.len() <= self.slots.len() / 8 {
@@ -413,7 +413,7 @@ impl SlotTable {
     /// Retires coarse regions at the end of `epoch`, so that new operations no longer rely on them.
     /// Objects that remain in use then get finer regions, and the coarse ones can eventually be
     /// cleared. `all` retires every region, which is used after a resync.
-    pub fn retire_coarse_regions(
+    pub fn deactivate_coarse_regions(
         &mut self,
         epoch: Epoch,
         all: bool,
@@ -443,7 +443,7 @@ impl SlotTable {
 
     /// Frees regions whose operations are all flushed on both nodes, if they are waiting to be
     /// freed (retiring) or have been unused since `idle_epoch`.
-    pub fn clear_stable_regions(
+    pub fn clear_regions_flushed_on_both_nodes(
         &mut self,
         stable_epoch: Epoch,
         idle_epoch: Epoch,
@@ -486,7 +486,11 @@ impl SlotTable {
 
     /// Returns the epoch in which the region stored by slot change number `ticket` was last used,
     /// or `None` if the region has since been freed or replaced, or is waiting to be freed.
-    pub fn last_use_if_slot_unchanged(&self, change: SlotChange, ticket: Ticket) -> Option<Epoch> {
+    pub fn last_used_epoch_if_region_still_in_slot(
+        &self,
+        change: SlotChange,
+        ticket: Ticket,
+    ) -> Option<Epoch> {
         let slot = self.slots[change.slot as usize];
         let is_current =
             !change.key.is_empty_slot() && slot.key == change.key && slot.ticket == ticket;
@@ -558,7 +562,7 @@ impl DirtySet {
 
     /// Makes all objects with an ID above `high_water` dirty, by lowering the ID high-water mark if
     /// necessary.
-    pub fn with_dirty_above(mut self, high_water: ObjectId) -> DirtySet {
+    pub fn with_objects_dirty_above_id(mut self, high_water: ObjectId) -> DirtySet {
         self.id_high_water = self.id_high_water.min(high_water);
         self
     }

@@ -124,9 +124,9 @@ impl ReplicatedDir {
         length: usize,
     ) -> Option<usize> {
         match resync_epoch {
-            Some(epoch) if !self.can_replicate_data(id, epoch) => {
-                self.cursors.count_bytes_before_cursor(id, offset, length)
-            }
+            Some(epoch) if !self.can_replicate_data(id, epoch) => self
+                .cursors
+                .count_bytes_before_resync_position(id, offset, length),
             _ => Some(length),
         }
     }

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn rewind_works_after_first_read_at_end() {
+    fn directory_can_be_rewound_after_first_read_was_at_its_end() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
         let volume = open_replicated_dir(temp.path());

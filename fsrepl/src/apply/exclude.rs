@@ -216,7 +216,7 @@ mod tests {
     /// `has_same_exclusions`, which matches patterns segment by segment, must agree with matching
     /// whole paths against the globs.
     #[test]
-    fn equivalent_directories_have_same_exclusions() {
+    fn has_same_exclusions_agrees_with_full_path_matching() {
         let patterns = [
             "/cache/**",
             "/**/*.tmp",

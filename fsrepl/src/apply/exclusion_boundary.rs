@@ -79,14 +79,14 @@ impl ReplicatedDir {
     pub(super) fn stop_replicating_if_fully_excluded(&self, id: ObjectId) {
         let objects = &self.objects;
         while !objects.table.is_excluded(id) {
-            let crossed = objects.excluded_names.exclusion_check_version();
+            let crossed = objects.excluded_names.replicated_name_change_count();
             if !self.has_only_excluded_names(id) {
                 return;
             }
             // The file may be gaining a replicated name concurrently, so retry if any object has
             // gained one since the names were checked.
             objects.table.mark_excluded_if(id, || {
-                objects.excluded_names.exclusion_check_version() == crossed
+                objects.excluded_names.replicated_name_change_count() == crossed
             });
         }
     }
@@ -152,7 +152,10 @@ impl ReplicatedDir {
     /// Returns the regions to mark dirty for a file that moves from an excluded to a replicated
     /// name, and whether its transfer must be deferred to a resync. It is deferred if the file
     /// exceeds `MAX_STAGED_RENAME_BYTES`.
-    pub(super) fn plan_newly_included_transfer(&self, id: ObjectId) -> Sys<(Vec<RegionKey>, bool)> {
+    pub(super) fn plan_transfer_of_formerly_excluded_file(
+        &self,
+        id: ObjectId,
+    ) -> Sys<(Vec<RegionKey>, bool)> {
         let stat = self.objects.stat(id)?;
         let keys = vec![
             RegionKey::for_object(Aspect::Content, id),
@@ -167,7 +170,7 @@ impl ReplicatedDir {
 
     /// Determines how a rename crosses the exclusion boundary. Returns `None` if it does not. The
     /// caller holds the locks of the objects involved.
-    pub(super) fn classify_boundary_crossing(
+    pub(super) fn classify_rename_across_exclusion(
         &self,
         from: EntryRef<'_>,
         to: EntryRef<'_>,
@@ -206,7 +209,8 @@ impl ReplicatedDir {
                 (true, true) => {}
                 (true, false) if is_file(found) => {
                     if self.objects.table.is_excluded(found.0) {
-                        let (keys, needs_resync) = self.plan_newly_included_transfer(found.0)?;
+                        let (keys, needs_resync) =
+                            self.plan_transfer_of_formerly_excluded_file(found.0)?;
                         crossing.dirty_keys.extend(keys);
                         crossing.needs_resync |= needs_resync;
                     }
@@ -312,9 +316,9 @@ impl ReplicatedDir {
             self.defer_to_resync(done)
         } else {
             match (crossing.excluded, exchanged) {
-                ((true, false), _) => self.send_newly_included_file(moved, &body.to, done),
+                ((true, false), _) => self.send_formerly_excluded_file(moved, &body.to, done),
                 ((false, true), Some(other)) => {
-                    self.send_newly_included_file(other, &body.from, done)
+                    self.send_formerly_excluded_file(other, &body.from, done)
                 }
                 ((false, true), None) => self.send_unlink_of_excluded_file(moved, &body.from, done),
                 _ => self.submit_op(true, done, |_| None),
@@ -346,8 +350,8 @@ impl ReplicatedDir {
         at: &Name,
         done: Completion,
     ) -> Seq {
-        match self.plan_newly_included_transfer(found.0) {
-            Ok((_, false)) => self.send_newly_included_file(found, at, done),
+        match self.plan_transfer_of_formerly_excluded_file(found.0) {
+            Ok((_, false)) => self.send_formerly_excluded_file(found, at, done),
             _ => {
                 self.mark_replicated(found.0);
                 self.defer_to_resync(done)
@@ -401,7 +405,7 @@ impl ReplicatedDir {
 
     /// Replicates a file that comes from an excluded name and now has the replicated name `at`. Any
     /// file that had that name is replaced.
-    pub(super) fn send_newly_included_file(
+    pub(super) fn send_formerly_excluded_file(
         &self,
         found: &ObjectStat,
         at: &Name,
@@ -414,17 +418,17 @@ impl ReplicatedDir {
             return self.send_new_object(id, at, done);
         }
         self.send_if_in_sync(&|| Op::new(kind::LINK, id).with_body(&staging_name(id)));
-        self.rename_staged_into_place((id, &found.1), at, false, done)
+        self.rename_secondary_temp_copy_into_place((id, &found.1), at, false, done)
     }
 
     /// Sends an object that the secondary does not have and names it `at`. The caller holds the
     /// locks of the object and the directory.
     pub(super) fn send_new_object(&self, id: ObjectId, at: &Name, done: Completion) -> Seq {
         match self
-            .copy_to_secondary_staging(id)
+            .send_temp_copy_to_secondary(id)
             .and_then(|()| self.objects.stat(id))
         {
-            Ok(stat) => self.rename_staged_into_place((id, &stat), at, true, done),
+            Ok(stat) => self.rename_secondary_temp_copy_into_place((id, &stat), at, true, done),
             Err(err) => {
                 tracing::warn!(
                     %id,

@@ -293,7 +293,7 @@ impl ReplicatedDir {
         self.objects.check_ctime(&*object)?;
         tracked.mark_entries_dirty(parent)?;
         if !is_excluded && self.objects.table.is_excluded(id) {
-            tracked.mark_regions_dirty(&self.plan_newly_included_transfer(id)?.0)?;
+            tracked.mark_regions_dirty(&self.plan_transfer_of_formerly_excluded_file(id)?.0)?;
         }
         credentials::switch_to_root();
         rustix::fs::linkat(
@@ -453,7 +453,7 @@ impl ReplicatedDir {
             moved.0,
             replaced.map_or(moved.0, |(id, _)| id),
         ]);
-        let crossing = match self.classify_boundary_crossing(
+        let crossing = match self.classify_rename_across_exclusion(
             from,
             to,
             &moved,

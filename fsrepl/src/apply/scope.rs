@@ -273,7 +273,7 @@ impl Cursors {
 
     /// Returns how many bytes of a write lie before the resync cursor and must be replicated, or
     /// `None` if none do.
-    pub fn count_bytes_before_cursor(
+    pub fn count_bytes_before_resync_position(
         &self,
         id: ObjectId,
         offset: u64,

@@ -23,7 +23,7 @@ use std::cell::Cell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-/// The result of [`ReplicatedDir::send_staged_chunk`].
+/// The result of [`ReplicatedDir::send_temp_copy_chunk`].
 pub(super) enum Chunk {
     /// A chunk was sent; the next one starts at this offset.
     Sent(u64),
@@ -56,15 +56,15 @@ impl ReplicatedDir {
 
     /// Copies a whole object into the secondary's staging directory, if the pair is in sync. The
     /// caller holds the object's lock.
-    pub(super) fn copy_to_secondary_staging(&self, id: ObjectId) -> Sys<()> {
-        if !self.create_staged_object(id, || ())? {
+    pub(super) fn send_temp_copy_to_secondary(&self, id: ObjectId) -> Sys<()> {
+        if !self.create_temp_copy_on_secondary(id, || ())? {
             return Ok(());
         }
         let (mut offset, mut buffer) = (0, Vec::new());
         loop {
-            match self.send_staged_chunk(id, offset, &mut buffer)? {
+            match self.send_temp_copy_chunk(id, offset, &mut buffer)? {
                 Chunk::Sent(next) => offset = next,
-                Chunk::End => return self.send_staged_attributes(id),
+                Chunk::End => return self.send_temp_copy_attributes(id),
                 Chunk::Aborted => return Ok(()),
             }
         }
@@ -72,7 +72,11 @@ impl ReplicatedDir {
 
     /// Creates the empty object in the secondary's staging directory and calls `on_send` under the
     /// stream lock. Returns false if the pair is not in sync. The caller holds the object's lock.
-    pub(super) fn create_staged_object(&self, id: ObjectId, on_send: impl Fn()) -> Sys<bool> {
+    pub(super) fn create_temp_copy_on_secondary(
+        &self,
+        id: ObjectId,
+        on_send: impl Fn(),
+    ) -> Sys<bool> {
         let (stat, staged) = (self.objects.stat(id)?, staging_name(id));
         let target = (Kind::from_mode(stat.st_mode) == Kind::Symlink)
             .then(|| self.readlink(id))
@@ -95,7 +99,7 @@ impl ReplicatedDir {
 
     /// Sends the first data at or after `offset`, at most [`FUSE_MAX_WRITE`] bytes. Holes are
     /// skipped. The caller holds the object's lock.
-    pub(super) fn send_staged_chunk(
+    pub(super) fn send_temp_copy_chunk(
         &self,
         id: ObjectId,
         offset: u64,
@@ -128,7 +132,7 @@ impl ReplicatedDir {
 
     /// Completes the secondary's temporary copy with size, times, extended attributes and inode
     /// flags. The caller holds the object's lock.
-    pub(super) fn send_staged_attributes(&self, id: ObjectId) -> Sys<()> {
+    pub(super) fn send_temp_copy_attributes(&self, id: ObjectId) -> Sys<()> {
         let stat = self.objects.stat(id)?;
         let is_file = Kind::from_mode(stat.st_mode) == Kind::File;
         // Send the size before the extended attributes, because changing it removes
@@ -191,7 +195,7 @@ impl ReplicatedDir {
     /// Renames an object from the secondary's staging directory to `destination`, replacing any
     /// file of that name. `is_new` means that the secondary did not have the object before this
     /// copy was sent. The caller holds the locks of the object and the directory.
-    pub(super) fn rename_staged_into_place(
+    pub(super) fn rename_secondary_temp_copy_into_place(
         &self,
         (id, stat): (ObjectId, &Stat),
         destination: &Name,
@@ -214,7 +218,7 @@ impl ReplicatedDir {
         self.submit_op(false, done, |resync_epoch| match resync_epoch {
             None => Some(Op::new(kind::RENAME, id).with_body(&body)),
             Some(epoch) => {
-                self.build_resync_link_op_for_whole_file(epoch, (id, stat), destination, is_new)
+                self.build_op_to_name_new_file_during_resync(epoch, (id, stat), destination, is_new)
             }
         })
     }
@@ -222,7 +226,7 @@ impl ReplicatedDir {
     /// Returns the PLACE operation, if one is needed, that gives the file its name on the secondary
     /// during the resync of session `epoch`. During a resync, no temporary copy is sent, because
     /// the resync transfers the content.
-    pub(super) fn build_resync_link_op_for_whole_file(
+    pub(super) fn build_op_to_name_new_file_during_resync(
         &self,
         epoch: u32,
         (id, stat): (ObjectId, &Stat),

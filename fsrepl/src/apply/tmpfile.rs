@@ -65,12 +65,12 @@ impl ReplicatedDir {
             return done(Err(Errno::PERM));
         }
         if self.is_excluded_entry((parent, name)) == Ok(false)
-            && self.copy_tmpfile_to_secondary_staging(id) != Ok(true)
+            && self.send_unnamed_file_to_secondary(id) != Ok(true)
         {
             // The temporary copy on the secondary is incomplete, so discard it. A read error need
-            // not be reported here: it is reported when `send_first_link` sends the file again.
+            // not be reported here: it is reported when `replicate_first_link_of_tmpfile` sends the file again.
             let _guard = self.objects.locks.lock_one(id);
-            self.discard_staged_copy(id);
+            self.discard_secondary_temp_copy(id);
         }
         let _guard = self.objects.locks.lock_many(&[id, parent]);
         let tracked = self.begin_op();
@@ -78,14 +78,14 @@ impl ReplicatedDir {
             Ok(linked) => linked,
             Err(err) => {
                 tracked.report_failure(err);
-                self.discard_staged_copy(id);
+                self.discard_secondary_temp_copy(id);
                 return done(Err(err));
             }
         };
         let done: Completion = Box::new(move |result| done(result.map(|()| (id, stat))));
         let done = self.flush_if_disk_ack_mode(&dir, done);
         let seq = if is_excluded {
-            self.discard_staged_copy(id);
+            self.discard_secondary_temp_copy(id);
             let seq = self.send_dir_mtime(true, parent, &dir);
             done(Ok(()));
             seq
@@ -95,7 +95,7 @@ impl ReplicatedDir {
                 name: name_to_bytes(name),
                 parent_mtime: self.read_dir_mtime(&dir),
             };
-            self.send_first_link((id, &stat), &destination, done)
+            self.replicate_first_link_of_tmpfile((id, &stat), &destination, done)
         };
         tracked.finish(seq);
     }
@@ -106,22 +106,22 @@ impl ReplicatedDir {
     /// The object's lock is shared with unrelated objects, so it is released between chunks.
     /// Changes in between, such as the writeback of a mapping, are replicated because the file is
     /// in [`super::ResyncState::staged`].
-    fn copy_tmpfile_to_secondary_staging(&self, id: ObjectId) -> Sys<bool> {
+    fn send_unnamed_file_to_secondary(&self, id: ObjectId) -> Sys<bool> {
         {
             let _guard = self.objects.locks.lock_one(id);
-            self.create_staged_object(id, || {
+            self.create_temp_copy_on_secondary(id, || {
                 self.resync_state.staged.lock().insert(id);
             })?;
         }
         let (mut offset, mut buffer) = (0, Vec::new());
         loop {
             let guard = self.objects.locks.lock_one(id);
-            if !self.has_staged_copy(id) {
+            if !self.secondary_has_temp_copy(id) {
                 return Ok(false);
             }
-            match self.send_staged_chunk(id, offset, &mut buffer)? {
+            match self.send_temp_copy_chunk(id, offset, &mut buffer)? {
                 Chunk::Sent(next) => offset = next,
-                Chunk::End => return self.send_staged_attributes(id).map(|()| true),
+                Chunk::End => return self.send_temp_copy_attributes(id).map(|()| true),
                 Chunk::Aborted => return Ok(false),
             }
             drop(guard);
@@ -131,13 +131,13 @@ impl ReplicatedDir {
 
     /// Returns true if the secondary of the current session has a temporary copy of this unnamed
     /// file in its staging directory.
-    pub(super) fn has_staged_copy(&self, id: ObjectId) -> bool {
+    pub(super) fn secondary_has_temp_copy(&self, id: ObjectId) -> bool {
         self.resync_state.staged.lock().contains(&id)
     }
 
     /// Removes the unnamed file's temporary copy from the secondary, if there is one. The caller
     /// holds the object's lock.
-    fn discard_staged_copy(&self, id: ObjectId) {
+    fn discard_secondary_temp_copy(&self, id: ObjectId) {
         let was_staged = self.resync_state.staged.lock().remove(&id);
         if was_staged {
             self.send_if_in_sync(&|| Op::new(kind::UNLINK, id).with_body(&staging_name(id)));
@@ -159,7 +159,7 @@ impl ReplicatedDir {
         let (path, is_excluded) = (to_cstring(name)?, self.is_excluded_entry((parent, name))?);
         tracked.mark_entries_dirty(parent)?;
         if !is_excluded {
-            tracked.mark_regions_dirty(&self.plan_newly_included_transfer(id)?.0)?;
+            tracked.mark_regions_dirty(&self.plan_transfer_of_formerly_excluded_file(id)?.0)?;
         }
         credentials::switch_to_root();
         self.objects.link_orphan(id, parent, is_excluded, || {
@@ -175,7 +175,7 @@ impl ReplicatedDir {
     /// Replicates the first link of an `O_TMPFILE` file. The caller holds the locks of the file and
     /// the directory and has marked both dirty in the activity log, so a resync that starts from
     /// here on cannot complete before this returns.
-    fn send_first_link(
+    fn replicate_first_link_of_tmpfile(
         &self,
         (id, stat): (ObjectId, &Stat),
         destination: &Name,
@@ -183,19 +183,27 @@ impl ReplicatedDir {
     ) -> Seq {
         let was_staged = self.resync_state.staged.lock().remove(&id);
         if was_staged {
-            return self.rename_staged_into_place((id, stat), destination, true, done);
+            return self.rename_secondary_temp_copy_into_place((id, stat), destination, true, done);
         }
         let in_sync = Cell::new(false);
         self.submit_op(false, Box::new(|_| ()), |resync_epoch| {
             in_sync.set(resync_epoch.is_none());
-            self.build_resync_link_op_for_whole_file(resync_epoch?, (id, stat), destination, true)
+            self.build_op_to_name_new_file_during_resync(
+                resync_epoch?,
+                (id, stat),
+                destination,
+                true,
+            )
         });
         if !in_sync.get() {
             return self.submit_op(false, done, |_| None);
         }
         // The pair is in sync but the secondary has no temporary copy of the file: a resync
         // completed after the attempt to send one, or that attempt failed.
-        if matches!(self.plan_newly_included_transfer(id), Ok((_, false))) {
+        if matches!(
+            self.plan_transfer_of_formerly_excluded_file(id),
+            Ok((_, false))
+        ) {
             self.send_new_object(id, destination, done)
         } else {
             self.defer_to_resync(done)

@@ -218,7 +218,7 @@ impl ReplicatedDir {
     /// and is not being copied to the secondary in preparation for its first link.
     pub(crate) fn is_unreplicated(&self, id: ObjectId) -> bool {
         self.objects.table.is_excluded(id)
-            || self.objects.is_orphan(id) && !self.has_staged_copy(id)
+            || self.objects.is_orphan(id) && !self.secondary_has_temp_copy(id)
     }
 
     /// Returns true if `name` in `parent` is excluded from replication, whether or not it exists.

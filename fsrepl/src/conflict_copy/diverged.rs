@@ -279,7 +279,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
     use uuid::Uuid;
 
-    fn sample_provenance(generation: Uuid) -> Provenance<'static> {
+    fn example_conflict_copy_origin(generation: Uuid) -> Provenance<'static> {
         Provenance {
             generation,
             session: None,
@@ -347,7 +347,7 @@ mod tests {
             &objects,
             &meta_dir,
             (&dirty, &Exclude::default()),
-            sample_provenance(generation),
+            example_conflict_copy_origin(generation),
             budget,
         )
         .unwrap()
@@ -405,7 +405,7 @@ mod tests {
         let one_file = DirtySet::new([RegionKey::for_extent(ids[1], 0)], ids[1]);
         for dirty in [one_file, DirtySet::everything()] {
             let selection = (&dirty, &Exclude::default());
-            let provenance = sample_provenance(Uuid::new_v4());
+            let provenance = example_conflict_copy_origin(Uuid::new_v4());
             let manifest = save_changes_as_conflict_copy(
                 &objects,
                 &meta_dir,
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn exceeding_budget_fails_and_removes_partial_copy() {
+    fn exceeding_space_limit_fails_and_removes_partial_copy() {
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path();
         fs::create_dir_all(root.join(META_DIR)).unwrap();
@@ -435,7 +435,7 @@ mod tests {
             &objects,
             &meta_dir,
             (&dirty, &Exclude::default()),
-            sample_provenance(Uuid::new_v4()),
+            example_conflict_copy_origin(Uuid::new_v4()),
             Budget::with_limit(4096),
         )
         .unwrap_err();
@@ -462,7 +462,7 @@ mod tests {
                 &objects,
                 &meta_dir,
                 (&clean, &Exclude::default()),
-                sample_provenance(Uuid::new_v4()),
+                example_conflict_copy_origin(Uuid::new_v4()),
                 Budget::with_limit(1 << 20)
             )
             .unwrap(),
@@ -472,7 +472,7 @@ mod tests {
             &objects,
             &meta_dir,
             (&DirtySet::everything(), &Exclude::default()),
-            sample_provenance(Uuid::new_v4()),
+            example_conflict_copy_origin(Uuid::new_v4()),
             Budget::with_limit(1 << 20),
         )
         .unwrap()

@@ -24,8 +24,8 @@ pub use diverged::{
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;
 pub use unrelated::{
-    LOST_FOUND, complete_moved_copy_manifests, has_recovered_files, measure_tree,
-    move_into_conflict_copy, record_conflict_copy_intent,
+    LOST_FOUND, count_moved_files_and_update_manifests, has_files_in_lost_and_found, measure_tree,
+    move_into_conflict_copy, record_pending_move_to_conflict_copy,
 };
 
 pub(crate) use unrelated::walk_tree;

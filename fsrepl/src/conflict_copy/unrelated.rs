@@ -33,7 +33,7 @@ use uuid::Uuid;
 pub const LOST_FOUND: &CStr = c"lost+found";
 
 /// Returns true if `lost+found` in `root` exists and is not known to be an empty directory.
-pub fn has_recovered_files(root: impl AsFd) -> bool {
+pub fn has_files_in_lost_and_found(root: impl AsFd) -> bool {
     match open_directory(root.as_fd(), LOST_FOUND).and_then(|dir| list_names(dir.as_fd())) {
         Ok(names) => !names.is_empty(),
         Err(err) => err != Errno::NOENT,
@@ -42,7 +42,7 @@ pub fn has_recovered_files(root: impl AsFd) -> bool {
 
 /// Durably records that the whole content of the directory must be preserved. This does not move
 /// anything yet.
-pub fn record_conflict_copy_intent(
+pub fn record_pending_move_to_conflict_copy(
     meta_dir: impl AsFd,
     generation: Uuid,
     reason: &str,
@@ -69,7 +69,7 @@ fn create_pending_copy(meta_dir: BorrowedFd<'_>, generation: Uuid, reason: &str)
     pending.store(&builder.copies_dir)
 }
 
-/// Performs or resumes the move recorded by [`record_conflict_copy_intent`]. Afterwards, the
+/// Performs or resumes the move recorded by [`record_pending_move_to_conflict_copy`]. Afterwards, the
 /// directory contains only excluded files.
 pub fn move_into_conflict_copy(
     root: BorrowedFd<'_>,
@@ -107,7 +107,7 @@ pub fn move_into_conflict_copy(
 
 /// Counts the content of moved conflict copies, completes their manifests and removes empty copies.
 /// This is a separate step because the totals are informational and counting can be slow.
-pub fn complete_moved_copy_manifests(meta_dir: &OwnedFd) -> io::Result<()> {
+pub fn count_moved_files_and_update_manifests(meta_dir: &OwnedFd) -> io::Result<()> {
     let copies_dir = open_copies_dir(meta_dir)?;
     for tree in list_copies(meta_dir)?
         .into_iter()
@@ -192,7 +192,7 @@ pub fn open_copy_root(copies_dir: &OwnedFd, tree: &Manifest) -> io::Result<Owned
 fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
     let mut moved_all = true;
     for name in list_names(root)? {
-        let is_empty_lost_found = name.as_c_str() == LOST_FOUND && !has_recovered_files(root);
+        let is_empty_lost_found = name.as_c_str() == LOST_FOUND && !has_files_in_lost_and_found(root);
         if is_empty_lost_found || name.as_bytes() == META_DIR.as_bytes() {
             continue;
         }
@@ -390,7 +390,7 @@ mod tests {
         ] {
             replica.write(path, path);
         }
-        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
         assert!(
             replica.has_path("top"),
             "recording the intent must not move anything"
@@ -413,7 +413,7 @@ mod tests {
                 is_in_copy.then_some(path)
             );
         }
-        complete_moved_copy_manifests(&replica.meta_dir).unwrap();
+        count_moved_files_and_update_manifests(&replica.meta_dir).unwrap();
         let copies = list_copies(&replica.meta_dir).unwrap();
         assert_eq!(
             (
@@ -431,8 +431,8 @@ mod tests {
         let replica = Replica::new();
         replica.write("one", "first");
         replica.write("two", "first");
-        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
-        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "another reason").unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "another reason").unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap().len(), 1);
         // Simulate a file that was moved before a crash and then recreated.
         let tree = open_copy_root(
@@ -460,9 +460,9 @@ mod tests {
     #[test]
     fn empty_directory_creates_no_conflict_copy() {
         let replica = Replica::new();
-        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
         replica.move_all_to_conflict_copy(&[]);
-        complete_moved_copy_manifests(&replica.meta_dir).unwrap();
+        count_moved_files_and_update_manifests(&replica.meta_dir).unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap(), []);
         replica.write("later", "stays");
         replica.move_all_to_conflict_copy(&[]);

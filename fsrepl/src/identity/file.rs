@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_cache_marker_is_detected_and_persisted() {
+    fn page_cache_loss_after_remount_is_detected_and_recorded() {
         let temp = tempfile::tempdir().unwrap();
         let (root, boot) = (open_root(&temp), boot_id().unwrap());
         let load = || open_store(&root).1.unwrap();

@@ -7,7 +7,7 @@ use crate::report::DataState;
 
 /// Merges the identities of a module's directories into one, or returns `None` if there are none.
 /// With several identities, the first resync compares everything.
-pub(super) fn merge_identities(locations: &[Location]) -> Option<Identity> {
+pub(super) fn merge_per_directory_metadata(locations: &[Location]) -> Option<Identity> {
     let found: Vec<&Identity> = (locations.iter())
         .filter_map(|location| Some(&location.record.as_ref()?.identity))
         .collect();

@@ -375,7 +375,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn flush_after_cache_loss_changes_nothing() {
+    fn later_flush_does_not_undo_page_cache_loss() {
         for state in all_states() {
             let lost = state.mark_page_cache_lost();
             if lost.page_cache_state().is_some() {
@@ -402,7 +402,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_resync_clears_unreplicated_and_missing_write_flags() {
+    fn degraded_primary_remembers_unreplicated_writes_until_resync() {
         for state in all_states()
             .into_iter()
             .filter(|state| state.has_run_degraded())
@@ -423,7 +423,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn degraded_primary_is_affected_by_page_cache_loss_until_flushed() {
+    fn degraded_primary_may_lose_acked_writes_until_it_flushes() {
         let degraded = ReplicaState::in_sync(Side::Primary).begin_generation();
         assert_eq!(degraded.mark_page_cache_lost().origin(), Origin::LostCache);
         let flushed = degraded.mark_primary_flushed();

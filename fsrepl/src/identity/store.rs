@@ -111,14 +111,14 @@ impl IdentityStore {
             Some((location, placement)) => {
                 revisions.latest = placement.revision;
                 revisions.durable.clone_from(&placement.durable);
-                Some(reconcile_identity_with_directories(
+                Some(reconcile_metadata_with_configured_directories(
                     &locations, location, placement,
                 )?)
             }
             // In schemas 1 and 2, each metadata file describes only its own directory, so merging
             // them requires all directories.
             None if locations.iter().any(|location| location.root.is_none()) => None,
-            None => legacy::merge_identities(&locations),
+            None => legacy::merge_per_directory_metadata(&locations),
         };
         let has_lost_cache = |location: &Location| match &location.record {
             Some(record) => record.has_lost_cache_marker,
@@ -162,7 +162,7 @@ impl IdentityStore {
     pub fn create_identity(&self, name: &str) -> Identity {
         let mut identity = Identity::for_new_replica_set(name);
         let sets = std::iter::once(identity.set).chain(std::iter::repeat_with(Uuid::new_v4));
-        identity.directories = self.build_members(sets, MemberState::Current);
+        identity.directories = self.build_directory_records(sets, MemberState::Current);
         identity
     }
 
@@ -171,12 +171,12 @@ impl IdentityStore {
     pub fn join(&self, sender: &Identity, name: &str, boot: &str) -> Identity {
         let sets = sender.directories.iter().map(|member| member.set);
         Identity {
-            directories: self.build_members(sets, MemberState::Receiving),
+            directories: self.build_directory_records(sets, MemberState::Receiving),
             ..Identity::for_joining_replica(sender, name, boot)
         }
     }
 
-    fn build_members(&self, sets: impl Iterator<Item = Uuid>, state: MemberState) -> Vec<Member> {
+    fn build_directory_records(&self, sets: impl Iterator<Item = Uuid>, state: MemberState) -> Vec<Member> {
         let member = |(directory, set): (&StoredDirectory, Uuid)| Member {
             id: directory.id,
             name: directory.name.clone(),
@@ -296,7 +296,7 @@ impl StoredDirectory {
 
 /// Returns the metadata from the `newest` copy, with its directory list updated to match
 /// `locations`.
-fn reconcile_identity_with_directories(
+fn reconcile_metadata_with_configured_directories(
     locations: &[Location],
     newest: &Location,
     placement: &Placement,
@@ -320,7 +320,7 @@ fn reconcile_identity_with_directories(
             (members.iter()).find(|member| member.name == location.name && !is_present(member));
         let (member, state) = match (member_of(location), missing) {
             (Some(member), _) => {
-                check_not_swapped(location, member, locations, &directories)?;
+                reject_swapped_disks(location, member, locations, &directories)?;
                 let revision = location.placement().map_or(0, |own| own.revision);
                 let is_behind = durable_revision(member).is_some_and(|known| revision < known);
                 // Only an up-to-date directory is marked as rolled back. Any other one is already
@@ -382,7 +382,7 @@ fn ensure_same_replica(
 
 /// Refuses a directory that holds the data of another configured directory. A mere change of the
 /// name is allowed.
-fn check_not_swapped(
+fn reject_swapped_disks(
     location: &Location,
     member: &Member,
     locations: &[Location],

@@ -63,7 +63,7 @@ pub enum Admission {
 
 /// Returns true if these top-level names of a directory include application data. `lost+found`
 /// belongs to the file system, and `.understudy` to the replica. Before overwriting a directory,
-/// also check [`crate::conflict_copy::has_recovered_files`].
+/// also check [`crate::conflict_copy::has_files_in_lost_and_found`].
 pub fn contains_application_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
     names
         .into_iter()
@@ -191,12 +191,15 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         ),
         (Relation::Same, _) => preserving(accept(
             "same_generation",
-            append_comparison_note("both nodes have the same data generation", compare_mode),
+            append_resync_scope_to_reason("both nodes have the same data generation", compare_mode),
             compare_mode,
         )),
         (Relation::Older, _) => preserving(accept(
             "local_outdated",
-            append_comparison_note("the primary continued without the secondary", compare_mode),
+            append_resync_scope_to_reason(
+                "the primary continued without the secondary",
+                compare_mode,
+            ),
             compare_mode,
         )),
         (Relation::Newer, _) => refuse(
@@ -208,7 +211,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
              has, move .understudy out of its directory and start it with --discard-local",
         ),
         (Relation::Diverged, true) => {
-            let reason = append_comparison_note(
+            let reason = append_resync_scope_to_reason(
                 "the secondary's diverged changes are discarded because of --discard-local",
                 compare_mode,
             );
@@ -242,7 +245,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
     }
 }
 
-fn append_comparison_note(reason: &str, compare: Compare) -> String {
+fn append_resync_scope_to_reason(reason: &str, compare: Compare) -> String {
     match compare {
         Compare::Changed => format!("{reason}: only the changed data is compared"),
         Compare::Attributes | Compare::Content => {
@@ -471,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_acknowledged_alone_are_preserved_even_without_change_tracking() {
+    fn degraded_writes_get_conflict_copy_even_without_activity_log() {
         let (mut primary, mut secondary) = create_in_sync_pair();
         continue_degraded(&mut primary);
         secondary.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
@@ -483,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn unflushed_writes_are_preserved_if_the_primary_started_without_its_cache() {
+    fn primary_that_lost_unflushed_writes_triggers_conflict_copy() {
         for side in [Side::Primary, Side::AsyncPrimary] {
             let (mut primary, mut secondary) = create_in_sync_pair();
             primary.record_in_sync(side, BOOT.into());
@@ -511,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_copy_is_preserved_if_old_disk_image_was_force_promoted() {
+    fn force_promoting_old_disk_image_triggers_conflict_copy() {
         let (mut primary, mut secondary) = create_in_sync_pair();
         let mut image = secondary.clone();
         continue_degraded(&mut primary);
@@ -599,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_unknown_peer_forces_full_comparison() {
+    fn replacing_peer_disk_with_unknown_id_forces_full_comparison() {
         let (mut sender, receiver) = create_in_sync_pair();
         sender.record_peer_disk_replaced();
         assert_accepts(
@@ -806,7 +809,7 @@ mod tests {
     }
 
     #[test]
-    fn primary_crash_before_recording_sync_keeps_previous_base() {
+    fn primary_crash_at_end_of_resync_still_allows_partial_resync() {
         let (mut sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut sender);
         receiver.adopt_history(&sender);
@@ -864,7 +867,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_sender_requires_a_conflict_copy() {
+    fn sender_restored_from_disk_image_triggers_conflict_copy() {
         for (sessions, checkpoints, data, expected) in [
             (
                 1,
@@ -903,7 +906,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_without_base_is_compared_in_full() {
+    fn replica_without_common_base_generation_is_compared_in_full() {
         let (mut sender, receiver) = create_in_sync_pair();
         sender.base = Uuid::nil();
         assert_accepts(
@@ -1040,7 +1043,7 @@ mod tests {
     /// Applies random short histories to two disks. Comparing only the changes must be chosen only
     /// if both activity logs reach back to a point at which the disks were equal.
     #[test]
-    fn partial_resync_requires_activity_logs_reaching_back_to_last_sync() {
+    fn partial_resync_requires_complete_activity_logs() {
         /// A simulated disk: its replica metadata, and the time since which its activity log has
         /// actually recorded changes.
         #[derive(Clone)]

@@ -802,7 +802,7 @@ mod tests {
     }
 
     #[test]
-    fn decisions_use_the_cause_not_the_reason_text() {
+    fn engine_failure_is_classified_by_cause_not_message_text() {
         assert_eq!(
             build_view("primary", "failed", ("cause", json!("superseded"))).exit_cause(),
             Some(Cause::Superseded)

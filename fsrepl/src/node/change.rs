@@ -114,7 +114,7 @@ mod tests {
     use crate::report::DataState;
 
     #[test]
-    fn lease_change_of_another_session_does_not_apply() {
+    fn failover_lease_move_from_another_session_is_rejected() {
         let mut identity = Identity::for_new_replica_set("n");
         identity.session = 7;
         let move_lease = |generation, session| IdentityChange::MoveLease {

@@ -102,7 +102,7 @@ pub(super) enum SnapshotPlan {
 /// one, or take none. After a crash, the snapshot is still created, but is labelled
 /// crash-consistent. `boot` is the current boot ID, and `lost_power` is the result of
 /// [`Identity::has_lost_page_cache`].
-pub(super) fn plan_snapshot(
+pub(super) fn decide_snapshot_action(
     local: Option<&Identity>,
     record: Option<&FlushRecord>,
     boot: &str,
@@ -144,7 +144,7 @@ pub(super) fn record_clean_secondary_stop(meta_dir: &OwnedFd, identity: &Identit
         consistency,
         is_flushed: false,
         ..
-    } = plan_snapshot(Some(identity), record.as_ref(), &boot, lost_power)
+    } = decide_snapshot_action(Some(identity), record.as_ref(), &boot, lost_power)
     {
         write_flush_record(meta_dir, identity, consistency);
     }
@@ -246,12 +246,12 @@ mod tests {
         identity
     }
 
-    fn planned_consistency(
+    fn consistency_of_new_snapshot(
         identity: &Identity,
         record: Option<&FlushRecord>,
         boot: &str,
     ) -> Consistency {
-        match plan_snapshot(
+        match decide_snapshot_action(
             Some(identity),
             record,
             boot,
@@ -267,20 +267,20 @@ mod tests {
         let mut identity = create_in_sync_identity();
         let record = FlushRecord::new(&identity, Consistency::Full);
         assert_eq!(
-            planned_consistency(&identity, None, "first"),
+            consistency_of_new_snapshot(&identity, None, "first"),
             Consistency::Full
         );
         assert_eq!(
-            planned_consistency(&identity, None, "second"),
+            consistency_of_new_snapshot(&identity, None, "second"),
             Consistency::Crash
         );
         assert_eq!(
-            planned_consistency(&identity, Some(&record), "second"),
+            consistency_of_new_snapshot(&identity, Some(&record), "second"),
             Consistency::Full
         );
         identity.session += 1;
         assert_eq!(
-            planned_consistency(&identity, Some(&record), "second"),
+            consistency_of_new_snapshot(&identity, Some(&record), "second"),
             Consistency::Crash
         );
     }
@@ -290,7 +290,7 @@ mod tests {
         let mut identity = create_in_sync_identity();
         identity.begin_generation(Uuid::new_v4(), &[], "first".into());
         assert_eq!(
-            planned_consistency(&identity, None, "second"),
+            consistency_of_new_snapshot(&identity, None, "second"),
             Consistency::Crash
         );
     }
@@ -306,7 +306,7 @@ mod tests {
             state: MemberState::Added,
         });
         assert_eq!(
-            planned_consistency(&identity, None, "first"),
+            consistency_of_new_snapshot(&identity, None, "first"),
             Consistency::Full
         );
     }
@@ -316,13 +316,13 @@ mod tests {
         let mut identity = create_in_sync_identity();
         identity.begin_receiving("second".into());
         assert_eq!(
-            plan_snapshot(Some(&identity), None, "third", false),
+            decide_snapshot_action(Some(&identity), None, "third", false),
             SnapshotPlan::Continue
         );
         let record = FlushRecord::new(&identity, Consistency::Crash);
         identity.record_rollback(Uuid::new_v4());
         assert_eq!(
-            planned_consistency(&identity, Some(&record), "second"),
+            consistency_of_new_snapshot(&identity, Some(&record), "second"),
             Consistency::Crash
         );
     }
@@ -332,7 +332,7 @@ mod tests {
         let joining = Identity::for_joining_replica(&create_in_sync_identity(), "m", "first");
         for local in [None, Some(&joining)] {
             assert_eq!(
-                plan_snapshot(local, None, "first", false),
+                decide_snapshot_action(local, None, "first", false),
                 SnapshotPlan::NoData
             );
         }

@@ -65,7 +65,7 @@ pub fn record_clean_stop(meta_dir: &OwnedFd) -> Sys<()> {
 
 /// Returns the periods that must be scanned: the one since the last clean stop, if there was one,
 /// and those whose scan an earlier run did not complete. Call it before the tree is changed.
-pub fn record_start_and_list_unscanned_periods(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
+pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
     let after = match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => ctime(&stat),
         Err(Errno::NOENT) => return Marker::Unscanned.list_marked_periods(meta_dir),
@@ -420,7 +420,7 @@ mod tests {
         }
         let meta_dir = open(&root.join(META_DIR));
         assert_eq!(
-            record_start_and_list_unscanned_periods(&meta_dir).unwrap(),
+            record_start_and_list_downtimes_to_scan(&meta_dir).unwrap(),
             [],
             "there was no previous clean shutdown"
         );
@@ -435,7 +435,7 @@ mod tests {
         .unwrap();
         fs::write(root.join("d/e/new"), "new").unwrap();
         wait_for_clock_tick(root);
-        let spans = record_start_and_list_unscanned_periods(&meta_dir).unwrap();
+        let spans = record_start_and_list_downtimes_to_scan(&meta_dir).unwrap();
         wait_for_clock_tick(root);
         fs::write(root.join("same"), "by the application, later").unwrap();
         let objects = Objects::new(open(root)).unwrap();
@@ -456,13 +456,13 @@ mod tests {
             1
         );
         assert_eq!(
-            record_start_and_list_unscanned_periods(&meta_dir).unwrap(),
+            record_start_and_list_downtimes_to_scan(&meta_dir).unwrap(),
             spans,
             "an interrupted scan is repeated"
         );
         Marker::Unscanned.remove_for_periods(&meta_dir, &spans);
         assert_eq!(
-            record_start_and_list_unscanned_periods(&meta_dir).unwrap(),
+            record_start_and_list_downtimes_to_scan(&meta_dir).unwrap(),
             [],
             "a shutdown marker applies to one start only"
         );

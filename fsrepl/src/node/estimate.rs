@@ -59,7 +59,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
             spans.insert((first, last, key.aspect()));
             continue;
         }
-        add_dirty_region_to_object_totals(
+        accumulate_dirty_region(
             touched.entry(first.0).or_default(),
             key.aspect(),
             key.level() == Level::Extent,
@@ -73,7 +73,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     ]);
     for (first, last, aspect) in spans {
         for (id, _) in objects.table.objects_in_range(first, last) {
-            add_dirty_region_to_object_totals(touched.entry(id.0).or_default(), aspect, false, 0);
+            accumulate_dirty_region(touched.entry(id.0).or_default(), aspect, false, 0);
         }
     }
     estimate.more = touched.len() > ESTIMATE_OBJECTS;
@@ -83,12 +83,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     estimate
 }
 
-fn add_dirty_region_to_object_totals(
-    touched: &mut DirtyParts,
-    aspect: Aspect,
-    extent: bool,
-    bytes: u64,
-) {
+fn accumulate_dirty_region(touched: &mut DirtyParts, aspect: Aspect, extent: bool, bytes: u64) {
     match aspect {
         Aspect::Content if extent => touched.extents += bytes,
         Aspect::Content => touched.fully_dirty = true,

@@ -93,7 +93,7 @@ pub(super) fn handle_primary_request(
             ))
         }
         Request::Resync { full: true } => {
-            super::verify::start_job(shared, VerifyRequest::full_resync(), &selected)
+            super::verify::start_verify_job(shared, VerifyRequest::full_resync(), &selected)
                 .and(encode_response(DONE))
         }
         Request::Resync { full: false } => {
@@ -127,7 +127,7 @@ pub(super) fn handle_primary_request(
             at_risk: Vec::new(),
         }),
         Request::Verify(request) => {
-            encode_response(super::verify::start_job(shared, request, &selected)?)
+            encode_response(super::verify::start_verify_job(shared, request, &selected)?)
         }
         Request::VerifyPoll {} => encode_response(shared.verify.status(&selected)?),
         Request::VerifyStop {} => encode_response(VerifyStopped {

@@ -476,7 +476,7 @@ mod tests {
     /// A process in the directory under a mount, or in a nested mount, does not use the mounted
     /// file system itself.
     #[test]
-    fn processes_below_or_in_nested_mounts_do_not_count_as_mount_users() {
+    fn mount_users_exclude_processes_in_hidden_or_nested_mounts() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
         let under_mount = TestProcess::spawn_shell("true", &dir);

@@ -62,7 +62,7 @@ pub(super) fn start_listener(secondary: Arc<Secondary>) -> io::Result<ListenerHa
 
 /// Creates the limiter for unauthenticated connections. A primary that is configured in the cluster
 /// is guaranteed a connection slot before it has authenticated.
-fn create_connection_slots(listen: &Listen) -> Arc<PortSlots> {
+fn create_connection_limiter(listen: &Listen) -> Arc<PortSlots> {
     let slots = PortSlots::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_SOURCE);
     if let Listen::FromDaemon(primary) = listen {
         slots.trust_addresses(primary.iter().copied());
@@ -74,7 +74,7 @@ fn accept_loop(
     shared: &Arc<Secondary>,
     mut next_connection: impl FnMut() -> io::Result<TcpStream>,
 ) {
-    let slots = create_connection_slots(&shared.options.listen);
+    let slots = create_connection_limiter(&shared.options.listen);
     loop {
         let stream = next_connection();
         if shared.stopping.load(SeqCst) {
@@ -134,7 +134,7 @@ mod tests {
     fn connection_flood_does_not_evict_unauthenticated_primary() {
         let node = IpAddr::from([10, 0, 0, 1]);
         let survives_flood = |listen: &Listen| {
-            let slots = create_connection_slots(listen);
+            let slots = create_connection_limiter(listen);
             let (accepted, mut client) = UnixStream::pair().unwrap();
             let _slot = slots.acquire(node, &accepted).unwrap();
             let flood: Vec<_> = (0..200)

@@ -55,8 +55,8 @@ pub(super) fn open_backing_dirs(
 /// leaves the others as they are.
 ///
 /// # Errors
-/// See [`read_directory_identity`] and [`IdentityStore::open`].
-pub(super) fn open_identity(
+/// See [`read_replica_metadata_in_directory`] and [`IdentityStore::open`].
+pub(super) fn load_replica_metadata(
     directories: &[DirectoryOptions],
     trees: &[PrivateTree],
     registry: &Registry,
@@ -65,7 +65,7 @@ pub(super) fn open_identity(
         let root = tree
             .duplicate_root_fd()
             .map_err(|err| replication_failure(tree.path(), err))?;
-        read_directory_identity(&directory.name, tree.path(), root, registry)
+        read_replica_metadata_in_directory(&directory.name, tree.path(), root, registry)
     };
     IdentityStore::open(
         directories
@@ -80,14 +80,14 @@ pub(super) fn open_identity(
 ///
 /// # Errors
 /// The copy is unreadable, or it is missing although the directory is registered as a replica.
-pub(super) fn read_directory_identity(
+pub(super) fn read_replica_metadata_in_directory(
     name: &str,
     path: &Path,
     root: OwnedFd,
     registry: &Registry,
 ) -> Result<Location, Failure> {
     let location = Location::read(name, path.to_owned(), root)?;
-    registry.check_identity_present(
+    registry.ensure_registered_replica_has_metadata(
         path,
         location.record.as_ref().map(|record| record.identity.set),
     )?;
@@ -145,7 +145,7 @@ pub(super) fn open_replicated_dir(
         None => Objects::new(root).map_err(|err| replication_failure(&options.path, err))?,
     };
     Ok(ReplicatedDir::new(
-        objects.with_shared_file_limit(count),
+        objects.with_share_of_open_file_limit(count),
         exclude,
     ))
 }
@@ -170,7 +170,7 @@ pub(super) fn unmount(
     let mut reported = String::new();
     let device = fuse_mount.device().to_owned();
     // Unmount only our own mount, not the one under it or one that was mounted over it.
-    let is_mounted = || mounts::engine_device_on(dir).as_ref() == Some(&device);
+    let is_mounted = || mounts::fuse_device_mounted_on(dir).as_ref() == Some(&device);
     let mut pause = UNMOUNT_BACKOFF.0;
     let users = loop {
         if !is_mounted() {
@@ -362,14 +362,14 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
 
 /// Returns true if a read-only cover (a read-only bind mount of the directory over itself) is
 /// mounted on `dir`.
-pub fn has_read_only_cover_mount(dir: &Path) -> bool {
+pub fn has_protective_read_only_mount(dir: &Path) -> bool {
     mounts::canonicalize_mount_point(dir)
-        .is_ok_and(|dir| matches!(find_read_only_cover_mount_id(&dir), Ok(Some(_))))
+        .is_ok_and(|dir| matches!(find_protective_read_only_mount_id(&dir), Ok(Some(_))))
 }
 
 /// Returns the ID of the topmost mount on `dir` if it is a read-only bind mount of `dir` over
 /// itself.
-pub(super) fn find_read_only_cover_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
+pub(super) fn find_protective_read_only_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
     Ok(find_topmost_stale_mount(dir)?
         .and_then(|(leftover, mount)| (leftover == StaleMountKind::Cover).then_some(mount)))
 }

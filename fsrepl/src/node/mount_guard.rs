@@ -126,7 +126,7 @@ impl MountGuard {
 
     /// Registers the FUSE file system `device`, which has just been mounted on the directory, so
     /// that it is mounted again if another process unmounts it.
-    pub fn start_guarding_replica_mount(&self, device: &str) -> Result<(), Failure> {
+    pub fn keep_replica_mounted(&self, device: &str) -> Result<(), Failure> {
         let attempt = || {
             let mut replica = Replica {
                 fs_device: device.to_owned(),
@@ -536,7 +536,7 @@ impl ReadOnlyCover {
     /// mounts. Returns the processes that still read through them.
     pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
         let mut readers = Vec::new();
-        while let Some(id) = mount::find_read_only_cover_mount_id(dir)? {
+        while let Some(id) = mount::find_protective_read_only_mount_id(dir)? {
             readers.extend(
                 ReadOnlyCover {
                     dir: dir.to_owned(),
@@ -607,7 +607,7 @@ mod tests {
 
     /// Runs `test` in a private mount namespace, on a directory that contains one file and is
     /// protected by read-only mounts.
-    fn with_write_guarded_dir(test: impl Fn(&Path, &MountGuard) + Send + Sync) {
+    fn with_write_protected_dir(test: impl Fn(&Path, &MountGuard) + Send + Sync) {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             let dir = fs::canonicalize(temp.path()).unwrap().join("data");
@@ -622,8 +622,8 @@ mod tests {
     /// Regression test: the removal of the read-only mount went unnoticed, which left the secondary
     /// writable.
     #[test]
-    fn directory_stays_read_only_after_one_unmount_and_mounts_are_restored() {
-        with_write_guarded_dir(|dir, guard| {
+    fn write_protection_survives_external_unmount() {
+        with_write_protected_dir(|dir, guard| {
             for _ in 0..3 {
                 lazy_unmount(dir);
                 assert!(is_write_refused(dir));
@@ -655,10 +655,10 @@ mod tests {
     /// directory and not replicated.
     #[test]
     fn replica_is_remounted_after_every_unmount() {
-        with_write_guarded_dir(|dir, guard| {
+        with_write_protected_dir(|dir, guard| {
             let engine = mount_unresponsive_engine(dir);
-            let device = mounts::engine_device_on(dir).unwrap();
-            guard.start_guarding_replica_mount(&device).unwrap();
+            let device = mounts::fuse_device_mounted_on(dir).unwrap();
+            guard.keep_replica_mounted(&device).unwrap();
             for _ in 0..5 {
                 lazy_unmount(dir);
                 assert!(is_write_refused(dir));
@@ -669,7 +669,7 @@ mod tests {
                         ..MountRepair::default()
                     }
                 );
-                assert_eq!(mounts::engine_device_on(dir).as_ref(), Some(&device));
+                assert_eq!(mounts::fuse_device_mounted_on(dir).as_ref(), Some(&device));
             }
             // Once stopped, the `MountGuard` no longer keeps the engine's last mount busy.
             assert_eq!(guard.stop_guarding().len(), 5);
@@ -682,7 +682,7 @@ mod tests {
 
     #[test]
     fn foreign_mount_is_relocated() {
-        with_write_guarded_dir(|dir, guard| {
+        with_write_protected_dir(|dir, guard| {
             mount("none", dir, "tmpfs", MountFlags::empty(), None).unwrap();
             fs::write(dir.join("theirs"), "x").unwrap();
             let found = guard.check_and_repair().unwrap().unwrap();
@@ -704,7 +704,7 @@ mod tests {
 
     #[test]
     fn protective_mount_is_replaced_if_made_writable() {
-        with_write_guarded_dir(|dir, guard| {
+        with_write_protected_dir(|dir, guard| {
             rustix::mount::mount_remount(dir, MountFlags::BIND, "").unwrap();
             assert!(!is_write_refused(dir));
             assert!(
@@ -785,7 +785,7 @@ mod tests {
     /// Regression test: two processes removed the same read-only mount, so the second unmounted the
     /// data disk and the replica went missing.
     #[test]
-    fn second_detach_does_not_unmount_the_disk() {
+    fn removing_read_only_mount_twice_does_not_unmount_data_disk() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             rustix::mount::mount(

@@ -194,7 +194,7 @@ pub fn is_bind_mount_onto_itself(top: &Mount, lower: &Mount, dir: &Path) -> bool
 }
 
 /// Returns the device of the engine's file system on `dir`, or `None` if that is not the top mount.
-pub fn engine_device_on(dir: &Path) -> Option<String> {
+pub fn fuse_device_mounted_on(dir: &Path) -> Option<String> {
     let mounts = list_mounts().ok()?;
     mounts_stacked_on(&mounts, dir)
         .ok()?

@@ -3,7 +3,7 @@
 
 use super::change::IdentityChange;
 use super::mount;
-use super::mounts::{canonicalize_mount_point, engine_device_on};
+use super::mounts::{canonicalize_mount_point, fuse_device_mounted_on};
 use super::options::DirectoryOptions;
 use super::private::PrivateTree;
 use super::registry::Registry;
@@ -62,7 +62,12 @@ impl OfflineReplica {
                         .duplicate_root_fd()
                         .map_err(|err| mount::replication_failure(path, err))?;
                     Ok((
-                        mount::read_directory_identity(name, tree.path(), root, &registry)?,
+                        mount::read_replica_metadata_in_directory(
+                            name,
+                            tree.path(),
+                            root,
+                            &registry,
+                        )?,
                         tree,
                     ))
                 });
@@ -93,7 +98,8 @@ impl OfflineReplica {
     /// leaves their mounts in place, so it can be polled without exposing them to writes.
     pub fn is_available(directories: &[DirectoryOptions], state: &Path) -> bool {
         // The mount of a dead engine hides the directory, and only `open` removes it.
-        let is_hidden = |directory: &DirectoryOptions| engine_device_on(&directory.path).is_some();
+        let is_hidden =
+            |directory: &DirectoryOptions| fuse_device_mounted_on(&directory.path).is_some();
         if directories.iter().any(is_hidden) {
             return true;
         }
@@ -101,7 +107,13 @@ impl OfflineReplica {
         let read = |directory: &DirectoryOptions| {
             let path = directory.path.canonicalize().ok()?;
             let root = std::fs::File::open(&path).ok()?;
-            mount::read_directory_identity(&directory.name, &path, root.into(), &registry).ok()
+            mount::read_replica_metadata_in_directory(
+                &directory.name,
+                &path,
+                root.into(),
+                &registry,
+            )
+            .ok()
         };
         let locations: Option<Vec<_>> = directories.iter().map(read).collect();
         locations.is_some_and(|locations| IdentityStore::open(locations).is_ok())
@@ -211,7 +223,7 @@ impl ReleasableDirectory {
         let released = format!("{META_DIR}/{RELEASED}");
         if statat(&tree, released, AtFlags::SYMLINK_NOFOLLOW).is_err() {
             let set = identity.as_ref().map(|identity| identity.set);
-            Registry::new(state).check_identity_present(tree.path(), set)?;
+            Registry::new(state).ensure_registered_replica_has_metadata(tree.path(), set)?;
         }
         Ok(ReleasableDirectory { tree, identity })
     }

@@ -93,7 +93,7 @@ impl OutOfBand {
                     return Ok(());
                 }
                 let id = objects.table.find_by_inode(stat.st_ino);
-                state.record_before_change(&spans, id, Kind::from_mode(stat.st_mode))
+                state.persist_out_of_band_evidence(&spans, id, Kind::from_mode(stat.st_mode))
             });
         }
         Ok(out_of_band)
@@ -101,7 +101,7 @@ impl OutOfBand {
 
     /// Durably records a modified object whose ctime is about to be overwritten, because no scan
     /// can find it afterwards.
-    fn record_before_change(&self, spans: &[Span], id: Option<ObjectId>, kind: Kind) -> Sys<()> {
+    fn persist_out_of_band_evidence(&self, spans: &[Span], id: Option<ObjectId>, kind: Kind) -> Sys<()> {
         let keys = id.into_iter().flat_map(|id| whole_object_regions(id, kind));
         self.record_modification_found(spans)
             .and_then(|()| self.activity_log.begin_op().mark_regions_dirty(keys))

@@ -2,8 +2,8 @@
 
 use super::identity::{Activity, Cache, Identity, IdentityStore, Side, boot_id};
 use super::mount::{
-    open_backing_dirs, open_identity, open_meta_dir, open_replicated_dir, replication_failure,
-    unmount,
+    load_replica_metadata, open_backing_dirs, open_meta_dir, open_replicated_dir,
+    replication_failure, unmount,
 };
 use super::mount_guard::{MountGuard, MountRepair, ReadOnlyCover};
 use super::options::{EngineResult, MountOptions};
@@ -88,7 +88,7 @@ fn run_replicated(
     report: Reporter,
 ) -> EngineResult {
     let registry = Registry::new(&options.dirs.state);
-    let (identity_store, found) = open_identity(&options.directories, trees, &registry)?;
+    let (identity_store, found) = load_replica_metadata(&options.directories, trees, &registry)?;
     let mut identity = ensure_data_may_be_served(options, &identity_store, found)?;
     // An engine that was killed may have left writes in the page cache. Flush them now to find out
     // whether the disks reject them.
@@ -157,8 +157,8 @@ fn run_replicated(
     match &options.clustered {
         // Update the sync state and the generation in a single write, so that an outdated or
         // inconsistent copy is never recorded as up to date in its old generation.
-        Some(clustered) => shared.begin_granted_generation(&clustered.promotion)?,
-        None => shared.store_identity(Identity::mark_directories_current)?,
+        Some(clustered) => shared.begin_generation_for_promotion(&clustered.promotion)?,
+        None => shared.store_identity(Identity::mark_directories_up_to_date)?,
     }
     // The pre-resync snapshot may be dropped only now, after the replica's metadata has recorded
     // that this node is the primary.
@@ -231,7 +231,7 @@ fn open_directory(
     let directory = &options.directories[index];
     let failed = |err: std::io::Error| replication_failure(&directory.path, err);
     let meta_dir = open_meta_dir(tree)?;
-    let spans = ctime_scan::record_start_and_list_unscanned_periods(&meta_dir)
+    let spans = ctime_scan::record_start_and_list_downtimes_to_scan(&meta_dir)
         .map_err(|err| failed(err.into()))?;
     let (activity_log, high_water) = open_activity_log(&meta_dir).map_err(failed)?;
     let activity_log = Arc::new(activity_log);
@@ -569,7 +569,7 @@ fn mount_replica(
     )?);
     let mounted =
         fuse::mount(directory.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
-    guard.start_guarding_replica_mount(mounted.device())?;
+    guard.keep_replica_mounted(mounted.device())?;
     let reporting = shared.clone();
     let on_exit = move |text| reporting.status.add_notice(text, "writeback_restarted");
     directory

@@ -56,7 +56,7 @@ impl PrivateTree {
             let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
             Failure::new(
                 FailureKind::Failed,
-                describe_failed_operation(dir),
+                format_cannot_replicate(dir),
                 format!("failed to create a private mount ({error})"),
                 hint,
             )
@@ -141,14 +141,14 @@ fn refuse_mounts_inside(dir: &Path, path: &Path) -> Result<(), Failure> {
     }
 }
 
-fn describe_failed_operation(dir: &Path) -> String {
+fn format_cannot_replicate(dir: &Path) -> String {
     format!("cannot replicate {}", dir.display())
 }
 
 fn refusal_failure(dir: &Path, reason: impl Into<String>, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Refused,
-        describe_failed_operation(dir),
+        format_cannot_replicate(dir),
         reason,
         hint,
     )
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn tree_is_unaffected_by_a_later_overmount() {
+    fn private_mount_is_unaffected_by_later_overmount() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("below"), "x").unwrap();

@@ -7,7 +7,7 @@ use super::api::{
 };
 use super::conflict_commands::{self, try_each_directory};
 use super::listen::start_listener;
-use super::mount::{open_backing_dirs, open_identity};
+use super::mount::{load_replica_metadata, open_backing_dirs};
 use super::mount_guard::{MountGuard, ReadOnlyCover};
 use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
 use super::registry::Registry;
@@ -35,7 +35,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     let stop = StopSignal::install_handlers()
         .map_err(|err| build_receive_failure(trees[0].path(), err))?;
     let registry = Registry::new(&options.dirs.state);
-    let (store, identity) = open_identity(&options.directories, &trees, &registry)?;
+    let (store, identity) = load_replica_metadata(&options.directories, &trees, &registry)?;
     let (mut directories, mut guards) = (Vec::new(), Vec::new());
     for (index, tree) in trees.iter().enumerate() {
         let directory =

@@ -118,7 +118,11 @@ impl Registry {
 
     /// Refuses `dir` if it is registered but has no identity file, as when its disk is not mounted.
     /// `found` is the replica set ID from that file, if it exists.
-    pub fn check_identity_present(&self, dir: &Path, found: Option<Uuid>) -> Result<(), Failure> {
+    pub fn ensure_registered_replica_has_metadata(
+        &self,
+        dir: &Path,
+        found: Option<Uuid>,
+    ) -> Result<(), Failure> {
         let Some(record) = self.lookup(dir)? else {
             return Ok(());
         };
@@ -195,14 +199,20 @@ mod tests {
     }
 
     #[test]
-    fn missing_identity_is_refused_with_a_hint() {
+    fn registered_replica_without_metadata_is_refused_with_hint() {
         let temp = tempfile::tempdir().unwrap();
         let registry = Registry::new(temp.path());
         let (dir, set) = (Path::new("/some/dir"), Uuid::new_v4());
-        registry.check_identity_present(dir, None).unwrap();
+        registry
+            .ensure_registered_replica_has_metadata(dir, None)
+            .unwrap();
         registry.register("n", dir, set).unwrap();
-        registry.check_identity_present(dir, Some(set)).unwrap();
-        let failure = registry.check_identity_present(dir, None).unwrap_err();
+        registry
+            .ensure_registered_replica_has_metadata(dir, Some(set))
+            .unwrap();
+        let failure = registry
+            .ensure_registered_replica_has_metadata(dir, None)
+            .unwrap_err();
         assert_eq!(failure.kind, FailureKind::Refused);
         assert!(
             failure
@@ -211,7 +221,9 @@ mod tests {
             "{failure}"
         );
         fs::remove_file(registry.record_file_path(dir)).unwrap();
-        registry.check_identity_present(dir, None).unwrap();
+        registry
+            .ensure_registered_replica_has_metadata(dir, None)
+            .unwrap();
     }
 
     #[test]
@@ -221,6 +233,10 @@ mod tests {
         let dir = Path::new("/some/dir");
         registry.register("n", dir, Uuid::new_v4()).unwrap();
         fs::write(registry.record_file_path(dir), "{").unwrap();
-        assert!(registry.check_identity_present(dir, None).is_err());
+        assert!(
+            registry
+                .ensure_registered_replica_has_metadata(dir, None)
+                .is_err()
+        );
     }
 }

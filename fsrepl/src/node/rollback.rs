@@ -45,7 +45,7 @@ pub(super) fn prepare_snapshots(
         .collect::<io::Result<Vec<_>>>()?;
     for (meta_dir, device) in meta_dirs.iter().zip(&devices) {
         let record = FlushRecord::load(meta_dir);
-        let plan = consistency::plan_snapshot(local, record.as_ref(), &boot, lost_power);
+        let plan = consistency::decide_snapshot_action(local, record.as_ref(), &boot, lost_power);
         if plan != SnapshotPlan::Continue {
             snapshot::discard_snapshot(meta_dir)?;
         }

@@ -441,7 +441,7 @@ impl Secondary {
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = snapshot
-            .and_then(|()| self.preserve_before_resync(&session, &admitted, &removed_patterns));
+            .and_then(|()| self.save_conflict_copies_before_resync(&session, &admitted, &removed_patterns));
         *self.declined.lock() = prepared.clone().err();
         self.status.notify_watchers();
         let ended = match prepared {
@@ -488,7 +488,7 @@ impl Secondary {
 
     /// Saves the local data that the resync would overwrite as conflict copies. No operation of the
     /// session may be applied unless this succeeds.
-    fn preserve_before_resync(
+    fn save_conflict_copies_before_resync(
         self: &Arc<Secondary>,
         session: &Session,
         admitted: &[AdmittedDirectory],
@@ -497,11 +497,11 @@ impl Secondary {
         let directories = || self.directories.iter().zip(admitted);
         for (directory, admitted) in directories() {
             directory.wait_for_scan(session, admitted.compare)?;
-            self.move_unrelated_data(directory, &admitted.exclude)?;
+            self.move_preexisting_data_to_conflict_copy(directory, &admitted.exclude)?;
         }
         self.create_pending_conflict_copies(session, admitted)?;
         for ((directory, admitted), removed) in directories().zip(removed_patterns) {
-            self.preserve_recovered_files(directory, &admitted.exclude)?;
+            self.save_conflict_copy_of_lost_and_found(directory, &admitted.exclude)?;
             self.save_conflict_copy_of_formerly_excluded_files(
                 directory,
                 removed,

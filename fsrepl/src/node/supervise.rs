@@ -5,7 +5,7 @@
 //!
 //! The secondary drops its dirty regions only when the data that they cover is durable on the
 //! primary, including data that the primary received while it was itself a secondary
-//! (`flush_received_data`). The primary records that it is no longer alone before it sends
+//! (`flush_data_received_as_secondary`). The primary records that it is no longer alone before it sends
 //! SYNC_DONE, because the secondary may be promoted from then on.
 
 mod checkpoint;
@@ -119,7 +119,7 @@ impl PrimaryDirectory {
         // until both disks are known to have the resynced data and its object IDs.
         self.mark_dirty(remote_dirty.keys())?;
         let plan = Plan::from_dirty_regions(
-            &local_dirty.with_dirty_above(self.objects().table.id_high_water()),
+            &local_dirty.with_objects_dirty_above_id(self.objects().table.id_high_water()),
             &remote_dirty,
         );
         tracing::debug!(
@@ -216,7 +216,7 @@ impl PrimaryShared {
     pub fn flush_backing_fs(&self) -> Result<(), Failure> {
         // Check for degraded mode before the flush. A flush that began while the pair was still in
         // sync may miss the last mirrored writes, so it must not be recorded as covering them.
-        let completes_origin = self.generation_if_degraded_and_unflushed();
+        let completes_origin = self.degraded_generation_awaiting_flush();
         if completes_origin.is_some() {
             faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
         }
@@ -267,7 +267,7 @@ impl PrimaryShared {
 
     /// Returns the current generation if this node is degraded and has not yet flushed the writes
     /// that it acknowledged while in sync.
-    fn generation_if_degraded_and_unflushed(&self) -> Option<Uuid> {
+    fn degraded_generation_awaiting_flush(&self) -> Option<Uuid> {
         let identity = self.identity.lock();
         let state = identity.state;
         (state.has_run_degraded() && state.origin() == Origin::Unflushed)
@@ -276,7 +276,7 @@ impl PrimaryShared {
 
     /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
     fn request_flush_if_degraded(&self) {
-        if self.generation_if_degraded_and_unflushed().is_some() {
+        if self.degraded_generation_awaiting_flush().is_some() {
             self.checkpoint_due.set();
         }
     }
@@ -431,7 +431,7 @@ impl Supervisor {
             // Flush before connecting, and record a failure in the identity. The secondary may hold
             // the only durable copy of some writes, and it decides whether to save them as a
             // conflict copy only once, from the identity in this node's hello.
-            if self.shared.generation_if_degraded_and_unflushed().is_some() {
+            if self.shared.degraded_generation_awaiting_flush().is_some() {
                 self.received_data_flushed |= self.shared.flush_backing_fs().is_ok();
             }
             let identity = self.shared.identity.lock().clone();
@@ -570,7 +570,7 @@ impl Supervisor {
                 .status
                 .set(State::Alone, DataState::Uptodate, reason, "resync");
         }
-        self.flush_received_data(&shared);
+        self.flush_data_received_as_secondary(&shared);
         *shared.progress.lock() = Some(progress.clone());
         let in_sync = self.run_resync(&progress, connected.bulk, welcomes);
         *shared.progress.lock() = None;
@@ -587,7 +587,7 @@ impl Supervisor {
     /// That data is marked dirty only on the former primary, which clears its dirty regions when
     /// the resync completes, so it must be durable here first. One flush per run is enough, because
     /// this run logs its own changes.
-    fn flush_received_data(&mut self, shared: &PrimaryShared) {
+    fn flush_data_received_as_secondary(&mut self, shared: &PrimaryShared) {
         if self.received_data_flushed {
             return;
         }

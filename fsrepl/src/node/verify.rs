@@ -9,7 +9,7 @@
 use super::api::{self, ConflictCopy, Preserve, VerifyPhase as Phase, VerifyRequest};
 use super::connect::BulkClient;
 use super::supervise::{PrimaryDirectory, PrimaryShared};
-use super::verify_job::{VerifyJob, build_verify_refusal};
+use super::verify_job::{VerifyJob, build_cannot_verify_error};
 use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
 use crate::report::{Failure, FailureKind};
@@ -24,7 +24,7 @@ const REPAIR_REASON_CODE: &str = "verify_repair";
 
 /// Starts verifying `directories`. Fails if a verify is already running or, except for a full
 /// resync, if the pair is not in sync.
-pub(super) fn start_job(
+pub(super) fn start_verify_job(
     shared: &Arc<PrimaryShared>,
     request: VerifyRequest,
     directories: &[usize],
@@ -34,14 +34,14 @@ pub(super) fn start_job(
             "the nodes are not in sync ({})",
             shared.status.get().0.reason
         );
-        return Err(build_verify_refusal(
+        return Err(build_cannot_verify_error(
             cause,
             "wait until the state is PRIM; the resync compares the differing data automatically",
         ));
     }
     let mut slot = shared.verify.jobs.lock();
     if slot.iter().any(|job| job.is_running()) {
-        return Err(build_verify_refusal(
+        return Err(build_cannot_verify_error(
             "a verify or a full resync is already running",
             "wait for it to finish, or stop it with `understudy verify NAME --stop`",
         ));
@@ -60,7 +60,7 @@ pub(super) fn start_job(
         // Publish the status change, because the daemon postpones failback while a verify is
         // running.
         shared.status.notify_watchers();
-        let outcome = run_jobs(&shared, request, &thread_jobs);
+        let outcome = run_verify_jobs(&shared, request, &thread_jobs);
         if let Err(cause) = &outcome {
             tracing::warn!(%cause, "the verify did not complete");
         }
@@ -90,7 +90,7 @@ pub(super) fn start_job(
 /// A directory's verify job and the differences that it has found.
 type Finding<'a> = (&'a VerifyJob, Differences);
 
-fn run_jobs(
+fn run_verify_jobs(
     shared: &Arc<PrimaryShared>,
     request: VerifyRequest,
     jobs: &[Arc<VerifyJob>],

@@ -148,7 +148,7 @@ impl VerifySlot {
     pub(super) fn status(&self, directories: &[usize]) -> Result<api::VerifyStatus, Failure> {
         self.merge_statuses(directories, VerifyJob::detailed_status)
             .ok_or_else(|| {
-                build_verify_refusal(
+                build_cannot_verify_error(
                     "no verify has been run since the replication engine started",
                     "start one with `understudy verify NAME`",
                 )
@@ -178,6 +178,6 @@ impl VerifySlot {
     }
 }
 
-pub(super) fn build_verify_refusal(reason: impl Into<String>, hint: &str) -> Failure {
+pub(super) fn build_cannot_verify_error(reason: impl Into<String>, hint: &str) -> Failure {
     Failure::new(FailureKind::Refused, "cannot verify", reason, hint)
 }

@@ -26,7 +26,7 @@ impl ExcludedNames {
 
     /// Returns how often any object has gained a name that is not excluded. If this count changes
     /// during a check that a file has only excluded names, the check must be repeated.
-    pub fn exclusion_check_version(&self) -> u64 {
+    pub fn replicated_name_change_count(&self) -> u64 {
         self.crossings.load(SeqCst)
     }
 

@@ -324,7 +324,7 @@ impl DescriptorCache {
     }
 
     /// Pins an object that is losing its last name. A cached descriptor is reused. Otherwise `pin`
-    /// is kept and the object is opened on demand ([`DescriptorCache::open_orphan`]), because most
+    /// is kept and the object is opened on demand ([`DescriptorCache::open_unlinked_file`]), because most
     /// orphans are released immediately.
     pub(super) fn keep_unlinked_file_open(&self, id: ObjectId, pin: OwnedFd, kind: Kind) {
         let object = self
@@ -333,7 +333,7 @@ impl DescriptorCache {
         self.last_orphan_ms
             .store(self.start.elapsed().as_millis() as u64, Ordering::Relaxed);
         {
-            // Set the flag under the lock, because `forget_orphan` clears it under the same lock.
+            // Set the flag under the lock, because `release_unlinked_open_file` clears it under the same lock.
             let mut orphans = self.orphans.write();
             self.has_orphans.store(true, Ordering::Release);
             if orphans.pinned.insert(id.0, object).is_none() {
@@ -362,7 +362,7 @@ impl DescriptorCache {
     /// Opens an orphan (an unlinked object that a descriptor keeps alive) for I/O. This applies
     /// only to files and directories, because opening a FIFO would block and opening a device has
     /// side effects.
-    pub(super) fn open_orphan(&self, pinned: Arc<OpenObject>) -> Sys<Arc<OpenObject>> {
+    pub(super) fn open_unlinked_file(&self, pinned: Arc<OpenObject>) -> Sys<Arc<OpenObject>> {
         let flags = match pinned.kind {
             Kind::File => libc::O_RDWR | libc::O_NONBLOCK,
             Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
@@ -387,7 +387,7 @@ impl DescriptorCache {
         self.has_orphans.load(Ordering::Acquire) && self.orphans.read().pinned.contains_key(&id.0)
     }
 
-    pub(super) fn forget_orphan(&self, id: ObjectId) -> bool {
+    pub(super) fn release_unlinked_open_file(&self, id: ObjectId) -> bool {
         if !self.has_orphans.load(Ordering::Acquire) {
             return false;
         }

@@ -95,7 +95,7 @@ impl Objects {
     /// Limits the descriptor cache to an equal share of the process's open file limit.
     /// `directories` is the number of replicated directories in the process.
     #[must_use]
-    pub fn with_shared_file_limit(mut self, directories: usize) -> Objects {
+    pub fn with_share_of_open_file_limit(mut self, directories: usize) -> Objects {
         self.descriptors.divide_open_file_limit(directories);
         self
     }
@@ -175,7 +175,7 @@ impl Objects {
                 return Ok(object);
             }
             credentials::switch_to_root();
-            match self.descriptors.open_orphan(object) {
+            match self.descriptors.open_unlinked_file(object) {
                 // The unlinked object (orphan) has meanwhile been given a name again, or been
                 // released.
                 Err(Errno::STALE) => {}
@@ -345,7 +345,7 @@ impl Objects {
             }
             let handle = sys::name_to_handle(dir, name)?;
             let local = before()?;
-            if let Some(id) = self.table.insert_found_on_disk(
+            if let Some(id) = self.table.insert_discovered_object(
                 Entry {
                     local,
                     ..Entry::new(handle, stat, parent)
@@ -410,7 +410,7 @@ impl Objects {
     pub fn reset_staging_dir(&self) -> Sys<()> {
         let Some(dir) = self
             .unnamed
-            .clear_for_incoming_files(|id, inode| self.forget_incoming_unnamed_file(id, inode))?
+            .clear_for_incoming_files(|id, inode| self.forget_removed_staging_file(id, inode))?
         else {
             return Ok(());
         };
@@ -428,7 +428,7 @@ impl Objects {
 
     /// Forgets a file that is being removed from the secondary's staging directory. Otherwise its
     /// cached descriptor would keep its disk space allocated.
-    fn forget_incoming_unnamed_file(&self, id: ObjectId, inode: u64) {
+    fn forget_removed_staging_file(&self, id: ObjectId, inode: u64) {
         if self.table.with_entry(id, |entry| entry.inode) == Some(inode) {
             self.record_removal(id, inode);
         }
@@ -464,7 +464,7 @@ impl Objects {
     }
 
     /// Records that the last name of `id` was removed. `pin` keeps the inode reachable until
-    /// [`Objects::release_if_orphan`].
+    /// [`Objects::release_if_unlinked`].
     pub fn mark_orphan(&self, id: ObjectId, inode: u64, pin: OwnedFd) {
         self.table.record_last_unlink(inode, id);
         if !self.unnamed.contains(id) {
@@ -514,7 +514,7 @@ impl Objects {
         }
         self.table
             .update(id, |entry| (entry.unlinked, entry.parent) = (false, parent));
-        self.descriptors.forget_orphan(id);
+        self.descriptors.release_unlinked_open_file(id);
         self.unnamed.remove_link(id);
         Ok(())
     }
@@ -549,7 +549,7 @@ impl Objects {
     ///
     /// Counting is necessary because an earlier FORGET may be read after a later lookup and unlink.
     /// An orphan is released only when the count reaches zero.
-    pub fn forget_lookups(&self, id: ObjectId, lookups: u64) {
+    pub fn decrement_lookup_count(&self, id: ObjectId, lookups: u64) {
         let mut remaining = 0;
         self.table.update(id, |entry| {
             entry.lookups = entry.lookups.saturating_sub(lookups);
@@ -557,14 +557,14 @@ impl Objects {
             remaining = entry.lookups;
         });
         if remaining == 0 {
-            self.release_if_orphan(id);
+            self.release_if_unlinked(id);
         }
     }
 
     /// Releases `id` if it is an orphan (an object without a name). Call it once the object is no
     /// longer referenced.
-    pub fn release_if_orphan(&self, id: ObjectId) {
-        if self.descriptors.forget_orphan(id) || self.remove_hidden_link(id) {
+    pub fn release_if_unlinked(&self, id: ObjectId) {
+        if self.descriptors.release_unlinked_open_file(id) || self.remove_hidden_link(id) {
             self.table.remove(id);
             // Another thread may have opened the object by handle and cached the descriptor while
             // it was being unlinked. With the table entry removed, that cannot happen again.
@@ -627,7 +627,7 @@ impl Objects {
     /// A time that cannot be written is dropped.
     pub fn write_pending_mtimes(&self, age_ms: u64) -> usize {
         let _guard = self.times.pause_mtime_writeback();
-        let old = self.times.objects_pending_longer_than(age_ms);
+        let old = self.times.objects_with_mtime_pending_for(age_ms);
         let written = old.len();
         for id in old {
             if let Err(err) = self.write_mtime(id)
@@ -673,7 +673,7 @@ mod tests {
     /// Regression test: an orphan added while the last other orphan was being forgotten was
     /// overlooked and stayed open forever.
     #[test]
-    fn orphans_are_added_and_forgotten_concurrently() {
+    fn unlinked_file_is_not_leaked_while_another_is_released() {
         let temp = tempfile::tempdir().unwrap();
         let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
         let root = || rustix::fs::open(temp.path(), flags, rustix::fs::Mode::empty()).unwrap();
@@ -690,7 +690,7 @@ mod tests {
                             Kind::File,
                         );
                         assert!(
-                            objects.descriptors.forget_orphan(id),
+                            objects.descriptors.release_unlinked_open_file(id),
                             "{id} was not forgotten"
                         );
                     }
@@ -703,7 +703,7 @@ mod tests {
     /// removal was lost in a crash. When it was identified by descriptor instead of by name, it was
     /// reported as missing, and a resync skipped its entries.
     #[test]
-    fn reused_directory_inode_is_identified_by_descriptor() {
+    fn lookup_by_descriptor_finds_directory_with_reused_inode_number() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::create_dir(temp.path().join("dir")).unwrap();
         let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::DIRECTORY;
@@ -726,7 +726,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptor_opened_before_close_is_not_cached() {
+    fn descriptor_invalidated_while_opening_is_not_cached() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();

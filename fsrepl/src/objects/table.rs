@@ -370,7 +370,7 @@ impl Table {
         Ok(id)
     }
 
-    /// Returns how often entries have been evicted from memory. [`Table::insert_found_on_disk`]
+    /// Returns how often entries have been evicted from memory. [`Table::insert_discovered_object`]
     /// uses the count to detect a concurrent eviction.
     pub(super) fn eviction_pass_count(&self) -> u64 {
         self.evictions.load(SeqCst)
@@ -379,7 +379,7 @@ impl Table {
     /// Inserts an object that was found on the backing file system. Returns `None` if another
     /// thread may have inserted it in the meantime. `evictions` is the eviction count from before
     /// the caller's lookup.
-    pub(super) fn insert_found_on_disk(
+    pub(super) fn insert_discovered_object(
         &self,
         entry: Entry,
         evictions: u64,

@@ -137,7 +137,7 @@ impl Times {
 
     /// Returns the objects whose modification time has been pending for at least `age_ms`
     /// milliseconds.
-    pub fn objects_pending_longer_than(&self, age_ms: u64) -> Vec<ObjectId> {
+    pub fn objects_with_mtime_pending_for(&self, age_ms: u64) -> Vec<ObjectId> {
         let now = self.elapsed_ms();
         let mut old = Vec::new();
         for shard in &self.shards {

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn apply_acks_are_cumulative_and_flush_acks_individual() {
+    fn ack_covers_earlier_writes_but_not_earlier_flushes() {
         let mut in_flight = InFlight::default();
         for (seq, point, done) in [
             (1, CompletionPoint::Applied, "write 1"),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn write_behind_completes_until_backlog_is_full() {
+    fn writes_are_acknowledged_early_until_backlog_is_full() {
         let mut in_flight = InFlight::default();
         let limit = WRITE_BEHIND_OPERATIONS as Seq;
         for seq in 1..=limit {

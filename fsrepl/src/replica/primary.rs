@@ -269,10 +269,10 @@ impl Primary {
     fn lock_stream_for_request(&self) -> MutexGuard<'_, Stream> {
         self.stream
             .try_lock()
-            .unwrap_or_else(|| self.run_counted_as_blocked(|| self.stream.lock()))
+            .unwrap_or_else(|| self.run_as_blocked_request(|| self.stream.lock()))
     }
 
-    fn run_counted_as_blocked<T>(&self, wait: impl FnOnce() -> T) -> T {
+    fn run_as_blocked_request<T>(&self, wait: impl FnOnce() -> T) -> T {
         self.blocked_requests.fetch_add(1, SeqCst);
         let outcome = wait();
         self.blocked_requests.fetch_sub(1, SeqCst);
@@ -287,7 +287,7 @@ impl Primary {
 
     /// Returns false if session `epoch` is known to be disconnected. Does not block, and returns
     /// true if the stream lock is busy.
-    pub fn may_be_connected_in_epoch(&self, epoch: u32) -> bool {
+    pub fn may_session_be_connected(&self, epoch: u32) -> bool {
         self.stream
             .try_lock()
             .is_none_or(|stream| stream.queue.is_some() && stream.epoch == epoch)
@@ -807,7 +807,7 @@ impl Primary {
             Mode::Syncing(epoch) => {
                 let is_resynced = stream.is_resynced[usize::from(directory)];
                 if let Some(op) = build_op((!is_resynced).then_some(epoch)) {
-                    let mut queued = self.run_counted_as_blocked(|| {
+                    let mut queued = self.run_as_blocked_request(|| {
                         self.encrypt_and_enqueue_op(&mut stream, directory, &op, None, Urgency::Now)
                     });
                     let seq = stream.seq;

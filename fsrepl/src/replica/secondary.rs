@@ -635,7 +635,7 @@ impl InlineFlushPolicy {
             && !session.link.wait_readable(Duration::ZERO).unwrap_or(true)
     }
 
-    fn back_off_if_contended(&mut self, session: &Session) {
+    fn pause_inline_flushes_if_ops_queued(&mut self, session: &Session) {
         if session.link.wait_readable(Duration::ZERO).unwrap_or(true) {
             self.backoff = INLINE_FLUSH_PAUSE;
         }
@@ -700,7 +700,8 @@ impl Applier<'_> {
                 .pending_flushes
                 .pop()
                 .is_none_or(|flush| self.session.flush_and_acknowledge(&flush));
-            self.inline_flush.back_off_if_contended(self.session);
+            self.inline_flush
+                .pause_inline_flushes_if_ops_queued(self.session);
             return if is_alive {
                 Ok(())
             } else {

@@ -36,7 +36,7 @@ impl ResyncSource<'_> {
     /// Brings all queued objects in sync. Returns true if directories were queued in the meantime.
     pub(super) fn sync_content(&mut self, bulk: &mut dyn BulkChannel) -> Result<bool, ResyncError> {
         credentials::switch_to_root();
-        while let Some(round) = self.await_next_query_round(bulk)? {
+        while let Some(round) = self.await_next_query_batch(bulk)? {
             for StatCheck {
                 id,
                 size,
@@ -67,7 +67,7 @@ impl ResyncSource<'_> {
             }
             self.contents.density.update_uncompared_byte_budget();
             if self.is_query_pipeline_empty() {
-                self.queue_objects_from_application_ops();
+                self.queue_objects_moved_into_synced_dirs();
             }
         }
         Ok(!self.directories.is_empty())
@@ -446,12 +446,12 @@ fn split_large_xattrs(xattrs: Xattrs) -> (Xattrs, Xattrs) {
 impl ResyncSource<'_> {
     /// Returns the next batch of objects (round) once the response to its query has arrived. The
     /// queries for the following rounds are sent first.
-    pub(super) fn await_next_query_round(
+    pub(super) fn await_next_query_batch(
         &mut self,
         bulk: &mut dyn BulkChannel,
     ) -> Result<Option<Round>, ResyncError> {
         while self.contents.rounds.len() <= RESYNC_PIPELINE_DEPTH {
-            let Some(round) = self.build_query_round(bulk)? else {
+            let Some(round) = self.build_query_batch(bulk)? else {
                 break;
             };
             self.contents.rounds.push_back(round);
@@ -495,7 +495,7 @@ impl ResyncSource<'_> {
         self.contents.rounds.is_empty() && self.contents.continued.is_none()
     }
 
-    fn build_query_round(
+    fn build_query_batch(
         &mut self,
         bulk: &mut dyn BulkChannel,
     ) -> Result<Option<Round>, ResyncError> {

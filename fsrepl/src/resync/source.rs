@@ -246,14 +246,14 @@ impl<'a> ResyncSource<'a> {
         self.start_replicating_application_ops();
         let mut purged = false;
         loop {
-            self.queue_objects_from_application_ops();
+            self.queue_objects_moved_into_synced_dirs();
             while let Some(directory) = self.directories.pop_front() {
                 self.sync_directory(directory)?;
-                self.queue_objects_from_application_ops();
+                self.queue_objects_moved_into_synced_dirs();
             }
             self.query_after = self.stream.last_seq();
             self.query_created_objects(bulk)?;
-            self.queue_objects_from_application_ops();
+            self.queue_objects_moved_into_synced_dirs();
             if !self.directories.is_empty() {
                 continue;
             }
@@ -313,7 +313,7 @@ impl<'a> ResyncSource<'a> {
         let new_objects = if self.plan.dirty.is_everything() {
             Vec::new()
         } else {
-            self.add_new_objects_to_plan()
+            self.add_new_objects_to_resync_plan()
         };
         self.scope = self
             .volume
@@ -322,7 +322,7 @@ impl<'a> ResyncSource<'a> {
         if self.scope.everything {
             self.directories.push_back(ObjectId::ROOT);
         } else {
-            self.queue_planned_objects(new_objects);
+            self.queue_possibly_differing_objects(new_objects);
         }
     }
 
@@ -333,7 +333,7 @@ impl<'a> ResyncSource<'a> {
     /// must be sent. Usually the parents are dirty already. They are not if a checkpoint just
     /// missed an object, or if the secondary's dirty region was cleared before the high-water mark
     /// rose.
-    fn add_new_objects_to_plan(&mut self) -> Vec<(ObjectId, Kind)> {
+    fn add_new_objects_to_resync_plan(&mut self) -> Vec<(ObjectId, Kind)> {
         let table = &self.volume.objects.table;
         self.first_new_id = table.next_id();
         let id_high_water = self.plan.dirty.id_high_water;
@@ -354,7 +354,7 @@ impl<'a> ResyncSource<'a> {
     }
 
     /// Queues the existing objects that may differ according to the resync plan.
-    fn queue_planned_objects(&mut self, new_objects: Vec<(ObjectId, Kind)>) {
+    fn queue_possibly_differing_objects(&mut self, new_objects: Vec<(ObjectId, Kind)>) {
         let table = &self.volume.objects.table;
         let mut found: FxHashSet<(ObjectId, bool)> = FxHashSet::default();
         for key in self.plan.dirty.keys() {
@@ -436,7 +436,7 @@ impl<'a> ResyncSource<'a> {
 
     /// Queues the objects that the application's operations have brought into directories that are
     /// in sync.
-    pub(super) fn queue_objects_from_application_ops(&mut self) {
+    pub(super) fn queue_objects_moved_into_synced_dirs(&mut self) {
         let ids = std::mem::take(&mut *self.volume.resync_queue.lock());
         for id in ids {
             if self.volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory)

@@ -36,8 +36,8 @@ impl Variant {
             Variant::FixedReader => Some(create_rings(ReaderThread::Fixed).unwrap()),
             Variant::AnyReader => Some(create_rings(ReaderThread::Any).unwrap()),
             Variant::PollFirst => {
-                let receive = ReceiveMethod::SingleShot(Ring::new_without_in_ring_wait().unwrap());
-                Some((Ring::new_without_in_ring_wait().unwrap(), receive))
+                let receive = ReceiveMethod::SingleShot(Ring::new_waiting_with_poll().unwrap());
+                Some((Ring::new_waiting_with_poll().unwrap(), receive))
             }
         };
         let (link, receiver) = build_link_and_receiver(stream, rings.map(Ok)).unwrap();
@@ -138,7 +138,10 @@ fn wait_until_thread_sleeps(tid: i32) {
 }
 
 /// Runs `blocked` in a new thread, and calls `wake` with that thread's ID once it sleeps.
-fn run_blocked_and_wake<T: Send>(blocked: impl FnOnce() -> T + Send, wake: impl FnOnce(i32)) -> T {
+fn run_in_thread_and_wake_once_blocked<T: Send>(
+    blocked: impl FnOnce() -> T + Send,
+    wake: impl FnOnce(i32),
+) -> T {
     let (tid_sender, tid_receiver) = mpsc::channel();
     thread::scope(|scope| {
         let thread = scope.spawn(move || {
@@ -218,7 +221,7 @@ fn bytes_stay_in_the_socket_between_receives() {
 #[test]
 fn shutdown_wakes_a_blocked_receive() {
     for_each_variant(|mut near, _far| {
-        let received = run_blocked_and_wake(
+        let received = run_in_thread_and_wake_once_blocked(
             || near.receiver.recv(&mut [0; 16]),
             |_| near.link.shutdown(),
         );
@@ -243,7 +246,10 @@ fn data_received_before_a_shutdown_is_still_delivered() {
 #[test]
 fn shutdown_wakes_a_blocked_send() {
     for_each_variant(|near, _far| {
-        let kind = run_blocked_and_wake(|| send_until_error(&near.link), |_| near.link.shutdown());
+        let kind = run_in_thread_and_wake_once_blocked(
+            || send_until_error(&near.link),
+            |_| near.link.shutdown(),
+        );
         assert_eq!(kind, ErrorKind::BrokenPipe);
         assert_eq!(
             near.link.send_all(b"late").unwrap_err().kind(),
@@ -256,11 +262,13 @@ fn shutdown_wakes_a_blocked_send() {
 #[test]
 fn shutdown_wakes_both_directions_at_once() {
     for_each_variant(|mut near, _far| {
-        let received = run_blocked_and_wake(
+        let received = run_in_thread_and_wake_once_blocked(
             || near.receiver.recv(&mut [0; 16]),
             |_| {
-                let kind =
-                    run_blocked_and_wake(|| send_until_error(&near.link), |_| near.link.shutdown());
+                let kind = run_in_thread_and_wake_once_blocked(
+                    || send_until_error(&near.link),
+                    |_| near.link.shutdown(),
+                );
                 assert_eq!(kind, ErrorKind::BrokenPipe);
             },
         );
@@ -290,7 +298,7 @@ fn peer_close_ends_receiving_and_fails_sending() {
 fn signals_do_not_abort_a_blocked_receive() {
     interrupting::install_signal_handler();
     for_each_variant(|mut near, far| {
-        let received = run_blocked_and_wake(
+        let received = run_in_thread_and_wake_once_blocked(
             || near.receiver.recv(&mut [0; 16]),
             |tid| {
                 let before = interrupting::signal_count();
@@ -309,7 +317,7 @@ fn signals_do_not_abort_a_blocked_receive() {
 /// The kernel would complete an armed multishot receive in the first reader thread, so a second
 /// reader thread must never block.
 #[test]
-fn second_reader_thread_gets_data_or_an_error() {
+fn receive_from_second_thread_does_not_hang() {
     for_each_variant(|near, mut far| {
         near.link.send_all(b"ab").unwrap();
         assert_eq!(receive_exactly(&mut far.receiver, 1), b"a");
@@ -417,8 +425,10 @@ fn full_queue_blocks_a_writer_until_it_is_closed() {
         queue.append(|pending| pending.resize(8_000_000, 0));
         queue.flush();
         queue.append(|pending| pending.resize(SEND_QUEUE_BYTES, 0));
-        let pending =
-            run_blocked_and_wake(|| queue.append(|pending| pending.len()), |_| queue.close());
+        let pending = run_in_thread_and_wake_once_blocked(
+            || queue.append(|pending| pending.len()),
+            |_| queue.close(),
+        );
         assert_eq!(pending, 0);
         assert!(queue.take_error().is_none());
     });
@@ -434,7 +444,8 @@ fn send_error_closes_the_queue_and_wakes_the_reader() {
             queue.flush();
         };
         assert_eq!(
-            run_blocked_and_wake(|| near.receiver.recv(&mut [0]), fail_send).unwrap(),
+            run_in_thread_and_wake_once_blocked(|| near.receiver.recv(&mut [0]), fail_send)
+                .unwrap(),
             0
         );
         assert_eq!(queue.take_error().unwrap().kind(), ErrorKind::BrokenPipe);

@@ -136,8 +136,10 @@ impl Verifier<'_> {
                 let Some(id) = chunks.files.pop_front() else {
                     return Ok(None);
                 };
-                let file =
-                    self.ignore_if_deleted(id, self.replicated_dir.objects.open_for_reading(id))?;
+                let file = self.ignore_error_if_object_deleted(
+                    id,
+                    self.replicated_dir.objects.open_for_reading(id),
+                )?;
                 let sized = |file: Arc<OpenObject>| {
                     rustix::fs::fstat(&*file)
                         .ok()
@@ -185,8 +187,8 @@ impl Verifier<'_> {
         (id, offset, length): Chunk,
         block: usize,
     ) -> Result<Option<(u64, Vec<Digest>)>, VerifyError> {
-        let Some(file) =
-            self.ignore_if_deleted(id, self.replicated_dir.objects.open_for_reading(id))?
+        let Some(file) = self
+            .ignore_error_if_object_deleted(id, self.replicated_dir.objects.open_for_reading(id))?
         else {
             return Ok(None);
         };

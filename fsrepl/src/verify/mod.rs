@@ -330,11 +330,15 @@ impl<'a> Verifier<'a> {
                 ..detail
             })),
             Ok((detail, _)) => Ok(Some(detail)),
-            Err(err) => self.ignore_if_deleted(id, Err(err)),
+            Err(err) => self.ignore_error_if_object_deleted(id, Err(err)),
         }
     }
 
-    fn ignore_if_deleted<T>(&self, id: ObjectId, result: Sys<T>) -> Result<Option<T>, VerifyError> {
+    fn ignore_error_if_object_deleted<T>(
+        &self,
+        id: ObjectId,
+        result: Sys<T>,
+    ) -> Result<Option<T>, VerifyError> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(Errno::STALE | Errno::NOENT) => Ok(None),
@@ -497,11 +501,11 @@ impl Verifier<'_> {
     fn compare_entries(&mut self, dir: ObjectId) -> Result<(), VerifyError> {
         let replicated_dir = self.replicated_dir;
         let Some(open_dir) =
-            self.ignore_if_deleted(dir, replicated_dir.objects.open_for_reading(dir))?
+            self.ignore_error_if_object_deleted(dir, replicated_dir.objects.open_for_reading(dir))?
         else {
             return Ok(());
         };
-        let Some(local) = self.ignore_if_deleted(
+        let Some(local) = self.ignore_error_if_object_deleted(
             dir,
             read_sorted_entries(&replicated_dir.objects, &open_dir, &replicated_dir.exclude),
         )?

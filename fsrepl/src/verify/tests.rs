@@ -269,7 +269,7 @@ fn differing_attributes_are_reported_by_name() {
 }
 
 #[test]
-fn hole_matches_zeros_but_differs_from_nonzero_data() {
+fn sparse_hole_equals_zeros_but_not_other_data() {
     let mut pair = Pair::new(1024);
     create_file_with_content(&pair.primary, "sparse", b"head").unwrap();
     write(&pair.primary, "sparse", 64 << 20, b"tail").unwrap();

@@ -403,7 +403,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn frames_are_independent_of_stream_segmentation(
+    fn frames_decode_identically_however_the_stream_is_split(
         frames in arbitrary_frames_strategy(),
         cuts in proptest::collection::vec(1usize..5000, 1..40),
         insecure in any::<bool>(),

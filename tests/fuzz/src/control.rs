@@ -7,8 +7,8 @@ use crate::input::{
 };
 use crate::sandbox::Scratch;
 use crate::sockets::{
-    self, TIMEOUT, default_deadline, encode_tail_replacement, run_protocol_with_tampered_stream,
-    send_and_shut_down,
+    self, TIMEOUT, default_deadline, encode_stream_tampering_input,
+    run_protocol_with_tampered_stream, send_and_shut_down,
 };
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::api::{self, console, setup};
@@ -269,7 +269,7 @@ fn fuzz_etcd_responses(input: &[u8]) -> bool {
             let mut responses = split_records(input).into_iter();
             for stream in listener.incoming().take_while(|_| !is_done.load(SeqCst)) {
                 let body = responses.next().unwrap_or_default();
-                let _ = stream.and_then(|stream| respond_as_etcd(&stream, body));
+                let _ = stream.and_then(|stream| serve_fake_etcd_responses(&stream, body));
             }
         });
         // The server must be stopped even if the client panics.
@@ -282,7 +282,7 @@ fn fuzz_etcd_responses(input: &[u8]) -> bool {
     })
 }
 
-fn respond_as_etcd(mut stream: &TcpStream, record: &[u8]) -> io::Result<()> {
+fn serve_fake_etcd_responses(mut stream: &TcpStream, record: &[u8]) -> io::Result<()> {
     let (mut request, mut length) = (BufReader::new(stream), 0);
     for line in (&mut request).lines() {
         let line = line?.to_ascii_lowercase();
@@ -351,7 +351,7 @@ fn fuzz_invite_exchange(input: &[u8]) -> bool {
 
 fn build_invite_exchange_seeds() -> Vec<Vec<u8>> {
     (0..2)
-        .map(|direction| encode_tail_replacement(direction, 1024, &[]))
+        .map(|direction| encode_stream_tampering_input(direction, 1024, &[]))
         .collect()
 }
 

@@ -33,9 +33,13 @@ use std::sync::LazyLock;
 
 pub const TARGETS: &[Target] = &[
     Target::new("activity-log", fuzz_activity_log, build_activity_log_seeds),
-    Target::new("rollback-log", fuzz_rollback_log, build_rollback_seeds),
+    Target::new("rollback-log", fuzz_rollback_log, build_rollback_log_seeds),
     Target::new("object-table", fuzz_object_table, build_object_table_seeds).requiring_root(),
-    Target::new("identity", fuzz_identity_file, build_identity_seeds),
+    Target::new(
+        "identity",
+        fuzz_replica_metadata_file,
+        build_replica_metadata_seeds,
+    ),
     Target::new(
         "witness-record",
         fuzz_witness_record,
@@ -171,7 +175,7 @@ fn fuzz_rollback_log(input: &[u8]) -> bool {
     recovered.len() == log.len()
 }
 
-fn build_rollback_seeds() -> Vec<Vec<u8>> {
+fn build_rollback_log_seeds() -> Vec<Vec<u8>> {
     let header: UndoHeader = from_json(json!([ID, "Keeping", ID, ID, "time", "boot", 1 << 20]));
     let object = json!([12, 1, [1, 2, 3, 4, 5, 6, 7, 8]]);
     let record =
@@ -233,7 +237,7 @@ fn append_checksum_line(input: &[u8]) -> Vec<u8> {
     [line, format!("{checksum}\n").into_bytes()].concat()
 }
 
-fn fuzz_identity_file(input: &[u8]) -> bool {
+fn fuzz_replica_metadata_file(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     let open = || {
         let location = Location::read("data", "/data".into(), open_dir(scratch.path()).into())?;
@@ -250,7 +254,7 @@ fn fuzz_identity_file(input: &[u8]) -> bool {
     true
 }
 
-fn build_identity_seeds() -> Vec<Vec<u8>> {
+fn build_replica_metadata_seeds() -> Vec<Vec<u8>> {
     let mut identity = Identity::for_new_replica_set("data");
     identity.begin_generation(ID, &[], "boot".into());
     let mut file = json!(identity);

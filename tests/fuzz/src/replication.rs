@@ -4,7 +4,7 @@ use crate::Target;
 use crate::input::{PlainFrame, check_msgpack_round_trip, fixed_key_ring, from_json, join_records};
 use crate::sandbox::{open_dir, run_in_chroot};
 use crate::sockets::{
-    self, default_deadline, encode_tail_replacement, run_protocol_with_tampered_stream,
+    self, default_deadline, encode_stream_tampering_input, run_protocol_with_tampered_stream,
     send_and_shut_down,
 };
 use fsrepl::activity_log::DirtySet;
@@ -80,8 +80,9 @@ fn build_handshake_seeds() -> Vec<Vec<u8>> {
     /// The bytes that precede the hello in either direction: greeting and Noise message.
     const PREAMBLE: u16 = 64 + 48;
     let hello = to_wire_frames(&PlainFrame::encode_record(Header::new(1), b"other", &[]));
-    let untouched = (0..4).map(|mode| encode_tail_replacement(mode, u16::MAX, &[]));
-    let replaced = (0..2).map(|direction| encode_tail_replacement(direction, PREAMBLE, &hello));
+    let untouched = (0..4).map(|mode| encode_stream_tampering_input(mode, u16::MAX, &[]));
+    let replaced =
+        (0..2).map(|direction| encode_stream_tampering_input(direction, PREAMBLE, &hello));
     untouched.chain(replaced).collect()
 }
 

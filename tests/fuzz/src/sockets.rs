@@ -65,6 +65,6 @@ pub fn run_protocol_with_tampered_stream<C: Send, S>(
 }
 
 /// Encodes an input for [`run_protocol_with_tampered_stream`].
-pub fn encode_tail_replacement(direction: u8, prefix: u16, replacement: &[u8]) -> Vec<u8> {
+pub fn encode_stream_tampering_input(direction: u8, prefix: u16, replacement: &[u8]) -> Vec<u8> {
     [&[direction][..], &prefix.to_le_bytes(), replacement].concat()
 }

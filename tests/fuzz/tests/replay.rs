@@ -49,7 +49,7 @@ fn fuzz_targets_needing_root_pass_seeds_and_regressions() {
 }
 
 #[test]
-fn every_regression_belongs_to_a_target() {
+fn every_saved_crash_input_belongs_to_a_fuzz_target() {
     for entry in fs::read_dir(regressions_dir()).expect("list the regressions") {
         let name = entry.expect("read an entry").file_name();
         assert!(

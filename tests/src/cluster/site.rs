@@ -483,12 +483,12 @@ impl Site {
             vip_monitor.stop().assert_vip_never_on_both_hosts();
         }
         self.assert_acked_writes_present(primary, &history);
-        self.stop_and_assert_trees_complete(&history);
+        self.stop_and_assert_replicas_have_acked_writes(&history);
     }
 
     /// Stops the module on both nodes, and asserts that both trees are equal and contain every
     /// acknowledged operation.
-    pub fn stop_and_assert_trees_complete(self, history: &OpHistory) {
+    pub fn stop_and_assert_replicas_have_acked_writes(self, history: &OpHistory) {
         self.stop_module_on_both_nodes();
         self.assert_trees_equal();
         check_final_state(

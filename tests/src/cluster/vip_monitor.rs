@@ -61,7 +61,7 @@ impl VipMonitor {
             observations: Mutex::default(),
         });
         let thread_shared = shared.clone();
-        let thread = std::thread::spawn(move || run_sampling_loop(&thread_shared));
+        let thread = std::thread::spawn(move || poll_hosts_for_vip(&thread_shared));
         VipMonitor {
             shared,
             thread: Some(thread),
@@ -137,7 +137,7 @@ impl VipObservations {
     }
 }
 
-fn run_sampling_loop(shared: &Shared) {
+fn poll_hosts_for_vip(shared: &Shared) {
     let start = Instant::now();
     while !shared.stop.load(Ordering::SeqCst) {
         let hosts = shared.hosts.lock().expect("lock is not poisoned");

@@ -188,7 +188,7 @@ fn flushing_later_record_also_flushes_earlier(later: &Ack, earlier: &Ack) -> boo
 }
 
 /// Checks that the `settled` records, which survived earlier rounds, are still present.
-pub fn check_earlier_records_present(settled: &[Ack], live: &Contents) -> Vec<Violation> {
+pub fn check_records_of_earlier_rounds_present(settled: &[Ack], live: &Contents) -> Vec<Violation> {
     let missing = settled
         .iter()
         .filter(|ack| !live.ids.contains(&ack.record.id));

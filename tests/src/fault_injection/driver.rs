@@ -2,13 +2,13 @@
 
 use super::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
-    check_earlier_records_present, check_single_primary,
+    check_records_of_earlier_rounds_present, check_single_primary,
 };
 use super::client::Client;
 use super::fault::Fault;
 use super::record::Contents;
 use super::rig::{Rig, poll_slowly};
-use super::schedule::{Event, Step, Transition, generate_round};
+use super::schedule::{Event, Step, Transition, generate_fault_round_steps};
 use crate::cluster::{MODULE, PORT};
 use crate::engine::poll_until_some;
 use crate::lab::Lab;
@@ -121,8 +121,11 @@ pub fn run_fault_rounds(lab: &Arc<Lab>, options: Options) {
     let mut driver = Driver::start(lab, options.clone());
     while driver.statistics.total_faults() < options.faults {
         let round = driver.round;
-        let violations =
-            driver.run_fault_round(&generate_round(options.seed, round, options.directories));
+        let violations = driver.run_fault_round(&generate_fault_round_steps(
+            options.seed,
+            round,
+            options.directories,
+        ));
         if !violations.is_empty() {
             driver.log(format_args!("failed after {}", driver.statistics));
             let reported = violations.iter().take(MAX_REPORTED_VIOLATIONS);
@@ -168,7 +171,7 @@ impl Driver {
             rig,
             settled: Vec::new(),
         };
-        if let Err(reason) = driver.flush_round_and_prepare_next(None, driver.round) {
+        if let Err(reason) = driver.flush_and_prepare_next_fault_round(None, driver.round) {
             panic!("the first start failed: {reason}");
         }
         driver
@@ -194,8 +197,9 @@ impl Driver {
         // The client keeps writing during the recovery, so that the resync runs under load.
         let recovered = self.wait_for_recovery();
         self.client.stop_writers();
-        let result = recovered
-            .and_then(|()| self.flush_round_and_prepare_next(Some(self.round), self.round + 1));
+        let result = recovered.and_then(|()| {
+            self.flush_and_prepare_next_fault_round(Some(self.round), self.round + 1)
+        });
         let violations = match result {
             Ok(()) => self.find_round_violations(&exposure),
             Err(reason) => vec![Violation::NotRecovered(reason)],
@@ -279,7 +283,7 @@ impl Driver {
 
     /// Returns the primary if the pair is in sync. Otherwise performs the recovery steps that the
     /// manual asks of an operator.
-    fn find_in_sync_primary_or_assist_recovery(&mut self) -> Option<usize> {
+    fn find_in_sync_primary_or_run_recovery_steps(&mut self) -> Option<usize> {
         let status = self.rig.query_status();
         let primary = status.synchronised_primary();
         let primary = primary.filter(|_| !self.rig.has_failed_disks());
@@ -291,7 +295,7 @@ impl Driver {
 
     fn wait_for_recovery(&mut self) -> Result<(), String> {
         poll_slowly(self.options.recovery_timeout, || {
-            self.find_in_sync_primary_or_assist_recovery()
+            self.find_in_sync_primary_or_run_recovery_steps()
         })
         .map(drop)
         .ok_or_else(|| self.describe_failed_recovery("the pair is not in sync"))
@@ -300,7 +304,7 @@ impl Driver {
     /// Commits a last record of the `finished` round through the virtual address, prepares round
     /// `next`, and flushes both nodes. A node may still be reacting to the last fault, so the
     /// whole sequence is repeated until it succeeds.
-    fn flush_round_and_prepare_next(
+    fn flush_and_prepare_next_fault_round(
         &mut self,
         finished: Option<u64>,
         next: u64,
@@ -309,7 +313,7 @@ impl Driver {
         let timeout = self.options.recovery_timeout;
         let mut attempt = || {
             let primary = self
-                .find_in_sync_primary_or_assist_recovery()
+                .find_in_sync_primary_or_run_recovery_steps()
                 .ok_or("the pair is not in sync")?;
             // Reset the application's failure count, which would delay its restarts in later
             // rounds.
@@ -356,7 +360,7 @@ impl Driver {
 
         let mut violations = check_single_primary(mode, &acks);
         violations.extend(self.compare_trees());
-        violations.extend(check_earlier_records_present(
+        violations.extend(check_records_of_earlier_rounds_present(
             &self.settled,
             &survivors.live,
         ));

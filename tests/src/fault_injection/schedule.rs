@@ -40,14 +40,14 @@ pub enum Step {
 }
 
 /// Returns the steps of round `number`. Every fault in it is also healed.
-pub fn generate_round(seed: u64, number: u64, directories: usize) -> Vec<Step> {
+pub fn generate_fault_round_steps(seed: u64, number: u64, directories: usize) -> Vec<Step> {
     let mut generator = Generator {
         rng: Rng::new(Rng::new(seed).next_u64() ^ Rng::new(!number).next_u64()),
         directories,
         steps: Vec::new(),
         active: Vec::new(),
     };
-    generator.maybe_add_transition_steps();
+    generator.maybe_add_role_change_or_resync_steps();
     generator.add_random_fault_step();
     for _ in 0..generator.rng.random_below(4) + 1 {
         generator.add_random_delay();
@@ -77,7 +77,7 @@ struct Generator {
 impl Generator {
     /// Starts a transition, such as a handover or takeover, in half of the rounds, so that the next
     /// fault occurs while it is in progress.
-    fn maybe_add_transition_steps(&mut self) {
+    fn maybe_add_role_change_or_resync_steps(&mut self) {
         use Role::{Primary, Secondary};
         let transition = match self.rng.random_below(6) {
             0 => {
@@ -160,7 +160,7 @@ impl Generator {
             if !self
                 .active
                 .iter()
-                .any(|&active| fault_precludes(active, fault))
+                .any(|&active| active_fault_blocks_next_fault(active, fault))
             {
                 return self.add_fault_step(fault);
             }
@@ -219,7 +219,7 @@ impl Generator {
 }
 
 /// Returns true if `next` cannot be injected while `active` lasts.
-fn fault_precludes(active: Fault, next: Fault) -> bool {
+fn active_fault_blocks_next_fault(active: Fault, next: Fault) -> bool {
     let needs_both_nodes = matches!(next, Fault::Blackout { .. });
     match active {
         Fault::PowerCut(role) | Fault::Reboot(role) => {

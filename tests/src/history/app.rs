@@ -76,7 +76,7 @@ impl Workload {
 
     /// Starts a new `calm` tree (the subdirectory that is compared with the reference directory),
     /// because the expected content of the previous one is no longer known.
-    fn start_new_reference_checked_tree(&mut self) -> io::Result<()> {
+    fn start_new_tree_and_reference_copy(&mut self) -> io::Result<()> {
         self.actors = None;
         crate::lab::remove_tree(&self.reference.join(format!("calm{}", self.tree_number)));
         self.tree_number += 1;
@@ -102,10 +102,10 @@ impl Workload {
     pub fn make_random_changes(&mut self, count: u64) -> io::Result<()> {
         for _ in 0..count {
             if self.actors.is_none() {
-                self.start_new_reference_checked_tree()?;
+                self.start_new_tree_and_reference_copy()?;
             }
             if self.rng.one_in(8) {
-                self.write_next_register_version()?;
+                self.write_next_file_version()?;
             }
             let Some([actor, reference]) = &mut self.actors else {
                 continue;
@@ -134,7 +134,7 @@ impl Workload {
     }
 
     /// Writes the next version of a register, in place or by rename, and usually flushes it.
-    fn write_next_register_version(&mut self) -> io::Result<()> {
+    fn write_next_file_version(&mut self) -> io::Result<()> {
         let n = self.rng.random_below(REGISTERS as u64) as usize;
         let path = self.root.join(format!("durable/{n}"));
         let version = self.registers[n].last + 1;
@@ -239,13 +239,13 @@ impl Workload {
     }
 
     /// Returns the current expected versions, for a later call of
-    /// [`Workload::find_missing_register_versions`].
-    pub fn snapshot_registers(&self) -> Vec<Register> {
+    /// [`Workload::find_missing_file_versions`].
+    pub fn snapshot_expected_file_versions(&self) -> Vec<Register> {
         self.registers.to_vec()
     }
 
     /// Describes the acknowledged versions of `registers` that are missing from the tree at `root`.
-    pub fn find_missing_register_versions(registers: &[Register], root: &Path) -> Vec<String> {
+    pub fn find_missing_file_versions(registers: &[Register], root: &Path) -> Vec<String> {
         let mut missing = Vec::new();
         for (n, register) in registers.iter().enumerate() {
             let observed =
@@ -264,7 +264,7 @@ impl Workload {
 
     /// Describes the acknowledged changes that are missing from the tree at `root`.
     pub fn find_missing_acknowledged_changes(&self, root: &Path) -> Vec<String> {
-        let mut missing = Workload::find_missing_register_versions(&self.registers, root);
+        let mut missing = Workload::find_missing_file_versions(&self.registers, root);
         if self.is_reference_tree_valid() {
             let name = format!("calm{}", self.tree_number);
             let ignore = Ignore {

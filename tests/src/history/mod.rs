@@ -28,7 +28,7 @@ pub struct Faults {
 
 /// Returns the number of histories (random fault sequences) that a test runs. `UNDERSTUDY_SOAK=N`
 /// multiplies `base` by N.
-pub fn random_run_count(base: u64) -> u64 {
+pub fn number_of_random_runs(base: u64) -> u64 {
     base * std::env::var("UNDERSTUDY_SOAK")
         .ok()
         .and_then(|n| n.parse().ok())

@@ -447,7 +447,7 @@ impl History {
     /// Causes a split brain, and resolves it by discarding one node's changes.
     fn cause_and_resolve_split_brain(&mut self) {
         self.log("split");
-        let registers = self.workload.snapshot_registers();
+        let registers = self.workload.snapshot_expected_file_versions();
         let has_reference = self.workload.is_reference_tree_valid();
         self.set_link_up(false);
         self.on_secondary_lost();
@@ -471,7 +471,7 @@ impl History {
             "the partitioned secondary failed to start as primary"
         );
         let root = self.nodes[winner].replica_path();
-        let missing = Workload::find_missing_register_versions(&registers, &root);
+        let missing = Workload::find_missing_file_versions(&registers, &root);
         assert!(
             missing.is_empty() || !has_reference,
             "data acknowledged before the split was lost: {missing:#?}"

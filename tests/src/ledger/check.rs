@@ -172,17 +172,17 @@ fn check_prefix_consistency(
     if mode == ReadMode::Static {
         latest = seen
             .iter()
-            .filter_map(|&(r, observed)| issue_time_of_visible_version(history, r, observed))
+            .filter_map(|&(r, observed)| issue_time_of_observed_write(history, r, observed))
             .max();
     }
     for &(register, observed) in seen {
         let ops = operations_on_register(history, register);
         if observed == Observed::Torn {
-            check_torn_register(ops, register, mode, &mut result);
+            check_partially_written_data(ops, register, mode, &mut result);
             continue;
         }
         if mode == ReadMode::Live {
-            latest = latest.max(issue_time_of_visible_version(history, register, observed));
+            latest = latest.max(issue_time_of_observed_write(history, register, observed));
         }
         let Some((_, highest)) = possible_version_range(ops, observed) else {
             result.violations.push(format!(
@@ -208,7 +208,7 @@ fn check_prefix_consistency(
 
 /// Returns the time at which the write of the register's observed version was issued, or `None` if
 /// the observation does not identify a write.
-fn issue_time_of_visible_version(
+fn issue_time_of_observed_write(
     history: &OpHistory,
     register: Register,
     observed: Observed,
@@ -221,7 +221,12 @@ fn issue_time_of_visible_version(
 /// Checks whether a torn (partially written) register is acceptable. While the tree is changing, a
 /// slot may be read in the middle of a write. Afterwards, only a slot with an unacknowledged write
 /// may be torn. A name must never be torn.
-fn check_torn_register(ops: &[Op], register: Register, mode: ReadMode, result: &mut CheckResult) {
+fn check_partially_written_data(
+    ops: &[Op],
+    register: Register,
+    mode: ReadMode,
+    result: &mut CheckResult,
+) {
     let in_flight = ops.last().is_some_and(|op| op.acknowledged == u64::MAX);
     let in_place = matches!(register, Register::Slot(_, _));
     if !in_place || (mode == ReadMode::Static && !in_flight) {

@@ -31,7 +31,7 @@ fn run_on_unreplicated_directory(name: &str) -> (Arc<Lab>, PathBuf, OpHistory) {
 }
 
 #[test]
-fn unreplicated_directory_passes_final_check() {
+fn write_checker_accepts_plain_directory_after_workload() {
     let (_lab, root, history) = run_on_unreplicated_directory("ledger-plain");
     let result = check_final_state(&history, &read_all_registers(&root, THREADS));
     result.assert_no_problems();
@@ -39,7 +39,7 @@ fn unreplicated_directory_passes_final_check() {
 }
 
 #[test]
-fn unreplicated_directory_passes_check_while_changing() {
+fn write_checker_accepts_plain_directory_during_workload() {
     let lab = Lab::new("ledger-live");
     let run = Workload::start(
         &lab.dir,
@@ -82,7 +82,7 @@ fn overwrite_slot(root: &Path, register: Register, version: u64) {
 }
 
 #[test]
-fn slot_with_outdated_version_is_detected() {
+fn lost_in_place_overwrite_is_detected() {
     assert_damage_detected("ledger-slot", |root, history| {
         let register = Register::Slot(0, 3);
         overwrite_slot(root, register, history[&register].len() as u64 - 1);
@@ -90,7 +90,7 @@ fn slot_with_outdated_version_is_detected() {
 }
 
 #[test]
-fn slot_version_that_was_never_written_is_detected() {
+fn data_that_was_never_written_is_detected() {
     assert_damage_detected("ledger-future", |root, history| {
         let register = Register::Slot(0, 3);
         overwrite_slot(root, register, history[&register].len() as u64 + 1);
@@ -130,7 +130,7 @@ fn missing_or_partial_renamed_file_is_detected() {
 }
 
 #[test]
-fn prefix_consistency_violation_is_detected() {
+fn later_write_surviving_without_earlier_one_is_detected() {
     // Slot B was written after slot A had been acknowledged, so B without A violates prefix
     // consistency.
     let (a, b) = (Register::Slot(0, 0), Register::Slot(1, 0));

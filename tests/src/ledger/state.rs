@@ -55,7 +55,9 @@ pub fn read_register(root: &Path, register: Register) -> Observed {
     let read = match register {
         Register::Slot(_, s) => read_slot(&register_path(root, register), s, register),
         Register::Log(_) => read_log(&register_path(root, register), register),
-        Register::Name(_, _) => read_published_file(&register_path(root, register), register),
+        Register::Name(_, _) => {
+            read_atomically_replaced_file(&register_path(root, register), register)
+        }
     };
     read.unwrap_or_else(|err| match err.kind() {
         ErrorKind::NotFound => Observed::Missing,
@@ -87,7 +89,7 @@ fn read_log(path: &Path, register: Register) -> std::io::Result<Observed> {
     Ok(Observed::Version((bytes.len() / RECORD_SIZE) as u64))
 }
 
-fn read_published_file(path: &Path, register: Register) -> std::io::Result<Observed> {
+fn read_atomically_replaced_file(path: &Path, register: Register) -> std::io::Result<Observed> {
     let mut bytes = Vec::with_capacity(BODY_SIZE);
     // Read through one descriptor, so that a concurrent rename cannot mix two versions.
     File::open(path)?.read_to_end(&mut bytes)?;

@@ -156,7 +156,7 @@ impl PowerCutPair {
         );
     }
 
-    fn lock_write_record(&self) -> std::sync::MutexGuard<'_, WriteRecord> {
+    fn lock_recorded_writes(&self) -> std::sync::MutexGuard<'_, WriteRecord> {
         self.record.lock().expect("lock is not poisoned")
     }
 
@@ -185,7 +185,7 @@ impl PowerCutPair {
             PowerCutKind::SecondaryThenPrimary => {
                 self.cut_power(&[self.secondary_index()], &[self.secondary_index()]);
                 self.wait_until_degraded();
-                self.wait_for_random_ack_count();
+                self.wait_for_random_number_of_acks();
                 self.cut_power(&[self.primary], &[self.primary]);
                 self.boot(&[0, 1]);
                 self.recover_pair(self.primary);
@@ -241,7 +241,7 @@ impl PowerCutPair {
             machine.finish_power_cut(CacheLoss::KeepNone, &mut self.rng);
             machine.disk.set_ignores_flushes(false);
         }
-        let flushed = self.lock_write_record().flushed_count();
+        let flushed = self.lock_recorded_writes().flushed_count();
         self.boot(&[0, 1]);
         self.recover_pair(self.primary);
         self.wait_in_sync();
@@ -285,7 +285,7 @@ impl PowerCutPair {
         self.assert_ready(self.primary);
         self.log("the secondary is now primary");
         self.start_workload();
-        self.wait_for_random_ack_count();
+        self.wait_for_random_number_of_acks();
         self.restart_secondary();
     }
 
@@ -295,7 +295,7 @@ impl PowerCutPair {
         self.boot(&[secondary]);
         // The rebooted machine resets the old connection, which it does not recognise.
         self.wait_until_degraded();
-        self.wait_for_random_ack_count();
+        self.wait_for_random_number_of_acks();
         self.predict_resync_scope();
         self.start_secondary(secondary);
     }
@@ -489,7 +489,7 @@ impl PowerCutPair {
     fn start_workload(&mut self) {
         self.ledger += 1;
         let stamp = {
-            let mut record = self.lock_write_record();
+            let mut record = self.lock_recorded_writes();
             record.begin_recording_workload_run(self.ledger);
             record.highest_preexisting_block_version()
         };
@@ -497,15 +497,15 @@ impl PowerCutPair {
         self.machines[self.primary].send_command(&line);
     }
 
-    fn wait_for_random_ack_count(&mut self) {
+    fn wait_for_random_number_of_acks(&mut self) {
         let more = 1 + self.rng.random_below(60);
         self.wait_for_acks(more);
     }
 
     /// Waits for `more` further acknowledgements.
     fn wait_for_acks(&self, more: u64) {
-        let expected = self.lock_write_record().acknowledged_count() + more;
-        let done = || self.lock_write_record().acknowledged_count() >= expected;
+        let expected = self.lock_recorded_writes().acknowledged_count() + more;
+        let done = || self.lock_recorded_writes().acknowledged_count() >= expected;
         self.machines[self.primary].wait_until(&format!("{more} acknowledgements"), done);
     }
 
@@ -530,7 +530,7 @@ impl PowerCutPair {
         primary.wait_for_line(mark, "rested");
         self.flush_both_disks();
         let missing = self.compare_disks_and_find_missing_writes(required);
-        let acknowledged = self.lock_write_record().acknowledged_count();
+        let acknowledged = self.lock_recorded_writes().acknowledged_count();
         self.log(&format!(
             "disks are equal; {acknowledged} writes acknowledged so far"
         ));
@@ -549,9 +549,9 @@ impl PowerCutPair {
         assert!(found.is_empty(), "the disks differ:\n{}", found.join("\n"));
         let root = self.data_dir(0, &a);
         let missing = self
-            .lock_write_record()
+            .lock_recorded_writes()
             .find_missing_writes(&root, required);
-        self.lock_write_record().set_baseline(&root);
+        self.lock_recorded_writes().set_baseline(&root);
         [(0, a), (1, b)]
             .into_iter()
             .for_each(|(n, mount_point)| self.unmount(n, &mount_point));
@@ -560,7 +560,10 @@ impl PowerCutPair {
 
     fn with_mounted_disk<T>(&self, n: usize, inspect: impl FnOnce(&WriteRecord, &Path) -> T) -> T {
         let mount_point = self.mount_disk_image(n);
-        let result = inspect(&self.lock_write_record(), &self.data_dir(n, &mount_point));
+        let result = inspect(
+            &self.lock_recorded_writes(),
+            &self.data_dir(n, &mount_point),
+        );
         self.unmount(n, &mount_point);
         result
     }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resync_scope_matches_documented_table() {
+    fn full_or_partial_resync_is_predicted_as_documented() {
         let state = |session, checkpoint, base: &str, current: &str| ResyncState {
             session,
             checkpoint,

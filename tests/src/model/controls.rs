@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn start_actors_in_fresh_dirs(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
+fn start_user_processes_in_fresh_dirs(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
     *n += 1;
     let launch: Launch<'_> = &|program: &Path| Command::new(program);
     roots.map(|root| {
@@ -38,7 +38,7 @@ fn two_ordinary_directories_behave_identically() {
     let ops = generate_ops(&mut Rng::new(choose_and_print_seed("model")), 3000);
     let mut n = 0;
     assert_equivalent(&ops, || {
-        start_actors_in_fresh_dirs([&roots[0], &roots[1]], &hand, &mut n)
+        start_user_processes_in_fresh_dirs([&roots[0], &roots[1]], &hand, &mut n)
     });
     let ignore = Ignore {
         mtime: true,
@@ -65,7 +65,7 @@ fn model_comparison_detects_different_file_system() {
     let ops = generate_ops(&mut Rng::new(1), 3000);
     let mut n = 0;
     let found = describe_divergence(&ops, || {
-        start_actors_in_fresh_dirs([&plain, &memory], &hand, &mut n)
+        start_user_processes_in_fresh_dirs([&plain, &memory], &hand, &mut n)
     });
     fs::remove_dir_all(&memory).unwrap();
     eprintln!(

@@ -55,7 +55,7 @@ pub(super) struct Daemon {
 impl Daemon {
     /// Returns true if the peer is reachable and its advertised state is from its current epoch,
     /// not from before a restart.
-    fn has_peer_state_since_its_last_restart(&self) -> bool {
+    fn has_current_peer_state(&self) -> bool {
         self.peer.reachability() == Presence::Reachable && self.peer_version.0 == self.peer_epoch
     }
 }
@@ -233,8 +233,7 @@ impl World {
             };
             match change {
                 PeerChange::Presence(presence)
-                    if presence != Presence::Reachable
-                        || daemon.has_peer_state_since_its_last_restart() =>
+                    if presence != Presence::Reachable || daemon.has_current_peer_state() =>
                 {
                     self.run_controller(node, Input::Event(Event::Presence(presence)))
                 }
@@ -247,7 +246,7 @@ impl World {
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
-        if daemon.has_peer_state_since_its_last_restart()
+        if daemon.has_current_peer_state()
             && daemon
                 .controller
                 .failover_state_machine()
@@ -341,11 +340,13 @@ impl World {
         node: usize,
         change: impl FnOnce(&mut Identity),
     ) -> bool {
-        self.update_or_create_identity(node, |identity| identity.as_mut().map_or((), change))
+        self.update_or_create_replica_metadata(node, |identity| {
+            identity.as_mut().map_or((), change)
+        })
     }
 
     /// Like [`World::update_identity`], for changes that may create the replica's metadata.
-    pub(super) fn update_or_create_identity(
+    pub(super) fn update_or_create_replica_metadata(
         &mut self,
         node: usize,
         change: impl FnOnce(&mut Option<Identity>),
@@ -767,7 +768,7 @@ impl World {
             self.apply_accept_override(node, next);
         }
         let boot = self.hosts[node].boot_id();
-        let recorded = self.update_or_create_identity(node, |identity| {
+        let recorded = self.update_or_create_replica_metadata(node, |identity| {
             let identity = identity.get_or_insert_with(|| Identity {
                 current: next,
                 ..Identity::for_new_replica_set("simulated")

@@ -67,7 +67,7 @@ pub fn inject_promotion_ignoring_data_state(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// A node that may have been fenced starts without its peer.
-pub fn inject_start_after_fencing(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_start_without_peer_after_fencing(mut rows: Vec<Row>) -> Vec<Row> {
     for row in rows.iter_mut().filter(|row| row.code == "consent_needed") {
         row.to = Some(Phase::Promoting);
         row.actions = &[Action::CreateSet, Action::PromoteEngine];
@@ -76,7 +76,7 @@ pub fn inject_start_after_fencing(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// A node promotes itself without requesting permission from the peer or the quorum.
-pub fn inject_promotion_without_grant(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_promotion_without_arbitration(mut rows: Vec<Row>) -> Vec<Row> {
     let granted: Vec<Row> = rows
         .iter()
         .filter(|row| row.on == Trigger::Granted)
@@ -98,7 +98,7 @@ pub fn inject_never_requesting_promotion(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// A node keeps serving after arbitration has refused to let it continue as primary.
-pub fn inject_serving_after_refusal(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_serving_after_losing_arbitration(mut rows: Vec<Row>) -> Vec<Row> {
     rows.retain(|row| row.code != "fenced" && row.code != "superseded" && row.code != "split_lost");
     rows
 }

@@ -419,7 +419,7 @@ impl World {
         if fsync {
             self.treat_write_behind_ops_as_fully_acked(node, op);
         }
-        let may_diverge = self.may_split_brain();
+        let may_diverge = self.is_split_brain_permitted();
         let data = self.data_of_both_nodes();
         self.log.detail(self.now, node_name(node), || {
             format!("acknowledges {op}{}", if fsync { " (fsync)" } else { "" })

@@ -101,7 +101,7 @@ impl Ledger {
 
     /// Records that `node` continues without its peer in a new generation, so that only its own
     /// copies of operations count. Returns any violation.
-    pub fn record_degraded_generation(
+    pub fn record_continuing_without_peer(
         &mut self,
         node: usize,
         has: Ops,
@@ -211,7 +211,7 @@ mod negative_controls {
     /// Returns a ledger in which node 0 is primary, node 1 is in sync, and both have operation 0.
     fn in_sync_ledger() -> Ledger {
         let mut ledger = Ledger::default();
-        assert_eq!(ledger.record_degraded_generation(0, 0, false), None);
+        assert_eq!(ledger.record_continuing_without_peer(0, 0, false), None);
         assert_eq!(
             ledger.record_in_sync(1, flushed_data_of_both_nodes(0, 0)),
             None
@@ -229,11 +229,11 @@ mod negative_controls {
     #[test]
     fn primary_starting_without_acked_writes_is_detected() {
         assert_eq!(
-            in_sync_ledger().record_degraded_generation(1, 0, false),
+            in_sync_ledger().record_continuing_without_peer(1, 0, false),
             Some((Rule::Stale, 1))
         );
         assert_eq!(
-            in_sync_ledger().record_degraded_generation(1, 1, false),
+            in_sync_ledger().record_continuing_without_peer(1, 1, false),
             None
         );
     }
@@ -243,7 +243,7 @@ mod negative_controls {
         let mut ledger = in_sync_ledger();
         assert_eq!(ledger.record_replica_overwrite(1, 1, 1, false), None);
         assert_eq!(
-            ledger.record_degraded_generation(1, 1, false),
+            ledger.record_continuing_without_peer(1, 1, false),
             Some((Rule::Inconsistent, 0))
         );
     }
@@ -251,7 +251,7 @@ mod negative_controls {
     #[test]
     fn split_brain_is_detected() {
         let mut ledger = in_sync_ledger();
-        assert_eq!(ledger.record_degraded_generation(1, 1, false), None);
+        assert_eq!(ledger.record_continuing_without_peer(1, 1, false), None);
         assert_eq!(
             ledger.record_acknowledgement(1, 1, false, flushed_data_of_both_nodes(1, 3), false),
             None
@@ -285,7 +285,7 @@ mod negative_controls {
     }
 
     #[test]
-    fn only_double_power_cut_may_lose_unflushed_writes() {
+    fn unflushed_writes_may_be_lost_only_if_both_nodes_lose_power() {
         let mut ledger = in_sync_ledger();
         assert_eq!(
             ledger.record_acknowledgement(0, 1, true, flushed_data_of_both_nodes(3, 3), false),
@@ -316,7 +316,7 @@ mod negative_controls {
         assert_eq!(
             (
                 ledger.required_operations(),
-                ledger.record_degraded_generation(1, 0, false)
+                ledger.record_continuing_without_peer(1, 0, false)
             ),
             (0, None)
         );

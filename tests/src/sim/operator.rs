@@ -216,7 +216,7 @@ impl World {
             .controller
             .failover_state_machine()
             .decision_inputs()
-            .required_accept_flag();
+            .accept_flag_required_for_promotion();
         self.issue_command(node, Command::Promote(accept));
     }
 

@@ -41,7 +41,7 @@ impl Simulator {
     }
 
     /// Runs one simulation with the faults of `plan`.
-    pub fn run_plan(&self, plan: &Plan, verbosity: Verbosity) -> Outcome {
+    pub fn run_fault_plan(&self, plan: &Plan, verbosity: Verbosity) -> Outcome {
         let mut world = self.initial_worlds[plan.config].clone();
         world.rng = Rng::new(plan.seed);
         world.set_verbosity(verbosity);
@@ -65,10 +65,10 @@ impl Simulator {
     }
 
     /// Removes faults from the plan for as long as it still violates `rule`.
-    pub fn shrink_plan(&self, plan: &Plan, rule: Rule) -> Plan {
+    pub fn shrink_fault_plan(&self, plan: &Plan, rule: Rule) -> Plan {
         let mut plan = plan.clone();
         let violates = |plan: &Plan| {
-            self.run_plan(plan, Verbosity::Off)
+            self.run_fault_plan(plan, Verbosity::Off)
                 .failure
                 .is_some_and(|failure| failure.rule == rule)
         };
@@ -87,8 +87,8 @@ impl Simulator {
 
     /// Returns a report on a failure, with the seed to reproduce it and the log of its shrunk plan.
     pub fn explain_failure(&self, plan: &Plan, failure: &Failure) -> String {
-        let short = self.shrink_plan(plan, failure.rule);
-        let replay = self.run_plan(&short, Verbosity::Detail);
+        let short = self.shrink_fault_plan(plan, failure.rule);
+        let replay = self.run_fault_plan(&short, Verbosity::Detail);
         let text = replay
             .failure
             .map_or_else(|| failure.text.clone(), |failure| failure.text);

@@ -265,7 +265,7 @@ impl World {
     /// Records that the node's engine has started a new generation to continue without its peer,
     /// and checks its data.
     pub fn record_and_check_degraded_generation(&mut self, node: usize) {
-        let may_diverge = self.may_split_brain();
+        let may_diverge = self.is_split_brain_permitted();
         self.log.detail(self.now, node_name(node), || {
             "starts a new generation".into()
         });
@@ -281,13 +281,13 @@ impl World {
         }
         let violation = self
             .ledger
-            .record_degraded_generation(node, applied_ops, may_diverge);
+            .record_continuing_without_peer(node, applied_ops, may_diverge);
         self.report_violation(node, violation);
     }
 
     /// Returns true if a split brain is permitted now: the quorum keeps no records, and the nodes
     /// are or recently were unable to communicate.
-    pub fn may_split_brain(&self) -> bool {
+    pub fn is_split_brain_permitted(&self) -> bool {
         if self.config.policy.arbitrates_by_fencing && !self.accepted {
             return false;
         }

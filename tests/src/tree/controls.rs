@@ -55,7 +55,7 @@ fn assert_difference_detected(name: &str, expected: &str, change: impl Fn(&Path)
 }
 
 #[test]
-fn names_are_compared() {
+fn differing_file_names_are_detected() {
     assert_difference_detected("new", "only on the right", |root| {
         fs::write(root.join("new"), "").unwrap()
     });

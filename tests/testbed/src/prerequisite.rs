@@ -102,7 +102,7 @@ impl SlowSuite {
 
 /// Returns how many of a randomised test's `full` cases the current tier runs: a tenth in the
 /// quick tier and a third in the default tier, rounded up.
-pub fn scale_case_count_to_tier(full: u64) -> u64 {
+pub fn scale_case_count_to_test_tier(full: u64) -> u64 {
     match selected_test_tier() {
         Tier::Quick => full.div_ceil(10),
         Tier::Default => full.div_ceil(3),

@@ -158,7 +158,7 @@ fn operator_promotes_lagging_secondary() {
 /// Regression test: the secondary took over as soon as it learned that the primary had lost power,
 /// and the primary's flushed writes were replaced.
 #[test]
-fn returning_primary_resumes_before_operator_decides() {
+fn rebooted_primary_resumes_if_secondary_was_not_promoted() {
     run_scenario("c-async-back", SCENARIO_TIMEOUT, |lab| {
         let mut site = setup_cluster_with_lost_primary(lab);
         site.power_on(0);
@@ -210,7 +210,7 @@ fn slow_link_is_reported_as_congestion() {
 /// Regression test: the engine of an isolated primary exited by itself instead of crashing, so its
 /// last flushed writes were treated as unacknowledged and reverted.
 #[test]
-fn isolated_primarys_flushed_writes_are_preserved() {
+fn flushed_writes_of_isolated_primary_are_saved_as_conflict_copy() {
     run_scenario("c-async-cut", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::create_without_starting(
             lab,

@@ -74,7 +74,7 @@ fn setup_pair_with_blocked_resync(lab: &Arc<Lab>) -> Rig {
 }
 
 #[test]
-fn resync_stays_blocked_across_power_cut_until_conflict_copy_fits() {
+fn resync_waits_for_conflict_copy_space_even_after_power_cut() {
     run_scenario("c-conflict-space", SCENARIO_TIMEOUT, |lab| {
         let mut rig = setup_pair_with_blocked_resync(lab);
         rig.cut_power(&[0]);

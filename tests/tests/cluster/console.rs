@@ -586,7 +586,7 @@ impl Browser<'_> {
     }
 
     /// Waits until `expected` appears in a live region, where a screen reader would announce it.
-    fn expect_announcement(&self, expected: &str) {
+    fn expect_screen_reader_announcement(&self, expected: &str) {
         fn subtree_contains(nodes: &[Value], node: &Value, expected: &str) -> bool {
             node["name"]["value"]
                 .as_str()
@@ -761,7 +761,7 @@ fn switchover_works_in_a_browser() {
         browser.click("//dialog//button[text()='Switch over']");
         browser.expect_text("Command accepted.");
         site.wait_in_sync_with_primary(1);
-        browser.expect_announcement("is running on b");
+        browser.expect_screen_reader_announcement("is running on b");
         browser.click("//button[text()='Close']");
         browser.expect_text("is running on b");
         // A status update arrives between the press and the release of a click.
@@ -773,7 +773,7 @@ fn switchover_works_in_a_browser() {
         let link = browser.execute_script("return document.querySelector('main a')");
         browser.send_mouse_actions(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerDown", "button": 0 }]));
         site.nodes[1].send_module_request("failover", json!({ "on": false }));
-        browser.expect_announcement("warning: ");
+        browser.expect_screen_reader_announcement("warning: ");
         browser.expect_text("Enable automatic failover");
         assert_eq!(
             browser.execute_script("return document.activeElement"),
@@ -806,7 +806,7 @@ fn switchover_works_in_a_browser() {
 
 /// The browser connects to the web console of the secondary.
 #[test]
-fn viewer_reads_and_operator_switches_over_by_keyboard() {
+fn console_is_usable_by_keyboard_as_viewer_and_operator() {
     run_scenario("c-console-people", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::create_without_starting(
             lab,

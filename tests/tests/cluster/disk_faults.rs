@@ -33,13 +33,13 @@ fn write_and_flush(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 /// Commits a file that contains its own name to every directory of a primary.
-fn commit_marker(node: &Node, name: &str) {
+fn write_and_flush_marker_files(node: &Node, name: &str) {
     for dir in node.mounted_dirs() {
         write_and_flush(&dir.join(name), name.as_bytes()).expect("commit a file");
     }
 }
 
-fn assert_markers_present(dirs: &[PathBuf], names: &[&str]) {
+fn assert_marker_files_present(dirs: &[PathBuf], names: &[&str]) {
     for dir in dirs {
         for &name in names {
             let content = fs::read_to_string(dir.join(name)).ok();
@@ -52,15 +52,15 @@ fn assert_markers_present(dirs: &[PathBuf], names: &[&str]) {
 /// had to save a conflict copy.
 fn assert_in_sync_with_markers(rig: &Rig, primary: usize, names: &[&str]) {
     rig.site.wait_in_sync_with_primary(primary);
-    assert_markers_present(&rig.site.nodes[primary].mounted_dirs(), names);
-    assert_markers_present(&rig.replica_paths(1 - primary), names);
+    assert_marker_files_present(&rig.site.nodes[primary].mounted_dirs(), names);
+    assert_marker_files_present(&rig.replica_paths(1 - primary), names);
     for node in 0..2 {
         let copies = rig.list_conflict_copies(node);
         assert!(copies.is_empty(), "{copies:?}");
     }
 }
 
-fn wait_until_waiting_with_data(node: &Node, data: &str) {
+fn wait_for_waiting_phase_with_data_state(node: &Node, data: &str) {
     node.wait_for_status(data, REACTION_TIMEOUT, |status| {
         status["phase"] == "Waiting" && status["data"] == data
     });
@@ -87,13 +87,13 @@ fn swap_waits_for_a_stalled_disk_of_the_new_primary() {
     run_scenario("c-disk-swap", SCENARIO_TIMEOUT, |lab| {
         let rig = start_in_sync(lab, AckMode::Memory);
         let [a, b] = &rig.site.nodes;
-        commit_marker(a, "first");
+        write_and_flush_marker_files(a, "first");
         let stall = rig.data_disk(1, 1).stall(&b.host, STALL);
         a.run_cli(["swap", MODULE, "--no-wait"]);
         drop(stall);
         assert_in_sync_with_markers(&rig, 1, &["first"]);
 
-        commit_marker(b, "second");
+        write_and_flush_marker_files(b, "second");
         let disk = rig.data_disk(0, 1);
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -110,9 +110,9 @@ fn swap_waits_for_a_stalled_disk_of_the_new_primary() {
 fn assert_primary_waits_for_missing_disk(name: &'static str, missing: usize) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut rig = start_in_sync(lab, AckMode::Memory);
-        commit_marker(&rig.site.nodes[0], "replicated");
+        write_and_flush_marker_files(&rig.site.nodes[0], "replicated");
         shut_down_secondary(&mut rig);
-        commit_marker(&rig.site.nodes[0], "alone");
+        write_and_flush_marker_files(&rig.site.nodes[0], "alone");
         rig.shut_down_node(0).expect("the node is running");
 
         rig.boot_without_disk(0, missing);
@@ -132,7 +132,7 @@ fn assert_primary_waits_for_missing_disk(name: &'static str, missing: usize) {
         };
         poll_until_some(REACTION_TIMEOUT, are_connected).expect("the nodes reach each other");
         let [a, b] = &rig.site.nodes;
-        wait_until_waiting_with_data(b, "outdated");
+        wait_for_waiting_phase_with_data_state(b, "outdated");
         assert_promotion_refused(b);
         assert_promotion_refused(a);
         a.wait_for_status("the missing disk", REACTION_TIMEOUT, is_waiting);
@@ -161,14 +161,14 @@ fn primary_waits_for_its_missing_second_disk() {
 /// Regression test: with its disk missing, the node could not read its replica's metadata, and
 /// consented to the promotion of its outdated peer.
 #[test]
-fn stale_secondary_is_not_promoted_while_the_only_disk_of_the_primary_is_missing() {
+fn outdated_secondary_is_not_promoted_while_primary_disk_is_missing() {
     run_scenario("c-disk-missing-only", SCENARIO_TIMEOUT, |lab| {
         let mut rig = Rig::start(lab, AckMode::Disk, 1, true);
         rig.site.wait_in_sync_with_primary(0);
         // After a power cut, the secondary does not know that the primary has continued.
         rig.cut_power(&[1]);
         rig.site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
-        commit_marker(&rig.site.nodes[0], "alone");
+        write_and_flush_marker_files(&rig.site.nodes[0], "alone");
         rig.shut_down_node(0).expect("the node is running");
 
         rig.boot_without_disk(0, 0);
@@ -177,7 +177,7 @@ fn stale_secondary_is_not_promoted_while_the_only_disk_of_the_primary_is_missing
             status["reason_code"] == "directory_unavailable"
         });
         rig.boot(1);
-        wait_until_waiting_with_data(&rig.site.nodes[1], "outdated");
+        wait_for_waiting_phase_with_data_state(&rig.site.nodes[1], "outdated");
         assert_promotion_refused(&rig.site.nodes[1]);
 
         rig.mount_data_disk(0, 0);
@@ -189,7 +189,7 @@ fn stale_secondary_is_not_promoted_while_the_only_disk_of_the_primary_is_missing
 fn swap_succeeds_after_one_disk_of_the_primary_has_failed() {
     run_scenario("c-disk-eio", SCENARIO_TIMEOUT, |lab| {
         let mut rig = start_in_sync(lab, AckMode::Memory);
-        commit_marker(&rig.site.nodes[0], "before");
+        write_and_flush_marker_files(&rig.site.nodes[0], "before");
         let disk = DataDisk {
             node: Role::Primary,
             directory: 1,
@@ -200,15 +200,15 @@ fn swap_succeeds_after_one_disk_of_the_primary_has_failed() {
             .expect_err("the disk has failed");
         a.run_cli(["swap", MODULE, "--no-wait"]);
         b.wait_phase("Alone", REACTION_TIMEOUT);
-        assert_markers_present(&b.mounted_dirs(), &["before"]);
-        commit_marker(b, "after");
+        assert_marker_files_present(&b.mounted_dirs(), &["before"]);
+        write_and_flush_marker_files(b, "after");
         assert_eq!(a.application_pid(), None);
 
         while rig.has_failed_disks() {
             rig.remount_failed_disks(0, StopScope::Node);
         }
         rig.site.wait_in_sync_with_primary(1);
-        assert_markers_present(&rig.replica_paths(0), &["before", "after"]);
+        assert_marker_files_present(&rig.replica_paths(0), &["before", "after"]);
     });
 }
 
@@ -249,7 +249,7 @@ fn all_directories_roll_back_to_one_point_after_an_interrupted_resync() {
         b.wait_state("STOP", REACTION_TIMEOUT);
         a.wait_phase("Alone", REACTION_TIMEOUT);
         write_files(&new);
-        commit_marker(a, "later");
+        write_and_flush_marker_files(a, "later");
 
         b.send_local_module_request("start");
         let replicas = rig.replica_paths(1);
@@ -265,10 +265,10 @@ fn all_directories_roll_back_to_one_point_after_an_interrupted_resync() {
         rig.cut_power(&[0]);
 
         let b = &rig.site.nodes[1];
-        wait_until_waiting_with_data(b, "inconsistent");
+        wait_for_waiting_phase_with_data_state(b, "inconsistent");
         assert_promotion_refused(b);
         b.run_cli(["kept", MODULE, "restore"]);
-        wait_until_waiting_with_data(b, "outdated");
+        wait_for_waiting_phase_with_data_state(b, "outdated");
         b.run_cli(["promote", MODULE, "--accept", "outdated"]);
         b.wait_phase("Alone", REACTION_TIMEOUT);
         assert!(
@@ -283,7 +283,10 @@ fn slow_flush_on_one_disk_does_not_delay_the_other_directory() {
     run_scenario("c-disk-slow-flush", SCENARIO_TIMEOUT, |lab| {
         let rig = start_in_sync(lab, AckMode::Disk);
         let [a, b] = &rig.site.nodes;
-        let (dirs, hold) = (a.mounted_dirs(), b.flush_blocking_file(SECOND_DIRECTORY));
+        let (dirs, hold) = (
+            a.mounted_dirs(),
+            b.flush_block_trigger_file(SECOND_DIRECTORY),
+        );
         let commit_in_background = |directory: usize| {
             let path = dirs[directory].join("flushed");
             std::thread::spawn(move || write_and_flush(&path, b"flushed"))
@@ -329,12 +332,12 @@ fn writes_stay_ordered_across_directories_while_one_disk_stalls() {
 fn node_with_one_disk_restored_from_an_older_image_is_resynchronised() {
     run_scenario("c-disk-image", SCENARIO_TIMEOUT, |lab| {
         let mut rig = start_in_sync(lab, AckMode::Memory);
-        commit_marker(&rig.site.nodes[0], "older");
+        write_and_flush_marker_files(&rig.site.nodes[0], "older");
         shut_down_secondary(&mut rig);
         let image = rig.data_disk(1, 1).read_image();
         rig.boot(1);
         rig.site.wait_in_sync_with_primary(0);
-        commit_marker(&rig.site.nodes[0], "newer");
+        write_and_flush_marker_files(&rig.site.nodes[0], "newer");
         shut_down_secondary(&mut rig);
         rig.shut_down_node(0).expect("the node is running");
 
@@ -342,12 +345,12 @@ fn node_with_one_disk_restored_from_an_older_image_is_resynchronised() {
         rig.boot(1);
         let replicas = rig.replica_paths(1);
         assert!(replicas[0].join("newer").exists() && !replicas[1].join("newer").exists());
-        wait_until_waiting_with_data(&rig.site.nodes[1], "inconsistent");
+        wait_for_waiting_phase_with_data_state(&rig.site.nodes[1], "inconsistent");
         assert_promotion_refused(&rig.site.nodes[1]);
 
         rig.boot(0);
         rig.site.wait_in_sync_with_primary(0);
-        assert_markers_present(&rig.site.nodes[0].mounted_dirs(), &["older", "newer"]);
-        assert_markers_present(&replicas, &["older", "newer"]);
+        assert_marker_files_present(&rig.site.nodes[0].mounted_dirs(), &["older", "newer"]);
+        assert_marker_files_present(&replicas, &["older", "newer"]);
     });
 }

@@ -106,7 +106,7 @@ fn is_granted(reply: &Reply) -> bool {
 }
 
 #[test]
-fn only_one_node_is_granted_a_generation_despite_etcd_member_failures() {
+fn only_one_node_may_start_next_generation_despite_etcd_failures() {
     run_scenario("c-etcd-members", SCENARIO_TIMEOUT, |lab| {
         let (host, mut etcd) = start_etcd(lab, 3);
         let nodes =

@@ -79,7 +79,7 @@ fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
 
 /// For each new client, returns the node that served it (empty if none did) and the node that the
 /// farm's client hash selects.
-fn sample_actual_and_expected_servers(
+fn query_actual_and_expected_server_per_client(
     site: &Site,
     address: Ipv4Addr,
     queried_node: usize,
@@ -124,7 +124,7 @@ fn wait_for_client_distribution(
 ) {
     let mut last = Vec::new();
     let found = poll_until_some(REACTION_TIMEOUT, || {
-        last = sample_actual_and_expected_servers(site, address, queried_node);
+        last = query_actual_and_expected_server_per_client(site, address, queried_node);
         predicate(&last).then_some(())
     });
     assert!(found.is_some(), "not {description}: {last:?}");

@@ -104,7 +104,7 @@ fn run_fence_confirm(node: &Node, peer: &str) -> Option<i32> {
     status.expect("run nsenter").code()
 }
 
-fn wait_for_module_field(node: &Node, module: &str, key: &str, expected: &str) {
+fn wait_for_module_status_field(node: &Node, module: &str, key: &str, expected: &str) {
     let module_status = || {
         node.send_daemon_request("status", &json!({ "module": module }))
             .map_or(Value::Null, |status| status["modules"][0].clone())
@@ -120,7 +120,7 @@ fn wait_for_module_field(node: &Node, module: &str, key: &str, expected: &str) {
 }
 
 #[test]
-fn primary_fences_peer_while_daemon_is_dead_and_again_after_rejoin() {
+fn primary_fences_peer_on_each_partition_even_without_daemon() {
     run_fencing_scenario("c-fence-one", |lab, switch| {
         let mut site = Site::start_in_sync(lab, FENCING);
         let clients = site.start_clients("c-fence-one");
@@ -166,9 +166,9 @@ fn mutual_fencing_leaves_one_survivor_even_after_reboot() {
         site.perform_first_start_of_all_modules(REACTION_TIMEOUT);
         site.wait_until_primary_of_all_modules(0);
         let second = module_name(1);
-        wait_for_module_field(&site.nodes[0], &second, "phase", "Prim");
+        wait_for_module_status_field(&site.nodes[0], &second, "phase", "Prim");
         site.nodes[0].run_cli(["swap", second.as_str()]);
-        wait_for_module_field(&site.nodes[1], &second, "phase", "Prim");
+        wait_for_module_status_field(&site.nodes[1], &second, "phase", "Prim");
         site.wait_for_all_module_statuses("able to fail over", REACTION_TIMEOUT, |status| {
             status["can_fail_over"]["now"] == true
         });
@@ -186,7 +186,7 @@ fn mutual_fencing_leaves_one_survivor_even_after_reboot() {
 
         boot_node_while_partitioned(&mut site, 1);
         for module in [MODULE, second.as_str()] {
-            wait_for_module_field(&site.nodes[1], module, "reason_code", "consent_needed");
+            wait_for_module_status_field(&site.nodes[1], module, "reason_code", "consent_needed");
         }
         site.set_network_cut(0, false);
         site.wait_until_primary_of_all_modules(0);
@@ -216,7 +216,7 @@ fn no_write_is_acknowledged_while_fence_agent_hangs_or_fails() {
         );
 
         site.set_network_cut(0, true);
-        wait_for_module_field(&site.nodes[0], MODULE, "reason_code", "fence_failed");
+        wait_for_module_status_field(&site.nodes[0], MODULE, "reason_code", "fence_failed");
         let acknowledged = clients.stats().acknowledged;
         let (code, text) = site.nodes[0].try_run_cli(["status", "--check"]);
         assert_eq!(code, Some(2), "{text}");
@@ -276,11 +276,11 @@ fn reachable_or_stopped_peer_is_fenced_only_by_forced_promotion() {
         site.power_on(1);
         let node = &site.nodes[1];
         node.send_local_module_request("start");
-        wait_for_module_field(node, MODULE, "reason_code", "consent_needed");
+        wait_for_module_status_field(node, MODULE, "reason_code", "consent_needed");
         let accept = json!({ "node": "b", "accept": "outdated" });
         node.send_module_request("promote", accept.clone());
         assert!(node.logged_reason_codes().contains(&"fence_failed".into()));
-        wait_for_module_field(node, MODULE, "reason_code", "consent_needed");
+        wait_for_module_status_field(node, MODULE, "reason_code", "consent_needed");
         assert_eq!(run_fence_confirm(node, "a"), Some(0));
         node.send_module_request("promote", accept);
         node.wait_phase("Alone", REACTION_TIMEOUT);
@@ -317,7 +317,7 @@ fn fence_agent_runs_once_for_several_directories() {
 }
 
 #[test]
-fn with_witness_fencing_runs_only_on_promotion_which_waits_for_it() {
+fn cluster_with_witness_fences_only_before_promotion() {
     run_fencing_scenario("c-fence-witness", |lab, switch| {
         let setup = Setup {
             witness: true,
@@ -334,7 +334,7 @@ fn with_witness_fencing_runs_only_on_promotion_which_waits_for_it() {
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.set_links_up(1, true);
         site.wait_in_sync_with_primary(0);
-        wait_for_module_field(&site.nodes[1], MODULE, "phase", "Second");
+        wait_for_module_status_field(&site.nodes[1], MODULE, "phase", "Second");
         assert!(
             switch.fenced_targets().is_empty(),
             "{:?}",

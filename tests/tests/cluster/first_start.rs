@@ -40,7 +40,7 @@ fn operator_chooses_initial_sync_source_only_once() {
         let primary = site.wait_for_primary();
         site.wait_in_sync_with_primary(primary);
         site.assert_acked_writes_present(primary, &acked);
-        site.stop_and_assert_trees_complete(&acked);
+        site.stop_and_assert_replicas_have_acked_writes(&acked);
     });
 }
 

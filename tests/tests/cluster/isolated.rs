@@ -74,6 +74,6 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
         let report = check_final_state(&lost, &seen);
         assert!(report.acknowledged > 0);
         report.assert_no_problems();
-        site.stop_and_assert_trees_complete(&acked);
+        site.stop_and_assert_replicas_have_acked_writes(&acked);
     });
 }

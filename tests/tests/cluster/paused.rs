@@ -141,6 +141,6 @@ fn run_paused_primary_scenario(
                 node.name
             )
         });
-        site.stop_and_assert_trees_complete(&acked);
+        site.stop_and_assert_replicas_have_acked_writes(&acked);
     });
 }

@@ -11,7 +11,7 @@ use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
 
 #[test]
-fn exit_cause_of_an_earlier_engine_is_not_reused() {
+fn earlier_engines_exit_cause_is_not_attributed_to_new_engine() {
     run_scenario("c-refused-once", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(
             lab,

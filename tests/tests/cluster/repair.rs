@@ -20,7 +20,7 @@ fn run_verify(site: &Site, node: usize, options: &[&str]) -> (Option<i32>, Value
 }
 
 /// Returns the versions of the file `name` in the conflict copies that `kept` lists on `node`.
-fn read_preserved_versions(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
+fn read_file_versions_in_conflict_copies(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
     let listed = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let node = &site.nodes[node];
@@ -69,7 +69,7 @@ fn repair_from_secondary_switches_over_without_data_loss() {
             "{result}"
         );
         assert_eq!(site.nodes[0].module_state(), "PRIM");
-        assert!(read_preserved_versions(&site, 0, "victim").is_empty());
+        assert!(read_file_versions_in_conflict_copies(&site, 0, "victim").is_empty());
 
         let (code, result) = run_verify(&site, 0, &["--repair", "--source", "b"]);
         assert_eq!(
@@ -82,7 +82,7 @@ fn repair_from_secondary_switches_over_without_data_loss() {
         for dir in [site.nodes[1].mounted_dir(), site.nodes[0].backing_dir()] {
             assert!(fs::read(dir.join("victim")).expect("read") == patterned_bytes(SIZE));
         }
-        assert!(read_preserved_versions(&site, 0, "victim").contains(&corrupted));
+        assert!(read_file_versions_in_conflict_copies(&site, 0, "victim").contains(&corrupted));
 
         // If both replicas are already equal, the repair performs no switchover.
         assert_eq!(
@@ -126,7 +126,7 @@ fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
         assert_eq!(result["source"], "a");
         for (name, size) in files {
             assert!(
-                read_preserved_versions(&site, 1, name) == [patterned_bytes(size)],
+                read_file_versions_in_conflict_copies(&site, 1, name) == [patterned_bytes(size)],
                 "{name}"
             );
         }

@@ -81,7 +81,7 @@ fn assert_streams_and_acls_are_preserved(site: &Site) {
 
 /// Runs `move_module` during a copy, and then resumes the copy. The client reads from a pipe that
 /// stays open, so the copy is in progress however long the move takes.
-fn assert_copy_resumes_after_move(
+fn assert_file_copy_resumes_on_other_node(
     site: &mut Site,
     from: usize,
     source: &str,
@@ -208,13 +208,13 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
 
         // Test the power cut first, before any clean shutdown has flushed Samba's password database
         // to disk.
-        assert_copy_resumes_after_move(&mut site, 0, &source, |site| {
+        assert_file_copy_resumes_on_other_node(&mut site, 0, &source, |site| {
             site.power_off(0);
             site.nodes[1].wait_state("ALONE", WORK_TIMEOUT);
             site.power_on(0);
             site.wait_in_sync_with_primary(1);
         });
-        assert_copy_resumes_after_move(&mut site, 1, &source, |site| {
+        assert_file_copy_resumes_on_other_node(&mut site, 1, &source, |site| {
             site.nodes[1].send_local_module_request("swap");
             site.wait_in_sync_with_primary(0);
         });

@@ -23,20 +23,20 @@ const PROBE: &str = "probe = \"probe\"";
 const PRIVATE_LOG: (&str, &str) = ("APP_USER =", "APP_LOG = \"/run/app/log\"\nAPP_USER =");
 
 #[test]
-fn hand_started_instance_reported_by_probe_is_replaced() {
-    assert_switchover_replaces_hand_started_instance("c-stale-probe", &[]);
+fn manually_started_app_is_replaced_when_probe_script_finds_it() {
+    assert_switchover_replaces_manually_started_app("c-stale-probe", &[]);
 }
 
 #[test]
-fn hand_started_instance_is_found_by_health_checks_without_probe() {
+fn manually_started_app_is_found_by_health_checks() {
     let check = "[[check]]\nkind = \"process\"\nprocess = \"stale-cache\"\n\n[variables]";
-    assert_switchover_replaces_hand_started_instance(
+    assert_switchover_replaces_manually_started_app(
         "c-stale-checks",
         &[(PROBE, ""), ("\n[variables]", &format!("\n{check}"))],
     );
 }
 
-fn assert_switchover_replaces_hand_started_instance(name: &str, edits: &[(&str, &str)]) {
+fn assert_switchover_replaces_manually_started_app(name: &str, edits: &[(&str, &str)]) {
     let edits: Vec<(String, String)> = edits
         .iter()
         .map(|&(old, new)| (old.to_owned(), new.to_owned()))
@@ -92,7 +92,7 @@ fn assert_switchover_replaces_hand_started_instance(name: &str, edits: &[(&str, 
 
 /// The stop script cannot stop a server that was started by hand, so that node must not serve.
 #[test]
-fn hand_started_instance_that_cannot_be_stopped_prevents_promotion() {
+fn unstoppable_manually_started_app_prevents_promotion() {
     run_scenario("c-stale-port", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("data");
         let mut site = create_site_with_private_run_dir(lab, &data);

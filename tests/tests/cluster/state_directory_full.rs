@@ -63,7 +63,7 @@ fn surviving_node_serves_when_run_directory_is_full() {
 }
 
 /// Returns the number that identifies a daemon's last start, as stored in its state directory.
-fn read_daemon_epoch(site: &Site, which: usize) -> u64 {
+fn read_daemon_start_number(site: &Site, which: usize) -> u64 {
     let host = &site.nodes[which].host;
     std::fs::read_to_string(host.path_from_test_process(&host.dir.join("state/epoch")))
         .expect("read")
@@ -103,7 +103,7 @@ fn surviving_node_serves_when_state_directory_is_full() {
         let (clients, watch) = (site.start_clients("c-state-full"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         for (lost, survivor) in [(1, 0), (0, 1)] {
-            let before = read_daemon_epoch(&site, lost);
+            let before = read_daemon_start_number(&site, lost);
             watch.exclude_host(lost);
             site.power_off(lost);
             clients.wait_for_acks_from(["a", "b"][survivor], 200, WORK_TIMEOUT);
@@ -114,7 +114,7 @@ fn surviving_node_serves_when_state_directory_is_full() {
             site.nodes[lost].start_daemon();
             site.wait_in_sync_with_primary(survivor);
             assert!(
-                read_daemon_epoch(&site, lost) > before,
+                read_daemon_start_number(&site, lost) > before,
                 "the epoch was not stored, so the next start would look older if the clock \
                  stepped back"
             );

@@ -9,14 +9,14 @@ use std::time::Duration;
 use tests::fault_injection::check::AckMode::{Async, Disk, Fsync, Memory};
 use tests::fault_injection::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
-    check_earlier_records_present, check_single_primary,
+    check_records_of_earlier_rounds_present, check_single_primary,
 };
 use tests::fault_injection::driver::{Driver, Options};
 use tests::fault_injection::fault::{Fault, Partition, Role};
 use tests::fault_injection::record::{
     Contents, Instance, RECORD_SIZE, Record, Storage, generate_record_content, round_directory,
 };
-use tests::fault_injection::schedule::{Event, Step, generate_round};
+use tests::fault_injection::schedule::{Event, Step, generate_fault_round_steps};
 use tests::lab::run_scenario;
 
 const LIMIT: Duration = Duration::from_secs(600);
@@ -183,7 +183,7 @@ fn unflushed_record_may_be_lost_only_if_ack_mode_permits() {
 }
 
 #[test]
-fn a_flush_protects_its_record_and_earlier_records_in_the_same_file() {
+fn checker_requires_all_writes_before_a_files_flush_to_survive() {
     let impacts = [Impact::DoubleCacheLoss];
     let mut acks = [unflushed_ack(1, 'a'), mark_flushed(unflushed_ack(2, 'a'))];
     for mode in [Fsync, Memory, Disk] {
@@ -201,7 +201,7 @@ fn a_flush_protects_its_record_and_earlier_records_in_the_same_file() {
 }
 
 #[test]
-fn only_the_last_records_of_a_primary_may_be_lost() {
+fn checker_permits_losing_only_a_primarys_latest_writes() {
     let acks = [
         unflushed_ack(1, 'a'),
         unflushed_ack(2, 'a'),
@@ -233,13 +233,13 @@ fn async_ack_mode_must_preserve_flushed_record_in_conflict_copy() {
         Violation::Lost(_)
     );
     assert_reports!(
-        check_earlier_records_present(&acks, &survivors.live),
+        check_records_of_earlier_rounds_present(&acks, &survivors.live),
         Violation::LostLater(_)
     );
 }
 
 #[test]
-fn ack_from_replaced_primary_is_detected_but_delayed_ack_is_accepted() {
+fn checker_distinguishes_two_primaries_from_a_delayed_ack() {
     let mut acks = [
         unflushed_ack(1, 'a'),
         unflushed_ack(3, 'b'),
@@ -273,9 +273,9 @@ fn record_parser_accepts_zeros_but_not_damaged_records() {
 fn fault_schedules_are_repeatable_undo_their_faults_and_cover_every_kind() {
     let mut kinds = BTreeSet::new();
     for round in 0..500 {
-        let steps = generate_round(7, round, 3);
-        assert_eq!(steps, generate_round(7, round, 3));
-        assert_ne!(steps, generate_round(8, round, 3));
+        let steps = generate_fault_round_steps(7, round, 3);
+        assert_eq!(steps, generate_fault_round_steps(7, round, 3));
+        assert_ne!(steps, generate_fault_round_steps(8, round, 3));
         let mut active = Vec::new();
         for step in steps {
             match step {

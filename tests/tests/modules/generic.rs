@@ -175,7 +175,7 @@ fn scripts_disable_start_stop_and_kill_systemd_unit() {
 /// Regression test: a unit is "active" long before it listens. Its port was checked in between, so
 /// a slowly starting server was restarted endlessly.
 #[test]
-fn unit_start_waits_for_port_and_manages_socket() {
+fn systemd_unit_start_waits_for_port_and_handles_socket_unit() {
     with_module_from_template("module-mirror-port", "mirror", |mut rig| {
         let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = \
              IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";

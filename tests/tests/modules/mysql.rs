@@ -84,7 +84,7 @@ test_both_flavors!(
     hung_server_fails_check,
     forced_stop_works_without_data_directory,
     reports_dangerous_settings,
-    reports_external_tables,
+    reports_tables_outside_data_directory,
     reports_refused_login,
     port_checks_do_not_get_node_addresses_banned,
     user_cannot_become_root,
@@ -180,7 +180,7 @@ fn reports_dangerous_settings(mut database: Database<'_>) {
         .assert_not_running(database.flavor.process_name());
 }
 
-fn reports_external_tables(mut database: Database<'_>) {
+fn reports_tables_outside_data_directory(mut database: Database<'_>) {
     let elsewhere = create_owned_dir(database.rig.host, "elsewhere", "mysql");
     if database.flavor == Flavor::Mysql {
         // MySQL accepts external tables only in directories that are listed here. Unlike MariaDB,

@@ -128,7 +128,7 @@ fn reader_on_secondary_sees_consistent_prefix() {
 }
 
 #[test]
-fn primary_failure_loses_only_unflushed_suffix() {
+fn primary_failure_loses_only_writes_after_last_flush() {
     run_scenario("ack-fsync-cut", LIMIT, |lab| {
         let mut rng = Rng::new(choose_and_print_seed("ack-fsync-cut"));
         let mut missing = 0;
@@ -182,7 +182,7 @@ fn clean_shutdown_loses_nothing() {
 /// The secondary lacks acknowledged writes, so the primary must record it as outdated before it can
 /// shut down cleanly.
 #[test]
-fn shutdown_outdates_unresponsive_secondary() {
+fn shutdown_marks_unresponsive_secondary_as_outdated() {
     run_scenario("ack-fsync-lacks", LIMIT, |lab| {
         let mut pair = start_pair(lab, &[]);
         pair.secondary().freeze();

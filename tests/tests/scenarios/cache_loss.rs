@@ -77,7 +77,7 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
         disk.force_fs_shutdown(&pair.a);
         remount_primary_disk(&pair, &disk);
         pair.start();
-        assert_unflushed_file_is_preserved(&pair);
+        assert_unflushed_file_is_in_conflict_copy(&pair);
     });
 }
 
@@ -108,7 +108,7 @@ fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
     });
 }
 
-fn assert_unflushed_file_is_preserved(pair: &Pair) {
+fn assert_unflushed_file_is_in_conflict_copy(pair: &Pair) {
     // The primary's directory is also detected as emptied. That second reason must not cause a
     // second conflict copy.
     let copies = list_conflict_copies(&pair.dir_b);
@@ -133,7 +133,7 @@ fn page_cache_loss_on_async_primary_causes_conflict_copy() {
         );
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        assert_unflushed_file_is_preserved(&pair);
+        assert_unflushed_file_is_in_conflict_copy(&pair);
     });
 }
 
@@ -154,7 +154,7 @@ fn a_cache_loss_on_both_nodes_causes_a_conflict_copy() {
         pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        assert_unflushed_file_is_preserved(&pair);
+        assert_unflushed_file_is_in_conflict_copy(&pair);
     });
 }
 

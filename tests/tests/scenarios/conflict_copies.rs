@@ -34,7 +34,7 @@ fn conflict_copy_id(tree: &Path) -> String {
 }
 
 #[test]
-fn conflict_copy_with_unfinished_move_cannot_be_removed() {
+fn conflict_copy_cannot_be_removed_while_files_are_moved_into_it() {
     run_scenario("copies-pending", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         let local = prepare_first_start_with_data_on_both(&pair);

@@ -4,7 +4,9 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use tests::disk::configured_fs_type;
-use tests::history::{Faults, History, consecutive_seeds, random_run_count, time_limit_for_runs};
+use tests::history::{
+    Faults, History, consecutive_seeds, number_of_random_runs, time_limit_for_runs,
+};
 use tests::lab::{Lab, run_scenario};
 
 const ROUNDS: u64 = 4;
@@ -19,7 +21,7 @@ fn run_random_fault_history(lab: &Arc<Lab>, seed: u64, fs_type: &str, faults: Fa
 }
 
 fn run_random_fault_histories(name: &'static str, default_count: u64, faults: Faults) {
-    let count = random_run_count(default_count);
+    let count = number_of_random_runs(default_count);
     run_scenario(name, time_limit_for_runs(count), move |lab| {
         for seed in consecutive_seeds(name, count) {
             run_random_fault_history(lab, seed, &configured_fs_type(), faults, ROUNDS);

@@ -189,7 +189,7 @@ fn create_stopped_pair_with_dirty_file(lab: &Arc<Lab>) -> Pair {
     pair
 }
 
-fn resync_with_slow_scans(pair: &mut Pair) {
+fn resync_with_delayed_out_of_band_scans(pair: &mut Pair) {
     pair.secondary = Some(
         pair.secondary_engine_command()
             .env(SLOW_SCAN.0, SLOW_SCAN.1)
@@ -211,18 +211,18 @@ fn out_of_band_edit_of_dirty_file_is_detected_despite_slow_scan() {
         let mut pair = create_stopped_pair_with_dirty_file(lab);
         let good = Versions::read_from_tree(&pair.dir_b);
         write_files_with_unique_content(&pair.dir_a, "edited", &["top"]);
-        resync_with_slow_scans(&mut pair);
+        resync_with_delayed_out_of_band_scans(&mut pair);
         good.assert_in_replica_or_conflict_copy(&pair.replica_path());
     });
 }
 
 #[test]
-fn reverted_out_of_band_edit_is_saved_despite_slow_scan() {
+fn resync_saves_secondarys_out_of_band_edit_despite_slow_scan() {
     run_scenario("oob-slow-secondary", LIMIT, |lab| {
         let mut pair = create_stopped_pair_with_dirty_file(lab);
         write_files_with_unique_content(&pair.dir_b, "edited", &["top"]);
         let edited = Versions::read_from_tree(&pair.dir_b);
-        resync_with_slow_scans(&mut pair);
+        resync_with_delayed_out_of_band_scans(&mut pair);
         edited.assert_in_replica_or_conflict_copy(&pair.replica_path());
     });
 }
@@ -323,7 +323,7 @@ const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
 
 /// Waits until the trees are equal, and checks that the secondary still has the content of `path`
 /// in a conflict copy. The file may have been renamed.
-fn assert_converges_and_preserves(pair: Pair, path: &str, content: &[u8]) {
+fn assert_trees_converge_with_conflict_copy(pair: Pair, path: &str, content: &[u8]) {
     let is_preserved = || {
         let copies = list_conflict_copies(&pair.replica_path());
         let paths = [path.to_owned(), path.replace("base/", "moved/")];
@@ -338,7 +338,7 @@ fn assert_converges_and_preserves(pair: Pair, path: &str, content: &[u8]) {
 }
 
 #[test]
-fn change_during_startup_scan_does_not_hide_out_of_band_edit_on_primary() {
+fn early_application_write_does_not_hide_out_of_band_edit_on_primary() {
     for (name, edit, change) in HIDING_CHANGES {
         run_scenario(&format!("oob-hide-a-{name}"), LIMIT, move |lab| {
             let mut pair = Pair::create_without_starting(lab);
@@ -355,13 +355,13 @@ fn change_during_startup_scan_does_not_hide_out_of_band_edit_on_primary() {
             hold.start_pair(&mut pair);
             change(&pair.mount_path());
             hold.release();
-            assert_converges_and_preserves(pair, path, &good);
+            assert_trees_converge_with_conflict_copy(pair, path, &good);
         });
     }
 }
 
 #[test]
-fn change_during_startup_scan_keeps_out_of_band_edit_on_secondary() {
+fn early_application_write_does_not_lose_out_of_band_edit_on_secondary() {
     for (name, edit, change) in HIDING_CHANGES {
         run_scenario(&format!("oob-hide-b-{name}"), LIMIT, move |lab| {
             let mut pair = Pair::create_without_starting(lab);
@@ -378,7 +378,7 @@ fn change_during_startup_scan_keeps_out_of_band_edit_on_secondary() {
             hold.start_pair(&mut pair);
             change(&pair.mount_path());
             hold.release();
-            assert_converges_and_preserves(pair, path, &edited);
+            assert_trees_converge_with_conflict_copy(pair, path, &edited);
         });
     }
 }
@@ -387,7 +387,7 @@ fn change_during_startup_scan_keeps_out_of_band_edit_on_secondary() {
 /// scan has found the edit, and the primary crashes. The next scan cannot find the edit, because
 /// the write has changed the file's ctime. The secondary's version must still be saved.
 #[test]
-fn out_of_band_edit_hidden_by_write_survives_primary_crash_during_scan() {
+fn primary_crash_during_startup_scan_does_not_hide_out_of_band_edit() {
     run_scenario("oob-hide-crash", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
@@ -401,7 +401,7 @@ fn out_of_band_edit_hidden_by_write_survives_primary_crash_during_scan() {
         pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         hold.release();
-        assert_converges_and_preserves(pair, "base/one", &good);
+        assert_trees_converge_with_conflict_copy(pair, "base/one", &good);
     });
 }
 
@@ -420,7 +420,7 @@ fn out_of_band_edit_survives_secondary_crash_during_startup_scan() {
         secondary.kill();
         pair.secondary = Some(pair.secondary_engine_command().spawn());
         hold.release();
-        assert_converges_and_preserves(pair, "base/one", &edited);
+        assert_trees_converge_with_conflict_copy(pair, "base/one", &edited);
     });
 }
 
@@ -446,7 +446,7 @@ fn resync_during_startup_scan_preserves_edit_in_removed_directory() {
                 matches!(event, OutputEvent::State { reason, .. } if reason.contains("was modified"))
             });
         hold.release();
-        assert_converges_and_preserves(pair, "base/deep/three", &edited);
+        assert_trees_converge_with_conflict_copy(pair, "base/deep/three", &edited);
     });
 }
 
@@ -495,7 +495,7 @@ fn resync_replaces_nothing_without_space_for_conflict_copy() {
 }
 
 #[test]
-fn conflict_copy_that_does_not_fit_can_be_waived() {
+fn operator_can_skip_conflict_copy_that_does_not_fit() {
     run_scenario("oob-waive", LIMIT, |lab| {
         let mut pair = create_pair_with_blocked_resync(lab);
         let waive = understudy_command(&pair.b)

@@ -168,7 +168,10 @@ fn repair_from_the_damaged_primary_keeps_the_good_version() {
 }
 
 /// Everything in the secondary's directory `d` differs, so the conflict copy must equal it.
-fn assert_all_differences_preserved(name: &'static str, arguments: &'static [&'static str]) {
+fn assert_all_differences_saved_in_conflict_copy(
+    name: &'static str,
+    arguments: &'static [&'static str],
+) {
     run_scenario(name, LIMIT, move |lab| {
         let names = ["d/content", "d/attrs", "d/type", "d/deleted", "d/rewritten"];
         let pair = start_pair_with_files(lab, &names);
@@ -237,17 +240,17 @@ fn assert_all_differences_preserved(name: &'static str, arguments: &'static [&'s
 }
 
 #[test]
-fn repair_preserves_every_kind_of_difference() {
-    assert_all_differences_preserved("repair-kinds", &["verify", "pair", "--repair"]);
+fn repair_saves_every_kind_of_difference_in_conflict_copy() {
+    assert_all_differences_saved_in_conflict_copy("repair-kinds", &["verify", "pair", "--repair"]);
 }
 
 #[test]
-fn full_resync_preserves_every_kind_of_difference() {
-    assert_all_differences_preserved("repair-full", &["resync", "pair", "--full"]);
+fn full_resync_saves_every_kind_of_difference_in_conflict_copy() {
+    assert_all_differences_saved_in_conflict_copy("repair-full", &["resync", "pair", "--full"]);
 }
 
 #[test]
-fn full_resync_saves_only_differences_outside_dirty_regions() {
+fn full_resync_conflict_copy_omits_files_that_are_merely_outdated() {
     run_scenario("repair-outdated", LIMIT, |lab| {
         let mut pair = start_pair_with_files(lab, &["rotten", "written"]);
         pair.kill_secondary_and_wait_degraded();

@@ -258,7 +258,7 @@ fn write_and_fsync(path: &Path, content: &str) {
 }
 
 #[test]
-fn after_a_clean_reboot_the_snapshot_has_unflushed_writes() {
+fn snapshot_after_clean_reboot_includes_all_received_writes() {
     run_scenario("snapshot-reboot", LIMIT, |lab| {
         let mut rig = Rig::new(lab);
         fs::write(rig.pair.mount_path().join("unflushed"), "applied").expect("write");
@@ -412,7 +412,7 @@ fn eio_while_saving_snapshot_is_handled_at_every_step() {
 /// Interrupts the same rollback to the pre-resync snapshot with each fault in turn. The rollback
 /// must make progress and end with the right data.
 #[test]
-fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
+fn snapshot_restore_can_be_repeated_after_a_fault_at_any_step() {
     run_scenario("snapshot-rollback", LIMIT, |lab| {
         let mut rig = Rig::new(lab);
         rig.stop_secondary();

@@ -230,7 +230,7 @@ fn snapshot_survives_power_cut_on_xfs() {
 
 /// The pre-resync snapshot exceeds its disk space limit. That is logged, and the resync completes.
 #[test]
-fn resync_completes_when_snapshot_exceeds_budget() {
+fn resync_completes_when_snapshot_exceeds_space_limit() {
     run_scenario("put-back-budget", LIMIT, |lab| {
         let (mut pair, _disk) = prepare_populated_pair(lab, "ext4");
         let mark = pair.primary().event_count();

@@ -416,7 +416,7 @@ macro_rules! sweeps {
     ($($procedure:ident),*) => {$(
         mod $procedure {
             #[test]
-            fn survives_faults_at_sampled_steps() {
+            fn survives_faults_at_randomly_chosen_steps() {
                 super::run_fault_cases(stringify!($procedure), super::$procedure, Some(super::SAMPLE));
             }
 

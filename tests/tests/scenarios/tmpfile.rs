@@ -142,7 +142,7 @@ fn linking_large_tmpfile_does_not_disconnect_secondary() {
 }
 
 #[test]
-fn refused_links_change_nothing() {
+fn refused_tmpfile_links_change_nothing() {
     run_scenario("tmpfile-refused", LIMIT, |lab| {
         let pair = Pair::start_in_sync(lab);
         let root = pair.mount_path();
@@ -275,7 +275,7 @@ fn tmpfile_can_be_linked_after_replication_state_changes() {
 }
 
 #[test]
-fn files_are_linked_while_the_secondary_fails_and_resynchronises() {
+fn tmpfiles_can_be_linked_while_secondary_fails_and_resyncs() {
     run_scenario("tmpfile-resync", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         let (root, stop) = (pair.mount_path(), AtomicBool::new(false));
@@ -328,7 +328,7 @@ fn closing_never_linked_tmpfile_frees_its_space() {
 }
 
 #[test]
-fn a_primary_that_dies_before_the_link_leaves_nothing_behind() {
+fn primary_crash_before_tmpfile_is_linked_leaves_nothing_behind() {
     run_scenario("tmpfile-killed", LIMIT, |lab| {
         let mut pair = prepare_pair_on_separate_disks(lab);
         pair.secondary = Some(pair.secondary_engine_command().spawn());
@@ -362,7 +362,7 @@ fn a_primary_that_dies_before_the_link_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_secondary_that_is_lost_during_the_link_gets_the_file_later() {
+fn secondary_lost_while_tmpfile_is_linked_gets_the_file_later() {
     run_scenario("tmpfile-interrupted", LIMIT, |lab| {
         let pair = Pair::start_in_sync(lab);
         let (root, mark) = (pair.mount_path(), pair.primary().event_count());

@@ -79,7 +79,7 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
     wait_until_unit_start_is_blocked(two);
     assert_start_is_refused(two);
 
-    assert_drop_ins_are_removed(one, two);
+    assert_systemd_drop_ins_are_removed(one, two);
     check_socket_activated_unit(&pair);
 }
 
@@ -127,7 +127,7 @@ fn assert_primary_runs_without_daemon(node: &Machine) {
     assert_eq!(node.run_shell_command(MAIN_PID), pid, "redis was restarted");
 }
 
-fn assert_drop_ins_are_removed(one: &Machine, two: &Machine) {
+fn assert_systemd_drop_ins_are_removed(one: &Machine, two: &Machine) {
     let is_removed = format!("[ ! -e {DROP_IN} ]");
     one.run_shell_command("understudy stop cache");
     assert_start_is_refused(one);

@@ -278,9 +278,9 @@ impl Shared {
         for _ in 0..MAX_FRAMES_PER_POLL {
             match socket.receive(&mut buffer) {
                 Ok(Some(frame)) => {
-                    if let Some(conflict) = parse_address_claim(frame)
-                        .and_then(|claim| self.defend_address_against_claim(claim, Instant::now()))
-                    {
+                    if let Some(conflict) = parse_address_claim(frame).and_then(|claim| {
+                        self.reannounce_address_on_conflict(claim, Instant::now())
+                    }) {
                         on_conflict(conflict);
                     }
                 }
@@ -298,7 +298,11 @@ impl Shared {
 
     /// Handles another host's claim to an IP address by restarting that address's announcement
     /// burst. Returns the conflict if it must be reported.
-    fn defend_address_against_claim(&self, claim: Claim, now: Instant) -> Option<AddressConflict> {
+    fn reannounce_address_on_conflict(
+        &self,
+        claim: Claim,
+        now: Instant,
+    ) -> Option<AddressConflict> {
         let mut state = self.lock();
         if state.identity.local_macs.contains(&claim.mac) || state.identity.mac == claim.mac {
             return None;
@@ -604,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn conflict_restarts_burst() {
+    fn address_conflict_restarts_announcement_burst() {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
         poll_schedule(&mut schedule, start, ms(10_000));

@@ -356,7 +356,7 @@ impl Loader {
 
     /// Starts loading the nftables rules for `plan`, which assigns clients to servers. Does nothing
     /// while another load is in progress.
-    pub fn start_loading_filter_plan(&mut self, plan: Plan) {
+    pub fn start_loading_nft_rules(&mut self, plan: Plan) {
         if !self.loading {
             self.loading = self.jobs.send(Job::Load(plan)).is_ok();
         }
@@ -592,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_table_removal_keeps_active_and_foreign_tables() {
+    fn leftover_nft_table_cleanup_keeps_active_and_foreign_tables() {
         let list = "table inet firewall\n\
              table netdev understudy_farm_old\n\
              table arp understudy_farm_old\n\

@@ -17,7 +17,7 @@ use super::heartbeat::{
     PastDistribution, VERSION,
 };
 use super::limits;
-use super::plan::{PeerKnowledge, Plan, record_past_bucket_distributions};
+use super::plan::{PeerKnowledge, Plan, record_past_client_assignments};
 use super::settings::Settings;
 use super::share::Shares;
 use super::share::{Member, Members};
@@ -559,7 +559,7 @@ impl Membership {
     /// Merges what `map` records about past bucket assignments and about the epoch in which each
     /// server joined. Adopts the map if it is newer than the current one.
     fn adopt_membership_map(&mut self, map: MembershipMap, now: Duration) {
-        record_past_bucket_distributions(
+        record_past_client_assignments(
             &mut self.past_distributions,
             &map,
             limits::MAX_PAST_DISTRIBUTIONS,

@@ -95,7 +95,7 @@ impl Plan {
                 _ => accepting.push((range.from, range.to)),
             }
         }
-        let ranges = restrict_to_reachable(&ranges, reachable);
+        let ranges = restrict_owners_to_reachable_servers(&ranges, reachable);
         let joined = map
             .seats
             .iter()
@@ -160,7 +160,10 @@ fn compute_bucket_ranges(
 }
 
 /// Restricts the current and previous owners of `ranges` to the `reachable` servers.
-fn restrict_to_reachable(ranges: &[BucketRange], reachable: Members) -> Vec<BucketRange> {
+fn restrict_owners_to_reachable_servers(
+    ranges: &[BucketRange],
+    reachable: Members,
+) -> Vec<BucketRange> {
     let owner = |range: &BucketRange| range.owner.filter(|owner| reachable.contains(*owner));
     merge_ranges(ranges.iter().map(|range| BucketRange {
         owner: owner(range),
@@ -190,7 +193,7 @@ fn merge_ranges(parts: impl Iterator<Item = BucketRange>) -> Vec<BucketRange> {
 
 /// Adds `map`'s current and earlier assignments of clients to servers to `previous`. For each set
 /// of servers, the latest epoch is retained, and only the `max_entries` most recent sets are kept.
-pub fn record_past_bucket_distributions(
+pub fn record_past_client_assignments(
     previous: &mut Vec<PastDistribution>,
     map: &MembershipMap,
     max_entries: usize,
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_accept_their_clients_at_once_if_no_previous_owner_exists() {
+    fn servers_of_new_farm_accept_their_clients_immediately() {
         let map = make_membership_map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
         let plans: Vec<Plan> = (0..3)
             .map(|local_member| make_filter_plan(&map, &[], local_member, &[]))
@@ -384,11 +387,11 @@ mod tests {
     }
 
     #[test]
-    fn past_bucket_assignments_are_bounded_and_latest_are_kept() {
+    fn only_most_recent_client_assignments_are_kept() {
         let mut previous = Vec::new();
         for epoch in 1..100 {
             let serving = make_member_set(&[(epoch % 20) as Member]);
-            record_past_bucket_distributions(
+            record_past_client_assignments(
                 &mut previous,
                 &MembershipMap {
                     serving,

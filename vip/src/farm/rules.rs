@@ -624,7 +624,7 @@ impl RulesetBuilder<'_> {
             branches.push((range.from, range.to, verdict));
         }
         for ((owner, previous), chain) in &contested_chains {
-            let lines = build_rules_for_reassigned_buckets(
+            let lines = build_rules_for_reassigned_clients(
                 address_index,
                 rule.protocol,
                 family,
@@ -687,7 +687,7 @@ impl RulesetBuilder<'_> {
                 // other server can have its connection; a reset is correct there. This must be an
                 // allow list: with a deny list, a lookup that finds nothing during a rule change
                 // would cause a wrong RST.
-                let uncontested: Vec<_> = find_ranges_without_previous_owners(plan)
+                let uncontested: Vec<_> = find_hash_ranges_without_previous_owners(plan)
                     .into_iter()
                     .map(|(from, to)| (from, to, format!("goto {accept_chain}")))
                     .collect();
@@ -705,7 +705,7 @@ impl RulesetBuilder<'_> {
 
 /// Returns the inclusive ranges of client hash buckets in which no other server can have old
 /// connections.
-fn find_ranges_without_previous_owners(plan: &Plan) -> Vec<(u32, u32)> {
+fn find_hash_ranges_without_previous_owners(plan: &Plan) -> Vec<(u32, u32)> {
     let (mut uncontested, mut next) = (Vec::new(), 0);
     for range in plan
         .ranges
@@ -726,7 +726,7 @@ fn find_ranges_without_previous_owners(plan: &Plan) -> Vec<(u32, u32)> {
     clippy::too_many_arguments,
     reason = "the arguments together identify one chain"
 )]
-fn build_rules_for_reassigned_buckets(
+fn build_rules_for_reassigned_clients(
     address_index: usize,
     protocol: Protocol,
     family: Family,

@@ -228,7 +228,7 @@ impl Farm {
 
     fn load_filter_plan(&mut self, plan: Plan, now: Duration) {
         match &mut self.loader {
-            Some(loader) if now >= self.retry_at => loader.start_loading_filter_plan(plan),
+            Some(loader) if now >= self.retry_at => loader.start_loading_nft_rules(plan),
             Some(_) => {}
             None => self.on_filter_plan_loaded(plan, now),
         }

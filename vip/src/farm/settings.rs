@@ -387,7 +387,7 @@ mod tests {
         farm
     }
 
-    fn validation_error_after(change: impl FnOnce(&mut Settings)) -> String {
+    fn validation_error_after_edit(change: impl FnOnce(&mut Settings)) -> String {
         let mut farm = make_farm_settings();
         change(&mut farm);
         farm.validate().unwrap_err().to_string()
@@ -410,37 +410,41 @@ mod tests {
     #[test]
     fn invalid_settings_are_rejected_with_reason() {
         assert_eq!(
-            validation_error_after(|farm| farm.servers.truncate(1)),
+            validation_error_after_edit(|farm| farm.servers.truncate(1)),
             "farm web: found 1 servers, expected 2 to 32"
         );
         assert!(
-            validation_error_after(|farm| farm.servers[0].name = "a".into())
+            validation_error_after_edit(|farm| farm.servers[0].name = "a".into())
                 .contains("the server a twice")
         );
-        assert!(validation_error_after(|farm| farm.servers[0].weight = 101).contains("weight 101"));
         assert!(
-            validation_error_after(|farm| farm.addresses[0].prefix = 33)
+            validation_error_after_edit(|farm| farm.servers[0].weight = 101).contains("weight 101")
+        );
+        assert!(
+            validation_error_after_edit(|farm| farm.addresses[0].prefix = 33)
                 .contains("prefix length 33")
         );
         assert!(
-            validation_error_after(|farm| farm.addresses[0].interface = Some("eth0\" drop".into()))
-                .contains("interface")
+            validation_error_after_edit(
+                |farm| farm.addresses[0].interface = Some("eth0\" drop".into())
+            )
+            .contains("interface")
         );
         assert!(
-            validation_error_after(|farm| farm.addresses[0].ip = "224.0.0.1".parse().unwrap())
+            validation_error_after_edit(|farm| farm.addresses[0].ip = "224.0.0.1".parse().unwrap())
                 .contains("224.0.0.1")
         );
         assert!(
-            validation_error_after(|farm| farm.rules.clear())
+            validation_error_after_edit(|farm| farm.rules.clear())
                 .contains("without a [[load_balancing]] rule")
         );
         assert!(
-            validation_error_after(|farm| farm.rules.push(farm.rules[0].clone()))
+            validation_error_after_edit(|farm| farm.rules.push(farm.rules[0].clone()))
                 .contains("two rules for tcp port 80")
         );
-        assert!(validation_error_after(|farm| farm.rules[0].port = 0).contains("port 0"));
+        assert!(validation_error_after_edit(|farm| farm.rules[0].port = 0).contains("port 0"));
         assert!(
-            validation_error_after(|farm| farm.lost_after = Duration::from_millis(20))
+            validation_error_after_edit(|farm| farm.lost_after = Duration::from_millis(20))
                 .contains("300ms")
         );
     }

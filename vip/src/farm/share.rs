@@ -55,7 +55,7 @@ impl Shares {
                     .filter(|m| self.values[usize::from(*m)] > 0)
                     .collect();
                 if members.iter().any(|member| serving.contains(*member)) {
-                    self.partition_buckets(&mut owners, 0, &members, serving);
+                    self.divide_hash_buckets_among_servers(&mut owners, 0, &members, serving);
                 }
             }
         }
@@ -77,7 +77,7 @@ impl Shares {
 
     /// Divides `buckets`, which begins at bucket `from`, among `members`. At least one of them must
     /// be serving.
-    fn partition_buckets(
+    fn divide_hash_buckets_among_servers(
         &self,
         buckets: &mut [Option<Member>],
         from: u32,
@@ -112,7 +112,12 @@ impl Shares {
                         .copied()
                         .filter(|other| *other != member)
                         .collect();
-                    self.partition_buckets(part, from + at as u32, &others, serving);
+                    self.divide_hash_buckets_among_servers(
+                        part,
+                        from + at as u32,
+                        &others,
+                        serving,
+                    );
                 }
             }
             at = to;
@@ -346,7 +351,7 @@ mod tests {
     const TABLE_CHECKSUM: u64 = 0x45e3_8ed7_3cdf_5bdd;
 
     #[test]
-    fn chain_mode_picks_highest_priority() {
+    fn chain_mode_sends_all_clients_to_highest_priority_server() {
         let chain = Shares::new(Mode::Chain, vec![5, 9, 9]);
         let first =
             |serving: &[Member]| chain.compute_bucket_owners(serving.iter().copied().collect())[17];

@@ -751,7 +751,7 @@ mod tests {
     };
 
     #[test]
-    fn decision_table_covers_both_loss_policies() {
+    fn lost_address_is_handled_according_to_loss_policy() {
         let now = Instant::now();
         let (deleted, down) = (Some(LossReason::Deleted), Some(LossReason::InterfaceDown));
         for (on_loss, lost, observed, decision) in [

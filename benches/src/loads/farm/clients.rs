@@ -50,7 +50,7 @@ fn send_request(stream: &mut TcpStream) -> Result<String> {
 }
 
 /// Runs `work` repeatedly in four threads on `host` for `time`. Returns the iterations per second.
-pub fn measure_rate(
+pub fn measure_iterations_per_second(
     host: &Namespace,
     time: Duration,
     work: impl Fn() -> Result<()> + Sync,
@@ -58,7 +58,7 @@ pub fn measure_rate(
     measure_rate_with_state(host, time, || Ok(()), |()| work())
 }
 
-/// Like [`measure_rate`], with per-thread state that `init` creates.
+/// Like [`measure_iterations_per_second`], with per-thread state that `init` creates.
 pub fn measure_rate_with_state<T>(
     host: &Namespace,
     time: Duration,

@@ -11,8 +11,8 @@ use crate::rig::{Needs, Rig};
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
 use clients::{
-    Connection, ConnectionStats, LongConnections, connect_and_request_once, measure_rate,
-    measure_rate_with_state, request_from_port,
+    Connection, ConnectionStats, LongConnections, connect_and_request_once,
+    measure_iterations_per_second, measure_rate_with_state, request_from_port,
 };
 use servers::{PORT, Servers, VIP, server_name};
 use std::collections::BTreeMap;
@@ -164,7 +164,9 @@ impl Load for FarmLoad {
         let mut readings = Readings::new();
         readings.insert(
             CONNECTIONS,
-            measure_rate(&client, time, || connect_and_request_once(to).map(drop))?,
+            measure_iterations_per_second(&client, time, || {
+                connect_and_request_once(to).map(drop)
+            })?,
         );
         readings.insert(
             REQUESTS,
@@ -243,7 +245,7 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
     let third = (1..=SERVERS)
         .rfind(|number| *number != arp && *number != other)
         .context("the farm needs three servers")?;
-    let ports = find_client_ports_assigned_to(servers, arp, &server_name(other))?;
+    let ports = find_client_ports_assigned_to_server(servers, arp, &server_name(other))?;
     let long = LongConnections::start(&client, virtual_socket_address()?, LONG_CONNECTIONS)?;
 
     long.take_stats();
@@ -321,7 +323,7 @@ fn find_arp_responder(servers: &Servers, queried_server: usize) -> Result<usize>
 }
 
 /// Returns client source ports whose connections the farm assigns to `server`.
-fn find_client_ports_assigned_to(
+fn find_client_ports_assigned_to_server(
     servers: &Servers,
     queried_server: usize,
     server: &str,

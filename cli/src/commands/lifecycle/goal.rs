@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_the_primary_waits_for_takeover_until_timeout() {
+    fn stop_of_primary_waits_a_limited_time_for_peer_to_take_over() {
         let before = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "1"),
             ("b", "SECOND", "ready", "in_sync", "1"),
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_completes_only_after_serving_again() {
+    fn restart_completes_only_when_module_serves_again() {
         let before = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "1"),
             ("b", "SECOND", "ready", "in_sync", "1"),

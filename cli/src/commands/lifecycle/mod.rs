@@ -187,7 +187,7 @@ impl<'a> Invocation<'a> {
             }
             None => {
                 self.print_data_loss(loss, LOSS_PENDING, global);
-                self.print_command_requested(&response, global);
+                self.print_command_was_sent(&response, global);
             }
         }
         check_all_nodes_accepted(self.module, &response)
@@ -236,7 +236,7 @@ impl<'a> Invocation<'a> {
         }
     }
 
-    fn print_command_requested(&self, response: &CommandResponse, global: &Global) {
+    fn print_command_was_sent(&self, response: &CommandResponse, global: &Global) {
         let nodes = accepting_nodes(response);
         output::print_line(&if global.json {
             json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.kind.subcommand_name(), "nodes": nodes })
@@ -280,7 +280,7 @@ impl<'a> Invocation<'a> {
                     return Ok(status);
                 }
                 Progress::Failed(reason) => {
-                    return Err(self.build_failure(
+                    return Err(self.build_failure_with_hint(
                         FailureKind::Failed,
                         "the command failed",
                         &reason,
@@ -291,7 +291,7 @@ impl<'a> Invocation<'a> {
                     if blocked_since.get_or_insert_with(Instant::now).elapsed()
                         >= BLOCKED_TIMEOUT =>
                 {
-                    return Err(self.build_failure(
+                    return Err(self.build_failure_with_hint(
                         FailureKind::Refused,
                         "cannot proceed without intervention",
                         &reason,
@@ -306,7 +306,7 @@ impl<'a> Invocation<'a> {
         }
     }
 
-    fn build_failure(
+    fn build_failure_with_hint(
         &self,
         kind: FailureKind,
         summary: &str,

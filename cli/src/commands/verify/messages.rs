@@ -29,13 +29,13 @@ impl Subject {
     }
 
     /// Returns the value of `--source` that selects `side`.
-    pub fn source_argument(&self, side: Side) -> String {
+    pub fn source_option_value_for_role(&self, side: Side) -> String {
         self.node_name(side)
             .map_or_else(|| side.to_string(), str::to_owned)
     }
 
     /// Returns "node1 (the primary)" or, without a cluster, "the primary".
-    fn describe_side(&self, side: Side) -> String {
+    fn describe_node_with_role(&self, side: Side) -> String {
         match self.node_name(side) {
             Some(node) => format!("{node} (the {side})"),
             None => format!("the {side}"),
@@ -61,7 +61,10 @@ pub fn describe_repair_plan(subject: &Subject, source: Side, args: &VerifyArgs) 
             "If anything differs, the roles are swapped first, which restarts the application.\n",
         ),
     };
-    let (source, target) = (subject.describe_side(source), subject.describe_side(target));
+    let (source, target) = (
+        subject.describe_node_with_role(source),
+        subject.describe_node_with_role(target),
+    );
     let fate = if args.no_preserve {
         "overwritten without a conflict copy"
     } else {
@@ -85,7 +88,7 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
     let repair = |side| {
         subject.format_verify_command(&format!(
             "--repair --source {}",
-            subject.source_argument(side)
+            subject.source_option_value_for_role(side)
         ))
     };
     let effect = if subject.is_module {
@@ -203,8 +206,8 @@ pub fn verify_status_to_result(
                 "inspect {inspect}, then run `{}`, where NODE is the one with the correct data \
                  ({} or {})",
                 subject.format_verify_command("--repair --source NODE"),
-                subject.source_argument(Side::Primary),
-                subject.source_argument(Side::Secondary)
+                subject.source_option_value_for_role(Side::Primary),
+                subject.source_option_value_for_role(Side::Secondary)
             ),
         ),
         Some(0) if status.conflict_copies.is_empty() => (

@@ -139,7 +139,7 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
         return fail(FailureKind::Refused, "the module has no primary", hint);
     }
     let [primary, secondary] =
-        [Side::Primary, Side::Secondary].map(|side| subject.source_argument(side));
+        [Side::Primary, Side::Secondary].map(|side| subject.source_option_value_for_role(side));
     if source == primary {
         Ok(Side::Primary)
     } else if source != secondary {
@@ -284,7 +284,7 @@ impl Verification<'_> {
             ));
         }
         let mut status =
-            self.run_verify_on(Side::Primary, self.build_request_for_initial_primary())?;
+            self.run_verify_on_node(Side::Primary, self.build_request_for_initial_primary())?;
         if args.no_wait {
             self.print_json(&status);
             return Ok(ExitCode::SUCCESS);
@@ -297,7 +297,7 @@ impl Verification<'_> {
         }
         if has_differences && needs_swap && !args.dry_run {
             self.switch_over_and_wait_for_sync()?;
-            let repaired = self.run_verify_on(Side::Secondary, self.build_repair_request())?;
+            let repaired = self.run_verify_on_node(Side::Secondary, self.build_repair_request())?;
             self.print_text(&messages::format_conflict_copies(&self.subject, &repaired));
             status = merge_verify_and_repair_status(status, repaired);
         }
@@ -348,7 +348,11 @@ impl Verification<'_> {
     }
 
     /// Runs a verify on the node that had the role `on` when the command started.
-    fn run_verify_on(&self, on: Side, request: VerifyRequest) -> Result<VerifyStatus, Failure> {
+    fn run_verify_on_node(
+        &self,
+        on: Side,
+        request: VerifyRequest,
+    ) -> Result<VerifyStatus, Failure> {
         let primary = Primary::new(self.replica, &self.subject, on, self.global);
         let started = primary.send_request(Request::Verify(request))?;
         if self.args.no_wait {
@@ -395,7 +399,7 @@ impl Verification<'_> {
     fn switch_over_and_wait_for_sync(&self) -> EngineResult {
         let (name, source) = (
             &self.subject.name,
-            self.subject.source_argument(Side::Secondary),
+            self.subject.source_option_value_for_role(Side::Secondary),
         );
         let fail = |kind, cause: &str| {
             let operation = format!("cannot repair {name} from {source}");
@@ -451,7 +455,7 @@ impl Verification<'_> {
         value["source"] = json!(
             self.args
                 .repair
-                .then(|| self.subject.source_argument(self.source))
+                .then(|| self.subject.source_option_value_for_role(self.source))
         );
         value["swap"] = json!(self.source == Side::Secondary && status.difference_count > 0);
         if status.difference_count > 0 {

@@ -88,7 +88,7 @@ fn read_process_check<'a>(
     let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
     let (class, service) = (
         attrs.take("class"),
-        attrs.take_and_check_equals("service", "yes"),
+        attrs.consume_attribute_and_compare("service", "yes"),
     );
     let on_failure = read_failure_policy(reader, &mut attrs, "stopstart", element);
     let min_count = reader
@@ -102,7 +102,7 @@ fn read_process_check<'a>(
         .filter_map(|name| attrs.take(name))
         .collect();
     let max_count = reader.take_number::<i32>(&mut attrs, "atmax").unwrap_or(-1);
-    reader.report_replaced_attributes(
+    reader.report_attributes_with_alternative(
         &mut attrs,
         &["restart_services"],
         "a restart always applies to the whole application",

@@ -100,15 +100,15 @@ fn read_service<'a>(
         reader.notes.add_action_required_note(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
              with `understudy init`"));
     }
-    if attrs.take_and_check_equals("boot", "off") {
+    if attrs.consume_attribute_and_compare("boot", "off") {
         draft.boot = "off";
     }
-    reader.report_replaced_attributes(
+    reader.report_attributes_with_alternative(
         &mut attrs,
         &["boot_delay"],
         "understudy has no start delay; use `depends_on` to wait for another module",
     );
-    reader.report_replaced_attributes(
+    reader.report_attributes_with_alternative(
         &mut attrs,
         &["automatic_reboot"],
         "understudy never reboots the machine",
@@ -162,7 +162,7 @@ fn read_primary_selection_settings(
     draft: &mut Draft,
 ) {
     let (line, element) = (attrs.line, "<service>");
-    if attrs.take_and_check_equals("failover", "off") {
+    if attrs.consume_attribute_and_compare("failover", "off") {
         reader.notes.add_action_required_note(
             line,
             element,
@@ -197,7 +197,7 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
     let mut attrs = reader.read_attributes(node);
     let timing_note =
         "failure detection timings are set for the whole cluster, with `profile` in cluster.toml";
-    reader.report_replaced_attributes(
+    reader.report_attributes_with_alternative(
         &mut attrs,
         &[
             "port",
@@ -217,7 +217,7 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
         }
         let mut attrs = reader.read_attributes(child);
         let name = attrs.take("name").unwrap_or_default();
-        if attrs.take_and_check_equals("ident", "flow") {
+        if attrs.consume_attribute_and_compare("ident", "flow") {
             let text = format!(
                 "replication used only the network {name}: set `roles = [\"heartbeat\"]` on the \
                  addresses of the other networks in cluster.toml"
@@ -226,7 +226,7 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
                 .notes
                 .add_action_required_note(attrs.line, format!("<{network}>"), text);
         }
-        reader.report_replaced_attributes(&mut attrs, &["pulse", "timeout"], timing_note);
+        reader.report_attributes_with_alternative(&mut attrs, &["pulse", "timeout"], timing_note);
         reader.report_unused_attributes(attrs);
         // SafeKit versions before 7.2 listed the server addresses as children of this element.
         reader.report_children_as_unknown(child);
@@ -239,7 +239,7 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
     let stop = reader
         .take_duration(&mut attrs, "nicestoptimeout", "s")
         .unwrap_or(SCRIPT_TIMEOUT);
-    reader.report_replaced_attributes(
+    reader.report_attributes_with_alternative(
         &mut attrs,
         &["forcestoptimeout"],
         "processes that survive a forced stop are killed shortly afterwards",
@@ -349,7 +349,7 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
 fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut attrs = reader.read_attributes(node);
     let line = attrs.line;
-    draft.ack = Some(if attrs.take_and_check_equals("async", "none") {
+    draft.ack = Some(if attrs.consume_attribute_and_compare("async", "none") {
         "disk"
     } else {
         "memory"
@@ -358,7 +358,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
         .take_number::<u32>(&mut attrs, "reiallowedbw")
         .filter(|rate| *rate > 0)
         .map(|rate| format!("{rate}kB/s"));
-    if attrs.take_and_check_equals("scripts", "on") {
+    if attrs.consume_attribute_and_compare("scripts", "on") {
         reader.notes.add_action_required_note(
             line,
             "<rfs>",
@@ -374,7 +374,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     }
     let outdated = "an outdated copy never takes over automatically; use `understudy promote \
          MODULE --accept outdated` to promote it";
-    reader.report_replaced_attributes(&mut attrs, &["syncdelta"], outdated);
+    reader.report_attributes_with_alternative(&mut attrs, &["syncdelta"], outdated);
     // Ignore these attributes: understudy always replicates ACLs, and the others only tune
     // SafeKit's own replication.
     attrs.ignore_attributes(&[
@@ -444,19 +444,21 @@ fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
             ("notreplicated", Some(path), None) => replicate
                 .exclude
                 .push(format!("/{}", escape_pattern(&path))),
-            ("notreplicated", None, Some(expression)) => match regex_to_pattern(&expression) {
-                Some(pattern) => replicate.exclude.push(pattern),
-                None => {
-                    let text = format!(
-                        "the expression `{expression}` has no exact equivalent, so everything is \
+            ("notreplicated", None, Some(expression)) => {
+                match regex_to_exclude_pattern(&expression) {
+                    Some(pattern) => replicate.exclude.push(pattern),
+                    None => {
+                        let text = format!(
+                            "the expression `{expression}` has no exact equivalent, so everything is \
                          replicated. Exclude node-local files with patterns in `exclude`, such \
                          as \"/cache/**\" or \"/**/*.tmp\""
-                    );
-                    reader
-                        .notes
-                        .add_action_required_note(line, "<notreplicated>", text);
+                        );
+                        reader
+                            .notes
+                            .add_action_required_note(line, "<notreplicated>", text);
+                    }
                 }
-            },
+            }
             _ => {
                 reader.report_unknown_element(child);
                 continue;
@@ -483,7 +485,7 @@ fn escape_pattern(path: &str) -> String {
 /// Converts a regular expression to an exclude pattern that matches exactly the same files. Returns
 /// `None` if in doubt, because a file that is excluded by mistake is not replicated, and is lost if
 /// its node fails.
-fn regex_to_pattern(expression: &str) -> Option<String> {
+fn regex_to_exclude_pattern(expression: &str) -> Option<String> {
     let end = |text: &str| text.strip_suffix('$').and_then(literal_regex_to_pattern);
     // `.*SUFFIX$` matches files with that suffix in any directory.
     if let Some(end) = expression
@@ -640,13 +642,15 @@ fn add_notes_for_safekit_calls(script: &RenderedFile, notes: &mut Vec<Note>) {
         .zip(1..)
         .filter(|(line, _)| !line.starts_with('#'))
     {
-        if let Some(word) = find_safekit_command(line).or_else(|| find_path_variable(line)) {
+        if let Some(word) =
+            find_safekit_command(line).or_else(|| find_safekit_directory_variable(line))
+        {
             found.entry(word).or_default().push(number);
         }
     }
     let mut new_notes = Notes::new(&format!("bin/{}", script.path));
     for (word, lines) in found {
-        let (todo, replacement) = suggest_replacement(&word);
+        let (todo, replacement) = suggest_replacement_for_safekit_feature(&word);
         let more: Vec<String> = lines[1..].iter().map(u32::to_string).collect();
         let more = if more.is_empty() {
             String::new()
@@ -669,7 +673,7 @@ fn find_safekit_command(line: &str) -> Option<String> {
     ))
 }
 
-fn find_path_variable(line: &str) -> Option<String> {
+fn find_safekit_directory_variable(line: &str) -> Option<String> {
     let variable = PATH_VARIABLES
         .iter()
         .find(|variable| line.contains(*variable))?;
@@ -678,7 +682,7 @@ fn find_path_variable(line: &str) -> Option<String> {
 
 /// Returns whether the administrator must act, and the replacement for a SafeKit command or
 /// variable.
-fn suggest_replacement(word: &str) -> (bool, &'static str) {
+fn suggest_replacement_for_safekit_feature(word: &str) -> (bool, &'static str) {
     match word.trim_start_matches("safekit ") {
         "printi" | "printw" | "printe" => (false, "its messages still go to the module's log"),
         "stop" | "stopstart" => (
@@ -723,13 +727,13 @@ fn suggest_replacement(word: &str) -> (bool, &'static str) {
 
 #[cfg(test)]
 mod tests {
-    use super::regex_to_pattern;
+    use super::regex_to_exclude_pattern;
 
     /// An excluded file is not replicated and is lost if its node fails, so a regular expression is
     /// not converted if the resulting pattern might exclude more files.
     #[test]
-    fn regex_is_converted_only_to_equivalent_pattern() {
-        let of = |expression| regex_to_pattern(expression);
+    fn regex_is_converted_only_if_exclude_pattern_is_equivalent() {
+        let of = |expression| regex_to_exclude_pattern(expression);
         assert_eq!(of(r".*\.tmp$").as_deref(), Some("/**/*.tmp"));
         assert_eq!(of(r"^.*\.bak$").as_deref(), Some("/**/*.bak"));
         assert_eq!(of(r"^cache/.*").as_deref(), Some("/cache/**"));

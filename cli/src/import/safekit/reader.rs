@@ -78,7 +78,7 @@ impl Attributes {
             .filter(|value| !value.is_empty())
     }
 
-    pub(super) fn take_and_check_equals(&mut self, name: &str, word: &str) -> bool {
+    pub(super) fn consume_attribute_and_compare(&mut self, name: &str, word: &str) -> bool {
         self.take(name).is_some_and(|value| value == word)
     }
 
@@ -195,7 +195,7 @@ impl<'a> Reader<'a> {
 
     /// Consumes the attributes in `names` that are set, and adds a note that lists them with
     /// `replacement`, a description of what to use instead.
-    pub(super) fn report_replaced_attributes(
+    pub(super) fn report_attributes_with_alternative(
         &mut self,
         attrs: &mut Attributes,
         names: &[&str],

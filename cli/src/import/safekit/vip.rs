@@ -15,9 +15,9 @@ pub(super) fn read_virtual_ips<'a>(
 ) {
     let mut attrs = reader.read_attributes(node);
     let reset = attrs
-        .take_and_check_equals("tcpreset", "off")
+        .consume_attribute_and_compare("tcpreset", "off")
         .then_some(false);
-    if attrs.take_and_check_equals("scriptcontrol", "on") {
+    if attrs.consume_attribute_and_compare("scriptcontrol", "on") {
         let text = "in SafeKit, scripts enabled and disabled the address: use \
              `understudy undrain` and `understudy drain` instead; see docs/farm.md";
         reader
@@ -58,7 +58,7 @@ fn read_interface<'a>(
     let mut attrs = reader.read_attributes(node);
     let (name, checked) = (
         attrs.take("name"),
-        !attrs.take_and_check_equals("check", "off"),
+        !attrs.consume_attribute_and_compare("check", "off"),
     );
     // These ARP settings are not needed, because understudy always announces an address repeatedly.
     attrs.ignore_attributes(&["arpreroute", "arpinterval", "arpelapse"]);
@@ -94,7 +94,7 @@ fn read_address<'a>(
     let mut attrs = reader.read_attributes(node);
     let (line, element) = (attrs.line, "<virtual_addr>");
     attrs.ignore_attributes(&["where", "connections"]);
-    let checked = !attrs.take_and_check_equals("check", "off") || checked;
+    let checked = !attrs.consume_attribute_and_compare("check", "off") || checked;
     let (given, mask) = (
         attrs.take("addr").unwrap_or_default(),
         attrs.take("netmask"),

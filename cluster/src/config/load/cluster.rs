@@ -1,6 +1,6 @@
 //! Parses `cluster.toml`.
 
-use super::{optional_setting_unless_invalid, read_command, read_host_address, read_path};
+use super::{read_command, read_host_address, read_path, transpose_optional_setting};
 use crate::NodeId;
 use crate::config::load;
 use crate::config::read::{Section, Value};
@@ -58,10 +58,10 @@ pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Op
         key_file: key_file?,
         profile: profile?,
         nodes: nodes?,
-        quorum: optional_setting_unless_invalid(quorum)?,
+        quorum: transpose_optional_setting(quorum)?,
         ports: ports?,
         http: http?,
-        fence: optional_setting_unless_invalid(fence)?,
+        fence: transpose_optional_setting(fence)?,
         notify: notify?,
         digest,
     })
@@ -415,7 +415,7 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     }
     Some(Etcd {
         endpoints: endpoints?,
-        ca: optional_setting_unless_invalid(ca)?,
+        ca: transpose_optional_setting(ca)?,
         identity: identity?,
         login: login?,
     })
@@ -566,10 +566,10 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
         .then(|| read_mail(section));
     section.report_unknown_keys();
     Some(Notify {
-        command: optional_setting_unless_invalid(program)?,
-        webhook: optional_setting_unless_invalid(webhook)?,
-        webhook_body: optional_setting_unless_invalid(body)?,
-        mail: optional_setting_unless_invalid(mail)?,
+        command: transpose_optional_setting(program)?,
+        webhook: transpose_optional_setting(webhook)?,
+        webhook_body: transpose_optional_setting(body)?,
+        mail: transpose_optional_setting(mail)?,
     })
 }
 

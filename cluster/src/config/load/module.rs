@@ -122,9 +122,9 @@ pub(super) fn read_module(
         transport: mirror.transport,
         start_after_power_cut: mirror.start_after_power_cut,
         virtual_ips,
-        application: load::optional_setting_unless_invalid(application)?,
+        application: load::transpose_optional_setting(application)?,
         checks,
-        drift_check: load::optional_setting_unless_invalid(alike)?,
+        drift_check: load::transpose_optional_setting(alike)?,
         variables,
         farm: if kind == ModuleKind::Farm {
             Some(farm?)

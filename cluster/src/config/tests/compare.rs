@@ -3,7 +3,7 @@
 
 use super::*;
 
-fn sample_node_facts(node: &str) -> NodeFacts {
+fn example_node_properties(node: &str) -> NodeFacts {
     let owner = Owner {
         uid: 105,
         user: Some("postgres".into()),
@@ -27,7 +27,7 @@ fn sample_node_facts(node: &str) -> NodeFacts {
 }
 
 fn render_differences(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
-    compare_node_facts(a, b)
+    list_differences_between_nodes(a, b)
         .iter()
         .map(ConfigFinding::to_string)
         .collect()
@@ -36,7 +36,10 @@ fn render_differences(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
 #[test]
 fn identical_nodes_report_no_differences() {
     assert_eq!(
-        compare_node_facts(&sample_node_facts("n1"), &sample_node_facts("n2")),
+        list_differences_between_nodes(
+            &example_node_properties("n1"),
+            &example_node_properties("n2")
+        ),
         []
     );
     let root = Owner {
@@ -45,11 +48,11 @@ fn identical_nodes_report_no_differences() {
         gid: 0,
         group: Some("root".into()),
     };
-    let mut empty = sample_node_facts("n2");
+    let mut empty = example_node_properties("n2");
     empty.owners.insert("/srv/db".into(), root);
     empty.clock += 4_999;
     assert_eq!(
-        compare_node_facts(&sample_node_facts("n1"), &empty),
+        list_differences_between_nodes(&example_node_properties("n1"), &empty),
         [],
         "a new directory that is still owned by root gets its owner from the resync"
     );
@@ -57,22 +60,22 @@ fn identical_nodes_report_no_differences() {
 
 #[test]
 fn file_version_and_clock_differences_are_reported() {
-    let mut other = sample_node_facts("n2");
+    let mut other = example_node_properties("n2");
     other.cluster = "x".into();
     other.modules.insert("db".into(), "x".into());
     other.modules.remove("web");
     other.version = "1.2.4".into();
     other.clock -= 90_000;
-    insta::assert_snapshot!(render_differences(&sample_node_facts("n1"), &other).join("\n"));
+    insta::assert_snapshot!(render_differences(&example_node_properties("n1"), &other).join("\n"));
 }
 
 #[test]
 fn mismatched_data_owners_are_reported() {
     let with = |change: &dyn Fn(&mut NodeFacts)| {
-        let mut other = sample_node_facts("n2");
+        let mut other = example_node_properties("n2");
         other.owners.clear();
         change(&mut other);
-        render_differences(&sample_node_facts("n1"), &other).join("\n")
+        render_differences(&example_node_properties("n1"), &other).join("\n")
     };
     insta::assert_snapshot!(
         [
@@ -90,15 +93,15 @@ fn mismatched_data_owners_are_reported() {
         .join("\n")
     );
     // A user that both nodes get from a directory service appears in neither local file.
-    let (mut a, mut b) = (sample_node_facts("n1"), sample_node_facts("n2"));
+    let (mut a, mut b) = (example_node_properties("n1"), example_node_properties("n2"));
     a.users.remove("postgres");
     b.users.remove("postgres");
-    assert_eq!(compare_node_facts(&a, &b), []);
+    assert_eq!(list_differences_between_nodes(&a, &b), []);
 }
 
 #[test]
-fn node_facts_survive_serialization() {
-    let facts = sample_node_facts("n1");
+fn node_properties_survive_serialization() {
+    let facts = example_node_properties("n1");
     assert_eq!(
         rmp_serde::from_slice::<NodeFacts>(&rmp_serde::to_vec_named(&facts).unwrap()).unwrap(),
         facts
@@ -110,7 +113,7 @@ fn node_facts_survive_serialization() {
 }
 
 #[test]
-fn facts_are_collected_from_local_host() {
+fn node_properties_are_collected_from_local_host() {
     use crate::config::tests::{MODULE, TempConfigDir};
     let dir = TempConfigDir::new();
     let data = tempfile::tempdir().unwrap();
@@ -133,7 +136,7 @@ fn facts_are_collected_from_local_host() {
     assert_eq!(facts.users["root"], 0);
     assert_eq!(facts.modules["db"], modules[0].digest);
     assert_eq!(
-        compare_node_facts(
+        list_differences_between_nodes(
             &facts,
             &NodeFacts {
                 node: "node2".into(),

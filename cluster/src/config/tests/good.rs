@@ -491,7 +491,7 @@ fn mirror_specific_keys_load() {
 }
 
 #[test]
-fn load_all_reports_each_module_separately() {
+fn invalid_module_does_not_prevent_loading_others() {
     let dir = TempConfigDir::new();
     dir.write_module("b", MODULE);
     dir.write_module("a", "schema = 2\n");

@@ -50,7 +50,7 @@ fn create_source_config() -> TempConfigDir {
 }
 
 #[test]
-fn pack_omits_keys_and_hidden_files() {
+fn config_push_omits_keys_and_hidden_files() {
     let images = pack_config_dir(create_source_config().path()).unwrap();
     let message: Vec<(&str, u32)> = images
         .iter()
@@ -74,7 +74,7 @@ fn pack_omits_keys_and_hidden_files() {
 }
 
 #[test]
-fn unpack_replaces_config_and_preserves_local_files() {
+fn config_push_replaces_config_and_preserves_local_files() {
     let (source, target) = (create_source_config(), create_target_config());
     let images = pack_config_dir(source.path()).unwrap();
     install_config(&config_dir(&target), &images).unwrap();
@@ -110,7 +110,7 @@ fn unpack_replaces_config_and_preserves_local_files() {
 }
 
 #[test]
-fn unpack_follows_symlinked_config_directory() {
+fn config_push_follows_symlinked_config_directory() {
     let (source, target) = (create_source_config(), create_target_config());
     let link = target.path().join("link");
     std::os::unix::fs::symlink("etc", &link).unwrap();
@@ -127,7 +127,7 @@ fn empty_transferred_file(path: &str) -> FileImage {
 }
 
 #[test]
-fn unpack_rejects_invalid_paths() {
+fn config_push_rejects_invalid_paths() {
     let target = create_target_config();
     let before = pack_config_dir(&config_dir(&target)).unwrap();
     for path in [

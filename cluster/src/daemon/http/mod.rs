@@ -351,7 +351,7 @@ impl DeadlineStream {
 
     /// After the first successful write, marks the client as trusted, so that the connection
     /// limiter protects its connections from eviction.
-    fn trust_client_after_write(
+    fn mark_client_trusted_after_response(
         &mut self,
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
@@ -382,7 +382,7 @@ impl AsyncWrite for DeadlineStream {
         let written = self
             .stream_or_timeout_error(context)?
             .poll_write(context, bytes);
-        self.trust_client_after_write(written)
+        self.mark_client_trusted_after_response(written)
     }
 
     fn poll_write_vectored(
@@ -393,7 +393,7 @@ impl AsyncWrite for DeadlineStream {
         let written = self
             .stream_or_timeout_error(context)?
             .poll_write_vectored(context, slices);
-        self.trust_client_after_write(written)
+        self.mark_client_trusted_after_response(written)
     }
 
     // Vectored writes send the head and body in one call, and so in one segment.

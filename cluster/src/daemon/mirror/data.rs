@@ -18,7 +18,7 @@ use fsrepl::node::change::IdentityChange;
 use fsrepl::node::holders::{Holder, find_processes_using_device};
 use fsrepl::node::identity::{Identity, LeaseHolder, META_DIR};
 use fsrepl::node::mount_guard::ReadOnlyCover;
-use fsrepl::node::mounts::engine_device_on;
+use fsrepl::node::mounts::fuse_device_mounted_on;
 use fsrepl::node::offline::OfflineReplica;
 use fsrepl::node::options::DirectoryOptions;
 use fsrepl::node::{conflict_commands, mount};
@@ -176,13 +176,13 @@ impl LocalReplica {
     /// Makes the directories read-only while the module is not running, because changes would be
     /// missing on the peer. A directory that is not a replica yet is left writable, and so is
     /// the mount point of a missing disk.
-    pub fn attach_read_only_guard(&self) {
+    pub fn make_directories_read_only(&self) {
         for directory in self
             .directories
             .iter()
             .filter(|directory| directory.path.join(META_DIR).join("identity").exists())
         {
-            if mount::has_read_only_cover_mount(&directory.path) {
+            if mount::has_protective_read_only_mount(&directory.path) {
                 continue;
             }
             if let Err(failure) = ReadOnlyCover::attach(&directory.path) {
@@ -198,7 +198,7 @@ impl LocalReplica {
 
     /// Removes the protective read-only mount so that the operator can edit the directories. The
     /// next start detects the changes.
-    pub fn remove_read_only_guard(&self) {
+    pub fn make_directories_writable(&self) {
         for directory in &self.directories {
             if let Err(failure) = mount::remove_stale_mounts(&directory.path) {
                 tracing::warn!(
@@ -339,7 +339,9 @@ impl Mirror {
             .iter()
             .map(|replicate| replicate.directory.clone());
         let mounted = directories
-            .filter_map(|directory| engine_device_on(&directory).map(|device| (directory, device)))
+            .filter_map(|directory| {
+                fuse_device_mounted_on(&directory).map(|device| (directory, device))
+            })
             .collect();
         engine.terminate();
         let worker = UnmountWorker {
@@ -422,7 +424,7 @@ impl UnmountWorker {
         let is_mounted = self
             .mounted
             .iter()
-            .any(|(directory, device)| engine_device_on(directory).as_ref() == Some(device));
+            .any(|(directory, device)| fuse_device_mounted_on(directory).as_ref() == Some(device));
         if !is_mounted && users.is_empty() {
             return;
         }

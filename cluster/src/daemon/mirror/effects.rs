@@ -175,7 +175,7 @@ impl Mirror {
             }
             Effect::RemoveAddresses(context) => self.release_virtual_ips(context.into()),
             Effect::StartApplication(context) => {
-                match self.stale.kill_stale_application_before_start() {
+                match self.stale.kill_application_started_during_mount() {
                     Ok(()) => self.send_application_command(ApplicationRunner::start, context),
                     Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
                 }
@@ -231,9 +231,9 @@ impl Mirror {
             return Err(missing);
         }
         if self.disk.is_replica() {
-            self.stale.kill_stale_application_before_mount()?;
+            self.stale.kill_running_application_before_mount()?;
         } else {
-            self.stale.ensure_stopped_before_first_mount()?;
+            self.stale.fail_if_application_runs_before_first_mount()?;
         }
         self.start_engine(RoleSpec::Primary(GenerationSpec {
             generation,
@@ -328,7 +328,7 @@ impl Mirror {
             .failover_state_machine()
             .decision_inputs()
             .policy
-            .normalize_replica_for_comparison(self.disk.replica_state());
+            .adjust_replica_state_for_ack_mode(self.disk.replica_state());
         let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
             let cause = "this node has no copy of the data".into();
             return inputs.push_back(Input::Event(Event::Refused(cause)));
@@ -477,7 +477,7 @@ impl Mirror {
                 Phase::Asking | Phase::Promoting
             )
         {
-            self.disk.attach_read_only_guard();
+            self.disk.make_directories_read_only();
         }
     }
 
@@ -534,13 +534,13 @@ impl Mirror {
     /// others.
     pub(super) fn acquire_virtual_ips(&self, context: CallContext) -> Result<(), String> {
         self.scripted
-            .request_add_or_remove(AddressOperation::Add, context);
+            .queue_address_operation(AddressOperation::Add, context);
         let wanted: Vec<DesiredAddress> = self
             .module
             .virtual_ips
             .iter()
             .filter(|address| address.script.is_none())
-            .map(to_desired_address)
+            .map(to_address_manager_config)
             .collect();
         if wanted.is_empty() {
             return Ok(());
@@ -554,7 +554,7 @@ impl Mirror {
 
     pub(super) fn release_virtual_ips(&self, context: CallContext) {
         self.scripted
-            .request_add_or_remove(AddressOperation::Remove, context);
+            .queue_address_operation(AddressOperation::Remove, context);
         if self
             .module
             .virtual_ips
@@ -574,7 +574,7 @@ impl Mirror {
 }
 
 /// Converts a configured virtual IP for the address manager.
-pub fn to_desired_address(address: &crate::config::VirtualIp) -> DesiredAddress {
+pub fn to_address_manager_config(address: &crate::config::VirtualIp) -> DesiredAddress {
     DesiredAddress {
         ip: address.address,
         prefix: address.prefix,

@@ -147,10 +147,10 @@ impl Mirror {
             tracing::error!(module = self.module.name, %cause, "failed to add the virtual address");
         }
         self.checks.set_application_running(app_running);
-        self.update_verifying_state(view.verifying);
+        self.notify_controller_if_verify_state_changed(view.verifying);
     }
 
-    fn update_verifying_state(&mut self, is_verifying: bool) {
+    fn notify_controller_if_verify_state_changed(&mut self, is_verifying: bool) {
         if self
             .controller
             .failover_state_machine()
@@ -218,7 +218,7 @@ impl Mirror {
                 let is_verifying = view.verifying;
                 self.view = Some(*view);
                 self.feed_input_to_controller(Input::Engine(report));
-                self.update_verifying_state(is_verifying);
+                self.notify_controller_if_verify_state_changed(is_verifying);
             }
             ProcessEvent::Exited(exit) => {
                 (self.engine, self.view) = (None, None);

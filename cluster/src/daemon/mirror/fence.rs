@@ -60,7 +60,7 @@ impl Mirror {
         let Some(contact) = self.fence_contact.or(awaited) else {
             return;
         };
-        match fencer.recent_fence_status(now.saturating_sub(contact)) {
+        match fencer.fence_status_since_last_contact(now.saturating_sub(contact)) {
             Some(FenceStatus::Failed(err)) if is_waiting => {
                 self.feed_event_to_controller(Event::FenceFailed(err))
             }

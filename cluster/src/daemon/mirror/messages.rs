@@ -87,7 +87,7 @@ impl Mirror {
                 if on {
                     self.make_directories_read_only_if_idle();
                 } else if self.engine.is_none() {
-                    self.disk.remove_read_only_guard();
+                    self.disk.make_directories_writable();
                 }
             }
             ModuleMessage::Drain(_) | ModuleMessage::FarmHeartbeat(..) => {}

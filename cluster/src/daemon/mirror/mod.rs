@@ -141,7 +141,7 @@ impl Mirror {
             parts::create_check_event_forwarder(&mailbox),
         )?;
         let client_checks = Checks::start(
-            parts::build_remote_virtual_ip_checks(module),
+            parts::build_client_side_virtual_ip_checks(module),
             parts::build_check_context(node, module),
             parts::create_check_event_forwarder(&mailbox),
         )?;

@@ -59,7 +59,7 @@ impl ScriptedAddresses {
 
     /// Requests that the scripts add or remove the addresses, replacing any earlier request that
     /// has not started yet.
-    pub(super) fn request_add_or_remove(&self, action: AddressOperation, context: CallContext) {
+    pub(super) fn queue_address_operation(&self, action: AddressOperation, context: CallContext) {
         if let Some(shared) = &self.0 {
             shared.state.lock().pending = Some((action, context));
             shared.wakeup.notify_one();
@@ -200,11 +200,11 @@ mod tests {
             long,
         );
         let scripted = ScriptedAddresses(Some(worker.shared.clone()));
-        scripted.request_add_or_remove(
+        scripted.queue_address_operation(
             AddressOperation::Add,
             CallContext::new("WAIT", "ALONE", "start"),
         );
-        scripted.request_add_or_remove(
+        scripted.queue_address_operation(
             AddressOperation::Remove,
             CallContext::new("ALONE", "WAIT", "swap"),
         );
@@ -226,7 +226,7 @@ mod tests {
             let (_dir, worker, messages) =
                 create_test_worker(&format!("#!/bin/sh\n{script}\n"), limit);
             let scripted = ScriptedAddresses(Some(worker.shared.clone()));
-            scripted.request_add_or_remove(AddressOperation::Add, CallContext::default());
+            scripted.queue_address_operation(AddressOperation::Add, CallContext::default());
             drop(scripted);
             worker.run();
             match messages.try_recv().unwrap() {

@@ -74,7 +74,7 @@ impl StaleGuard {
 
     /// Kills application instances that are already running before a replica is mounted, because
     /// they would keep using outdated data. An error cancels the promotion.
-    pub(super) fn kill_stale_application_before_mount(&mut self) -> Result<(), String> {
+    pub(super) fn kill_running_application_before_mount(&mut self) -> Result<(), String> {
         self.is_mount_verified = false;
         let evicted_at = self.evicted_at.take();
         if evicted_at.is_some_and(|at| at.elapsed() < EVICTION_VALIDITY) {
@@ -97,7 +97,7 @@ impl StaleGuard {
     /// replica yet.
     ///
     /// A running instance may hold the only copy of recent data in memory, so it is not killed.
-    pub(super) fn ensure_stopped_before_first_mount(&mut self) -> Result<(), String> {
+    pub(super) fn fail_if_application_runs_before_first_mount(&mut self) -> Result<(), String> {
         self.is_mount_verified = false;
         let Some(inspector) = &self.inspector else {
             return Ok(());
@@ -116,7 +116,7 @@ impl StaleGuard {
 
     /// Kills any application instance that started while the directories were being mounted. An
     /// error fails the application's start.
-    pub(super) fn kill_stale_application_before_start(&mut self) -> Result<(), String> {
+    pub(super) fn kill_application_started_during_mount(&mut self) -> Result<(), String> {
         if !self.is_mount_verified {
             self.kill_instances_started_before_mount()
                 .map_err(|err| err.to_string())?;

@@ -171,7 +171,9 @@ pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigCompari
     let (mut findings, mut unreachable) = (Vec::new(), Vec::new());
     for member in other_nodes(node, None) {
         match operator::call_node::<NodeFacts>(node, member.id, &Request::ConfigFactsHere {}) {
-            Ok(theirs) => findings.extend(config::compare::compare_node_facts(&local, &theirs)),
+            Ok(theirs) => findings.extend(config::compare::list_differences_between_nodes(
+                &local, &theirs,
+            )),
             Err(failure) => unreachable.push(UnreachableNode {
                 node: member.name.clone(),
                 error: failure.to_string(),

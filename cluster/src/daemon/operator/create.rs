@@ -7,7 +7,7 @@ use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService}
 use crate::api::{Diff, Request, SCHEMA};
 use crate::config::check::{Severity, check_module};
 use crate::config::compare::{
-    NodeFacts, collect_node_properties_for_comparison, compare_node_facts,
+    NodeFacts, collect_node_properties_for_comparison, list_differences_between_nodes,
 };
 use crate::config::create::{detect_template_values, validate_module_name, write_module};
 use crate::config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_as_if_installed};
@@ -83,7 +83,10 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         facts.extend(node_result.facts);
     }
     for pair in facts.windows(2) {
-        let (node, differences) = (&pair[1].node, compare_node_facts(&pair[0], &pair[1]));
+        let (node, differences) = (
+            &pair[1].node,
+            list_differences_between_nodes(&pair[0], &pair[1]),
+        );
         report.findings.extend(differences.iter().map(|one| {
             build_form_field_problem(
                 node,

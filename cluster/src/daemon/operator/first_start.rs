@@ -82,7 +82,7 @@ fn compare_possibly_incomplete_counts(one: (u64, bool), other: (u64, bool)) -> O
 }
 
 /// Returns the reason to doubt `target` as the source, or `None` if it needs no confirmation.
-fn find_reason_to_doubt_sync_source(
+fn find_problem_with_initial_sync_source(
     target: &DataSummary,
     other: &DataSummary,
 ) -> Option<SourceProblem> {
@@ -243,7 +243,7 @@ pub fn compare_node_data_for_first_start(
         .as_ref()
         .ok()
         .zip(theirs.as_ref().ok())
-        .and_then(|(source, theirs)| find_reason_to_doubt_sync_source(source, theirs));
+        .and_then(|(source, theirs)| find_problem_with_initial_sync_source(source, theirs));
     let doubt = problem.map(|problem| SourceWarning {
         reason: problem.describe(&names[0], &names[1]),
         reason_code: problem.code().to_owned(),
@@ -302,14 +302,14 @@ pub fn validate_first_start_source(
     if handle.module.kind != ModuleKind::Mirror || handle.module.nodes.iter().any(has_copy) {
         return Ok(());
     }
-    check_replace_confirmation(
+    require_confirmation_for_suspicious_source(
         module,
         &compare_node_data_for_first_start(node, module, Some(node.cluster.node_name(target)))?,
         replace,
     )
 }
 
-fn check_replace_confirmation(
+fn require_confirmation_for_suspicious_source(
     module: &str,
     FirstStartReport {
         target,
@@ -383,19 +383,22 @@ mod tests {
             good.clone(),
         ] {
             assert_eq!(
-                find_reason_to_doubt_sync_source(&good, &other),
+                find_problem_with_initial_sync_source(&good, &other),
                 None,
                 "{other:?}"
             );
         }
         assert_eq!(
-            find_reason_to_doubt_sync_source(&sample_summary(0, 0, 0), &sample_summary(0, 0, 0)),
+            find_problem_with_initial_sync_source(
+                &sample_summary(0, 0, 0),
+                &sample_summary(0, 0, 0)
+            ),
             None,
             "both nodes are empty"
         );
         // A database in long use, compared with one that the distribution has just initialised.
         assert_eq!(
-            find_reason_to_doubt_sync_source(&good, &sample_summary(900, 40 << 20, 101)),
+            find_problem_with_initial_sync_source(&good, &sample_summary(900, 40 << 20, 101)),
             None
         );
         // Two freshly initialised databases, created minutes apart.
@@ -406,7 +409,7 @@ mod tests {
             ..side
         };
         assert_eq!(
-            find_reason_to_doubt_sync_source(
+            find_problem_with_initial_sync_source(
                 &minutes(sample_summary(900, 40 << 20, 0), 0),
                 &minutes(sample_summary(901, 41 << 20, 0), 20)
             ),
@@ -418,20 +421,20 @@ mod tests {
     fn smaller_or_older_initial_sync_source_needs_confirmation() {
         let good = sample_summary(1000, 1 << 30, 100);
         assert_eq!(
-            find_reason_to_doubt_sync_source(&sample_summary(0, 0, 0), &good),
+            find_problem_with_initial_sync_source(&sample_summary(0, 0, 0), &good),
             Some(SourceProblem::Empty)
         );
         assert_eq!(
-            find_reason_to_doubt_sync_source(&sample_summary(900, 40 << 20, 101), &good),
+            find_problem_with_initial_sync_source(&sample_summary(900, 40 << 20, 101), &good),
             Some(SourceProblem::Smaller),
             "newer, but not the one in use"
         );
         assert_eq!(
-            find_reason_to_doubt_sync_source(&sample_summary(1000, 1 << 30, 98), &good),
+            find_problem_with_initial_sync_source(&sample_summary(1000, 1 << 30, 98), &good),
             Some(SourceProblem::Older)
         );
         assert_eq!(
-            find_reason_to_doubt_sync_source(&sample_summary(2000, 1 << 20, 98), &good),
+            find_problem_with_initial_sync_source(&sample_summary(2000, 1 << 20, 98), &good),
             Some(SourceProblem::Older),
             "more files, fewer bytes"
         );
@@ -446,12 +449,12 @@ mod tests {
                 ..sample_summary(10, 10, 90)
             },
         );
-        assert_eq!(find_reason_to_doubt_sync_source(&partial, &good), None);
+        assert_eq!(find_problem_with_initial_sync_source(&partial, &good), None);
         assert_eq!(
-            find_reason_to_doubt_sync_source(&sample_summary(5, 5, 100), &partial),
+            find_problem_with_initial_sync_source(&sample_summary(5, 5, 100), &partial),
             Some(SourceProblem::Smaller)
         );
-        assert_eq!(find_reason_to_doubt_sync_source(&good, &partial), None);
+        assert_eq!(find_problem_with_initial_sync_source(&good, &partial), None);
     }
 
     #[test]
@@ -464,7 +467,7 @@ mod tests {
             },
         );
         assert_eq!(
-            find_reason_to_doubt_sync_source(&good, &full),
+            find_problem_with_initial_sync_source(&good, &full),
             Some(SourceProblem::NoSpace)
         );
     }
@@ -497,13 +500,13 @@ mod tests {
     }
 
     #[test]
-    fn suspicious_source_requires_replace_flag_naming_other_node() {
+    fn suspicious_sync_source_must_be_confirmed_with_replace_option() {
         let query = |doubt: Option<&str>, replace| {
             let doubt = doubt.map(|reason| SourceWarning {
                 reason: reason.into(),
                 reason_code: "empty".into(),
             });
-            check_replace_confirmation(
+            require_confirmation_for_suspicious_source(
                 "db",
                 &FirstStartReport {
                     schema: SCHEMA,

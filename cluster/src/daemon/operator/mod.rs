@@ -327,7 +327,9 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
             format!("wait until the invitation has ended, then start the daemon on {name}"),
         )),
         Message::Error { reason, .. } => Err(invalid_response(reason)),
-        _ => Err(invalid_response("the node sent an unexpected type of response".into())),
+        _ => Err(invalid_response(
+            "the node sent an unexpected type of response".into(),
+        )),
     }
 }
 

@@ -107,7 +107,7 @@ fn build_status(
     only: Option<&str>,
     module: impl Fn(&ModuleHandle, &PeerStatus) -> api::ModuleStatus,
 ) -> ClusterStatus {
-    let (_, local_modules) = node.status_store.version_and_local_module_statuses();
+    let (_, local_modules) = node.status_store.local_module_statuses_with_version();
     let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
     let wanted = handles
         .iter()

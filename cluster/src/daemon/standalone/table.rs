@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn failing_wait_policy_check_stops_service_and_blocks_start() {
+    fn service_stays_suspended_while_check_with_wait_policy_fails() {
         let mut machine = create_serving_machine();
         machine.handle_event(moment_at_seconds(10), ServiceEvent::Wait("no disk".into()));
         machine.handle_event(moment_at_seconds(11), ServiceEvent::AppStopped);

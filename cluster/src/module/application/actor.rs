@@ -234,7 +234,7 @@ impl Actor {
         match spawned {
             Ok(identity) => {
                 self.leader = (!self.is_systemd_unit()).then_some(identity);
-                self.write_start_record(false);
+                self.save_started_application_record(false);
             }
             Err(reason) => self.on_failed(reason),
         }
@@ -322,7 +322,7 @@ impl Actor {
 
     fn on_started(&mut self) {
         self.enter_stage(ApplicationStage::Up);
-        self.write_start_record(true);
+        self.save_started_application_record(true);
         self.wake_at = self
             .is_systemd_unit()
             .then(|| Instant::now() + limits::UNIT_POLL_INTERVAL);
@@ -341,7 +341,7 @@ impl Actor {
             .store(stage != ApplicationStage::Down, Ordering::Release);
     }
 
-    fn write_start_record(&self, started: bool) {
+    fn save_started_application_record(&self, started: bool) {
         let launch = match self.launch_method() {
             None => return,
             Some(Launch::Scripts { .. }) => "scripts",
@@ -395,7 +395,7 @@ impl Actor {
             (ProcessPurpose::Force, ApplicationStage::Killing)
                 if self.is_systemd_unit() && !self.sweeping =>
             {
-                self.stop_killed_unit()
+                self.stop_systemd_unit_after_kill()
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing)
                 if !self.sweeping && self.have_stop_scripts_finished() =>

@@ -255,7 +255,7 @@ fn current_boot_id() -> String {
 ///
 /// Holders in `spared`, this process and PID 1 are exempt. Returns the processes that remain after
 /// [`limits::KILL_ROUNDS`] rounds.
-pub fn kill_sessions_and_directory_users(
+pub fn kill_application_and_processes_using_directories(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,
@@ -265,8 +265,7 @@ pub fn kill_sessions_and_directory_users(
     let mut logged = Vec::new();
     let mut remaining = Vec::new();
     for _ in 0..limits::KILL_ROUNDS {
-        remaining =
-            kill_sessions_and_directory_users_once(leaders, directories, spared, log, &mut logged);
+        remaining = run_one_kill_round(leaders, directories, spared, log, &mut logged);
         if remaining.is_empty() {
             break;
         }
@@ -276,7 +275,7 @@ pub fn kill_sessions_and_directory_users(
     remaining
 }
 
-fn kill_sessions_and_directory_users_once(
+fn run_one_kill_round(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,

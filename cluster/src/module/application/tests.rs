@@ -626,7 +626,7 @@ fn unkillable_unit_is_not_reported_as_stopped() {
 }
 
 #[test]
-fn start_record_is_valid_only_in_the_same_boot() {
+fn saved_application_pid_is_valid_only_in_the_same_boot() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.app.json");
     assert_eq!(StartRecord::read(&path).unwrap(), None);

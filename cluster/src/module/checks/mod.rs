@@ -211,7 +211,7 @@ impl DriftCheck {
                     .ok()
                     .filter(|result| result.exit.as_ref().is_some_and(|exit| exit.success()));
                 let lines = successful_run.map_or_else(DriftValues::new, |result| {
-                    parse_drift_values(&result.output)
+                    parse_unreplicated_settings(&result.output)
                 });
                 if lines != reported {
                     reported.clone_from(&lines);
@@ -231,7 +231,7 @@ impl DriftCheck {
     }
 }
 
-fn parse_drift_values(text: &str) -> DriftValues {
+fn parse_unreplicated_settings(text: &str) -> DriftValues {
     let pairs = text.lines().filter_map(|line| line.split_once(" = "));
     pairs
         .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))

@@ -432,7 +432,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counter_matches_reference_implementation(
+        fn probe_streak_counter_matches_reference_implementation(
             outcomes in proptest::collection::vec((0_u64..3, any::<bool>()), 0..60),
             rise in 1_u32..5, fall in 1_u32..5, grace in 0_u64..20,
         ) {

@@ -147,7 +147,7 @@ fn check_passes_fails_and_recovers() {
 }
 
 #[test]
-fn only_wait_policy_checks_run_while_application_is_stopped() {
+fn only_checks_with_wait_policy_run_while_application_is_stopped() {
     let mut fixture = Fixture::new();
     fixture.add_file_check("sql", FailurePolicy::Restart);
     fixture.add_file_check("router", FailurePolicy::Wait);

@@ -147,7 +147,7 @@ impl SerialTracker {
 
     /// Processes the serial numbers in a heartbeat from `from` and appends any resulting events to
     /// `events`.
-    pub fn classify_sender_by_server_serial(
+    pub fn classify_sender_as_current_or_replaced(
         &mut self,
         from: NodeId,
         serials: Option<ServerSerials>,
@@ -197,7 +197,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn window_rejects_duplicates_and_earlier_epochs(numbers in proptest::collection::vec((1u64..4, 1u64..300), 0..400)) {
+        fn replay_window_rejects_duplicates_and_earlier_daemon_runs(numbers in proptest::collection::vec((1u64..4, 1u64..300), 0..400)) {
             let (mut window, mut seen, mut newest) = (ReplayWindow::default(), BTreeSet::new(), (0, 0));
             for (epoch, seq) in numbers {
                 let accepted = window.accept_if_not_replayed(epoch, seq);

@@ -601,7 +601,7 @@ impl HeartbeatThread {
             .get_mut(&heartbeat.from)
             .filter(|_| is_right_socket)
         {
-            match self.servers.classify_sender_by_server_serial(
+            match self.servers.classify_sender_as_current_or_replaced(
                 heartbeat.from,
                 heartbeat.servers,
                 &mut self.pending_events,

@@ -191,7 +191,7 @@ fn check_recovery(run: &Run, cut: usize, blocks: &[Block]) -> Result<(), String>
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_tier(150) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_test_tier(150) as u32))]
 
     #[test]
     fn dirty_regions_survive_any_power_cut(
@@ -232,7 +232,7 @@ fn dirty_regions_survive_power_cuts_across_ring_wraparound() {
 }
 
 #[test]
-fn torn_multi_record_write_is_not_corruption() {
+fn interrupted_multi_record_write_is_not_reported_as_corruption() {
     let (activity_log, recorder) = create_recording_log(4096, crate::limits::MAX_OBJECT_ID);
     for n in 0..4096 {
         // Put neighbouring object IDs in distant slots. Each log record includes a copy of a range

@@ -133,7 +133,7 @@ fn corruption_anywhere_in_ring_forces_full_compare() {
 }
 
 #[test]
-fn truncated_or_foreign_log_forces_full_compare() {
+fn truncated_log_or_record_from_other_log_forces_full_compare() {
     let (dir, handle) = create_cleanly_closed_log();
     let file = fs::File::options()
         .write(true)

@@ -395,7 +395,7 @@ fn dirty_regions_survive_random_lifecycles() {
         .and_then(|n| n.parse().ok())
         .unwrap_or(1);
     let first = choose_seed();
-    let count = testbed::scale_case_count_to_tier(FULL_TIER_CASES);
+    let count = testbed::scale_case_count_to_test_tier(FULL_TIER_CASES);
     // A few cases simulate a power cut during every disk call; the others do so for a sample of the
     // calls.
     let (failure, checks) = run_crash_cases_in_parallel(first, count / 40 * soak, None, 1);

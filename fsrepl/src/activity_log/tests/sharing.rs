@@ -99,7 +99,7 @@ fn nothing_is_cleared_while_degraded() {
 }
 
 #[test]
-fn fully_dirty_log_tracks_single_regions_after_resync() {
+fn resync_clears_everything_dirty_mark_but_keeps_later_marks() {
     let everything = DirtySet::everything();
     let (activity_log, mut log) = ActivityLog::build_in_memory(64, &everything, Vec::new());
     let recorder = Recorder::default();
@@ -125,7 +125,7 @@ fn fully_dirty_log_tracks_single_regions_after_resync() {
 }
 
 #[test]
-fn high_water_mark_waits_for_in_flight_operations() {
+fn new_object_stays_dirty_until_its_operation_is_durable() {
     let (activity_log, recorder) = create_recording_log(64, 10);
     activity_log.set_in_sync(0);
     let op = activity_log.begin_op();
@@ -142,7 +142,7 @@ fn high_water_mark_waits_for_in_flight_operations() {
 }
 
 #[test]
-fn full_table_coarsens_without_losing_regions() {
+fn full_slot_table_merges_dirty_regions_without_losing_any() {
     let (activity_log, recorder) = create_recording_log(64, crate::limits::MAX_OBJECT_ID);
     for n in 0..3000u64 {
         let op = activity_log.begin_op();
@@ -185,7 +185,7 @@ fn many_attribute_changes_mark_whole_id_groups_dirty() {
 /// flush serves several files. Unlike for attributes, whole groups of objects are not marked,
 /// because a resync would have to read neighbours that may be large.
 #[test]
-fn sequential_writes_premark_following_files_dirty() {
+fn writing_files_in_order_marks_next_files_dirty_in_advance() {
     let write = |activity_log: &ActivityLog, n| {
         let op = activity_log.begin_op();
         op.mark_extent_dirty(ObjectId(n), 0, 512).unwrap();

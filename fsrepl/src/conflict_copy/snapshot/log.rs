@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn old_format_header_is_accepted_only_in_recording_stage() {
+    fn old_undo_log_header_is_accepted_only_if_changes_were_recorded() {
         let decode = |stage: &str| {
             let id = Uuid::nil();
             op::decode::<UndoHeader>(&op::encode(&(id, stage, id, id, "time", "boot", 1u64)))
@@ -650,7 +650,7 @@ mod tests {
     }
 
     #[test]
-    fn abandoned_stage_is_persistent() {
+    fn abandoned_snapshot_stays_abandoned_after_reopening() {
         let temp = tempfile::tempdir().unwrap();
         let snapshot_dir = open_dir(temp.path());
         let mut log = UndoLog::create(&snapshot_dir, sample_header()).unwrap();

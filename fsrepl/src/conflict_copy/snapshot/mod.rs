@@ -71,7 +71,7 @@ impl OriginalFile {
     /// A sequential rewrite would otherwise need one flush per chunk, so data beyond `to` is saved
     /// in advance, like readahead: as many bytes as have just been rewritten sequentially. These
     /// bytes count against the snapshot's size limit even if they are never overwritten.
-    fn extend_save_range(&mut self, from: u64, to: u64) -> u64 {
+    fn compute_save_end_with_readahead(&mut self, from: u64, to: u64) -> u64 {
         let run = if from == self.sequential_run.0 {
             self.sequential_run.1 + (to - from)
         } else {

@@ -201,7 +201,7 @@ impl PreResyncSnapshot {
         if from >= to {
             return Ok(());
         }
-        let ahead = original.extend_save_range(from, to);
+        let ahead = original.compute_save_end_with_readahead(from, to);
         if original.saved.find_missing_ranges(from, to).is_empty() {
             return Ok(());
         }

@@ -77,7 +77,7 @@ fn select_seeds(default_count: u64) -> Vec<u64> {
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
         None => (0..number("UNDERSTUDY_SEEDS")
-            .unwrap_or(testbed::scale_case_count_to_tier(default_count)))
+            .unwrap_or(testbed::scale_case_count_to_test_tier(default_count)))
             .collect(),
     }
 }
@@ -289,7 +289,7 @@ fn checker_detects_skipped_snapshot_save() {
 /// When the snapshot's size limit is exceeded, the snapshot is abandoned permanently and its space
 /// is freed. The resync still completes.
 #[test]
-fn resync_completes_after_snapshot_exceeds_budget() {
+fn resync_completes_after_snapshot_exceeds_size_limit() {
     let mut pair = Pair::new(1024);
     let primary = Workload::new(&pair.primary_root, 3);
     (0..60).for_each(|_| primary.run_random_op(&pair.primary));

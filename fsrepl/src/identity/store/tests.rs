@@ -137,7 +137,7 @@ fn replaced_disk_makes_even_the_last_primary_inconsistent() {
 }
 
 #[test]
-fn added_directory_counts_as_data_only_on_the_last_primary() {
+fn added_directory_has_valid_data_only_on_last_primary() {
     let names = ["new", "data", "wal", "logs"];
     for (side, expected) in [
         (Side::Primary, DataState::Uptodate),
@@ -151,7 +151,7 @@ fn added_directory_counts_as_data_only_on_the_last_primary() {
 }
 
 #[test]
-fn removed_directory_returns_as_a_new_one() {
+fn readded_directory_is_treated_as_new() {
     let disks = Disks::in_sync(Side::Secondary);
     let before = disks.load(&ALL);
     let newest = disks.update(&["wal"], |identity| identity.session += 1);
@@ -222,7 +222,7 @@ fn nothing_is_written_while_a_directory_is_unavailable() {
 }
 
 #[test]
-fn outdated_state_on_one_disk_overrides_unfinished_update_on_missing_disk() {
+fn replica_stays_outdated_when_missing_disk_returns() {
     let disks = Disks::in_sync(Side::Primary);
     let old_files = disks.read_files();
     disks.update(&ALL, begin_generation);
@@ -260,7 +260,7 @@ fn write_schema_2(file: &Path, identity: &Identity) {
 }
 
 /// Returns the identities of three separate engines that were stopped in sync.
-fn create_per_directory_identities(side: Side) -> [Identity; 3] {
+fn create_legacy_per_directory_metadata(side: Side) -> [Identity; 3] {
     let generation = Uuid::new_v4();
     ALL.map(|name| {
         let mut identity = Identity::for_new_replica_set(name);
@@ -281,15 +281,15 @@ fn adopt(identities: &[Identity]) -> (Disks, Identity) {
 }
 
 #[test]
-fn single_directory_of_schema_2_is_adopted_without_a_full_comparison() {
-    let [old, ..] = create_per_directory_identities(Side::Secondary);
+fn migrating_single_directory_from_schema_2_needs_no_full_resync() {
+    let [old, ..] = create_legacy_per_directory_metadata(Side::Secondary);
     let (_disks, adopted) = adopt(std::slice::from_ref(&old));
     assert_eq!(adopted.for_directory(0), Some(old));
 }
 
 #[test]
 fn legacy_metadata_is_merged_even_if_first_write_is_interrupted() {
-    let old = create_per_directory_identities(Side::Secondary);
+    let old = create_legacy_per_directory_metadata(Side::Secondary);
     let (disks, adopted) = adopt(&old);
     assert_eq!(
         (adopted.set, adopted.data_state()),
@@ -307,7 +307,7 @@ fn legacy_metadata_is_merged_even_if_first_write_is_interrupted() {
 
 #[test]
 fn legacy_metadata_merge_keeps_most_pessimistic_sync_state() {
-    let mut interrupted = create_per_directory_identities(Side::Primary);
+    let mut interrupted = create_legacy_per_directory_metadata(Side::Primary);
     begin_generation(&mut interrupted[1]);
     let (_disks, adopted) = adopt(&interrupted);
     assert_eq!(
@@ -316,11 +316,11 @@ fn legacy_metadata_merge_keeps_most_pessimistic_sync_state() {
     );
     assert!(adopted.state.has_unreplicated_writes());
 
-    let mut yielded = create_per_directory_identities(Side::Secondary);
+    let mut yielded = create_legacy_per_directory_metadata(Side::Secondary);
     yielded[2].yield_to_peer_generation(Uuid::new_v4());
     assert_eq!(adopt(&yielded).1.data_state(), DataState::Outdated);
 
-    let mut torn = create_per_directory_identities(Side::Secondary);
+    let mut torn = create_legacy_per_directory_metadata(Side::Secondary);
     torn[1].begin_receiving(boot_id().unwrap());
     assert_eq!(adopt(&torn).1.data_state(), DataState::Inconsistent);
 }
@@ -328,7 +328,7 @@ fn legacy_metadata_merge_keeps_most_pessimistic_sync_state() {
 /// Regression test: the missing directory was recorded as added, and was refused when it returned.
 #[test]
 fn legacy_metadata_is_not_merged_while_a_directory_is_unavailable() {
-    let (disks, _) = adopt(&create_per_directory_identities(Side::Primary));
+    let (disks, _) = adopt(&create_legacy_per_directory_metadata(Side::Primary));
     let locations = vec![
         Location::unavailable("data", "data".into()),
         disks.location("wal", "wal"),
@@ -338,7 +338,7 @@ fn legacy_metadata_is_not_merged_while_a_directory_is_unavailable() {
 }
 
 #[test]
-fn rewriting_metadata_detects_disk_restored_from_before_last_change() {
+fn disk_restored_from_recent_image_is_detected() {
     let disks = Disks::in_sync(Side::Secondary);
     let image = disks.read_files();
     let (store, identity) = disks.open(&ALL).unwrap();

@@ -308,8 +308,12 @@ impl Secondary {
                 let reason = "this data existed before the initial sync from the other node";
                 // Record the intent to move the local files into a conflict copy before writing the
                 // replica's metadata, because afterwards they count as a copy of the peer's data.
-                conflict_copy::record_conflict_copy_intent(&directory.meta_dir, generation, reason)
-                    .map_err(|err| record_failed(err.to_string()))?;
+                conflict_copy::record_pending_move_to_conflict_copy(
+                    &directory.meta_dir,
+                    generation,
+                    reason,
+                )
+                .map_err(|err| record_failed(err.to_string()))?;
             }
         }
         let local = identity.as_ref().filter(|local| local.set == sender.set);
@@ -454,7 +458,7 @@ fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
 impl Secondary {
     /// Moves the content that a directory had before its first copy into a conflict copy, if the
     /// admission has recorded that intent.
-    pub(super) fn move_unrelated_data(
+    pub(super) fn move_preexisting_data_to_conflict_copy(
         self: &Arc<Secondary>,
         directory: &Arc<SecondaryDirectory>,
         exclude: &Exclude,
@@ -470,13 +474,13 @@ impl Secondary {
                  was lost: correct the error, or empty the directory manually"
             )
         })?;
-        self.spawn_conflict_copy_measurement(directory.clone());
+        self.spawn_conflict_copy_file_counter(directory.clone());
         Ok(())
     }
 
     /// Counts, in the background, the files that were moved into conflict copies, while the resync
     /// runs.
-    fn spawn_conflict_copy_measurement(self: &Arc<Secondary>, directory: Arc<SecondaryDirectory>) {
+    fn spawn_conflict_copy_file_counter(self: &Arc<Secondary>, directory: Arc<SecondaryDirectory>) {
         if !conflict_copy::list_copies(&directory.meta_dir)
             .is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some()))
         {
@@ -484,7 +488,7 @@ impl Secondary {
         }
         let secondary = self.clone();
         let count = move || {
-            match conflict_copy::complete_moved_copy_manifests(&directory.meta_dir) {
+            match conflict_copy::count_moved_files_and_update_manifests(&directory.meta_dir) {
                 Ok(()) => {
                     tracing::warn!(
                         "the directory's previous content was saved as a conflict copy; see \

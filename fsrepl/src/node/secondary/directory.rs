@@ -61,7 +61,7 @@ impl SecondaryDirectory {
         identity: Option<&Identity>,
     ) -> io::Result<SecondaryDirectory> {
         let (root, meta_dir) = (tree.duplicate_root_fd()?, create_meta_dir(tree)?);
-        let spans = ctime_scan::record_start_and_list_unscanned_periods(&meta_dir)?;
+        let spans = ctime_scan::record_start_and_list_downtimes_to_scan(&meta_dir)?;
         let (activity_log, _) = ActivityLog::open(&meta_dir, activity_log::Limits::default())?;
         let scan = Arc::<StartupScan>::default();
         let own = identity.and_then(|identity| identity.for_directory(index));
@@ -95,7 +95,7 @@ impl SecondaryDirectory {
         }
         let objects = Arc::new(
             Objects::open(self.root.try_clone()?, &self.meta_dir)?
-                .with_shared_file_limit(self.count),
+                .with_share_of_open_file_limit(self.count),
         );
         // On a secondary, this only removes the unlinked files that a killed primary engine left
         // behind.
@@ -157,7 +157,7 @@ impl SecondaryDirectory {
         };
         names().is_none_or(|names| {
             contains_application_data(names.iter().map(|entry| entry.name.as_bytes()))
-        }) || conflict_copy::has_recovered_files(&self.root)
+        }) || conflict_copy::has_files_in_lost_and_found(&self.root)
     }
 
     /// Discards the object IDs that may differ from the primary's. Before a full comparison, all

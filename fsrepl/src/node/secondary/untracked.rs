@@ -34,7 +34,7 @@ impl Secondary {
     ) -> Result<(), String> {
         let mut preserved = directory.preserved_request.lock();
 
-        if *preserved == Some(request) || self.is_first_copy(directory) {
+        if *preserved == Some(request) || self.is_initial_sync_incomplete(directory) {
             return Ok(());
         }
         // Wait for any conflict copy that is already pending for this resync, because it may
@@ -55,7 +55,7 @@ impl Secondary {
             unmodified.get(index).is_some_and(|(first, _)| *first <= id)
         };
         let reason = "the other node's directory was modified while replication was stopped";
-        self.save_conflict_copy_of_matching(directory, exclude, reason, |_, stat| {
+        self.save_conflict_copy_of_matching_files(directory, exclude, reason, |_, stat| {
             !objects
                 .table
                 .find_by_inode(stat.st_ino)
@@ -67,7 +67,7 @@ impl Secondary {
 
     /// Returns true if the directory's initial sync is incomplete, so that it holds no data of its
     /// own to save.
-    fn is_first_copy(&self, directory: &SecondaryDirectory) -> bool {
+    fn is_initial_sync_incomplete(&self, directory: &SecondaryDirectory) -> bool {
         let own = self
             .identity()
             .and_then(|identity| identity.for_directory(directory.index));
@@ -85,7 +85,7 @@ impl Secondary {
     ) -> Result<(), String> {
         if !removed.is_empty() {
             let reason = "these local files are no longer excluded from replication";
-            self.save_conflict_copy_of_matching(directory, exclude, reason, |path, _| {
+            self.save_conflict_copy_of_matching_files(directory, exclude, reason, |path, _| {
                 removed.is_path_excluded(path)
             })?;
         }
@@ -95,7 +95,7 @@ impl Secondary {
 
     /// Saves a conflict copy of `lost+found` if it has an entry that is not known to come from the
     /// primary. The ctime scan cannot find what fsck has recovered, and a resync would delete it.
-    pub(super) fn preserve_recovered_files(
+    pub(super) fn save_conflict_copy_of_lost_and_found(
         &self,
         directory: &SecondaryDirectory,
         exclude: &Exclude,
@@ -111,17 +111,17 @@ impl Secondary {
             }))
         };
 
-        if self.is_first_copy(directory) || has_unknown_entry() != Ok(true) {
+        if self.is_initial_sync_incomplete(directory) || has_unknown_entry() != Ok(true) {
             return Ok(());
         }
         let lost_found = OsStr::from_bytes(LOST_FOUND.to_bytes());
         let reason = "these files were in lost+found, and the primary may lack them";
-        self.save_conflict_copy_of_matching(directory, exclude, reason, |path, _| {
+        self.save_conflict_copy_of_matching_files(directory, exclude, reason, |path, _| {
             path.starts_with(lost_found)
         })
     }
 
-    fn save_conflict_copy_of_matching(
+    fn save_conflict_copy_of_matching_files(
         &self,
         directory: &SecondaryDirectory,
         exclude: &Exclude,

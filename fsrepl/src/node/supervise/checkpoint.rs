@@ -110,7 +110,8 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
 fn wait_for_pre_checkpoint_operations(directories: &[PrimaryDirectory]) {
     let deadline = Instant::now() + CHECKPOINT_SEQUENCE_TIMEOUT;
     for directory in directories {
-        while !directory.activity_log.is_epoch_drained() && Instant::now() < deadline {
+        while !directory.activity_log.are_previous_epoch_ops_finished() && Instant::now() < deadline
+        {
             std::thread::sleep(Duration::from_millis(1));
         }
     }

@@ -16,7 +16,7 @@ impl PrimaryShared {
     /// Requests permission to continue without the secondary, and durably records the new
     /// generation.
     pub fn enter_degraded_mode(&self, reason: &str, code: &str) -> Result<(), Failure> {
-        self.stop_clearing_activity_logs();
+        self.mark_activity_logs_out_of_sync();
         faults::inject_at("alone-before-identity");
         let superseded = self.request_permission_to_degrade(reason, code)?;
         let boot = boot_id().unwrap_or_default();
@@ -80,15 +80,15 @@ impl PrimaryShared {
         }
     }
 
-    fn stop_clearing_activity_logs(&self) {
+    fn mark_activity_logs_out_of_sync(&self) {
         for directory in &self.directories {
             directory.activity_log.set_out_of_sync();
         }
     }
 
     /// Starts the generation that the cluster granted for this promotion.
-    pub fn begin_granted_generation(&self, begin: &Promotion) -> Result<(), Failure> {
-        self.stop_clearing_activity_logs();
+    pub fn begin_generation_for_promotion(&self, begin: &Promotion) -> Result<(), Failure> {
+        self.mark_activity_logs_out_of_sync();
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| {
             identity.begin_generation(begin.generation, &begin.superseded, boot);

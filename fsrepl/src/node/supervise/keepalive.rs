@@ -54,7 +54,7 @@ fn monitor_session(
     let mut apply_stall = StallDetector::new(APPLY_STALL_TIMEOUT.max(timeout));
     let mut flush_stall = StallDetector::new(FLUSH_STALL_TIMEOUT.max(timeout));
     let mut congested = false;
-    while primary.may_be_connected_in_epoch(epoch) {
+    while primary.may_session_be_connected(epoch) {
         let (last_received, last_sent) = primary.last_receive_and_send_times();
         let now = primary.time_since_start();
         std::thread::sleep(send_stalls.iter().fold(

@@ -96,7 +96,7 @@ impl Table {
                 self.floor.store(meta.floor.0, SeqCst);
                 self.stored_count
                     .store(store.len().unwrap_or(0) as i64, Relaxed);
-                self.drop_replaced_objects(&replaced);
+                self.drop_objects_with_reused_inodes(&replaced);
                 Ok(())
             }
             Err(err) => {
@@ -108,7 +108,7 @@ impl Table {
 
     /// Drops objects whose inode numbers were reused. They had been deleted, but a crash lost the
     /// record of their removal.
-    pub(super) fn drop_replaced_objects(&self, replaced: &[ObjectId]) {
+    pub(super) fn drop_objects_with_reused_inodes(&self, replaced: &[ObjectId]) {
         for id in replaced {
             let changes = self.changes.lock();
             let mut shard = self.entry_shard(*id).write();

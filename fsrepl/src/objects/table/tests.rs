@@ -399,13 +399,13 @@ fn eviction_bounds_memory_and_preserves_entries() {
 }
 
 #[test]
-fn close_of_evicted_entry_invalidates_descriptor() {
+fn descriptor_invalidation_survives_table_eviction() {
     let fixture = Fixture::new();
     let objects = fixture.open();
     let id = objects.table.insert_with_new_id(fake_entry(9)).unwrap();
     objects.table.commit(id).unwrap();
     let before = objects.table.get(id).unwrap().close_count;
-    objects.table.drop_replaced_objects(&[id]);
+    objects.table.drop_objects_with_reused_inodes(&[id]);
     objects.table.record_descriptor_close(id);
     assert_ne!(objects.table.get(id).unwrap().close_count, before);
 }

@@ -70,7 +70,7 @@ impl ResyncTarget {
             self.unlisted.remove(&create.name[..]);
         }
         if op.flags & op::MORE == 0 {
-            self.displace_unlisted_entries(objects, &dir)?;
+            self.move_aside_entries_not_listed_by_primary(objects, &dir)?;
             dir.discard_buffered_dir_entries();
         }
         Ok(())
@@ -88,7 +88,7 @@ impl ResyncTarget {
                 .snapshot_writer()
                 .map_or(Ok(()), |snapshot| snapshot.abandon_to_free_space()),
         )?;
-        self.purge_displaced_objects(objects)?;
+        self.delete_set_aside_objects(objects)?;
         with_context(
             "delete",
             std::mem::take(&mut self.purger).wait_for_removals(),

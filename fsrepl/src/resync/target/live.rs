@@ -178,7 +178,7 @@ impl ResyncTarget {
         }
         match outcome {
             Err(error) if is_not_empty_error(&error) => {
-                self.displace_directory(objects, &decode_body(op.body)?)?;
+                self.move_nonempty_directory_aside(objects, &decode_body(op.body)?)?;
                 Ok(FlushSet::Nothing)
             }
             other => other,
@@ -212,13 +212,13 @@ impl ResyncTarget {
             })
         ) && op.offset != 0
         {
-            self.displace_directory_by_id(objects, ObjectId(op.offset))?;
+            self.move_directory_aside_by_id(objects, ObjectId(op.offset))?;
             outcome = apply_incoming_op(objects, op);
         }
         match outcome {
             Err(error) if is_not_empty_error(&error) => {
                 let rename: Rename = decode_body(op.body)?;
-                self.displace_directory(objects, &rename.to)?;
+                self.move_nonempty_directory_aside(objects, &rename.to)?;
                 apply_incoming_op(objects, op)
             }
             Err(ApplyError::System {
@@ -265,7 +265,11 @@ impl ResyncTarget {
 
     /// Moves a directory that is empty on the primary but not yet on this node to the parking
     /// directory, so that an UNLINK or RENAME can succeed.
-    fn displace_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
+    fn move_nonempty_directory_aside(
+        &mut self,
+        objects: &Objects,
+        name: &Name,
+    ) -> Result<(), ApplyError> {
         let dir = with_context(
             "moving an outdated file or directory aside",
             objects.get_or_open(name.parent),
@@ -275,7 +279,7 @@ impl ResyncTarget {
             "moving an outdated file or directory aside",
             rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
         )?;
-        self.displace_entry(objects, &dir, &path, stat.st_ino)?;
+        self.move_entry_aside(objects, &dir, &path, stat.st_ino)?;
         objects
             .times
             .set_pending_mtime(name.parent, name.parent_mtime);

@@ -121,7 +121,7 @@ fn decode_body<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ApplyE
     op::decode(bytes).map_err(ApplyError::ProtocolError)
 }
 
-fn displaced_entry_name(id: ObjectId) -> CString {
+fn name_for_set_aside_object(id: ObjectId) -> CString {
     CString::new(format!("i{}", id.0)).expect("a generated name should contain no NUL byte")
 }
 
@@ -210,9 +210,9 @@ impl ResyncTarget {
             // An entry that a resync has set aside (parked) is named after its object ID. This ID
             // now belongs to another object or to none.
             if id_of_entry(objects, target.parked.as_fd(), name, inode)
-                .is_none_or(|id| displaced_entry_name(id) != *name)
+                .is_none_or(|id| name_for_set_aside_object(id) != *name)
             {
-                target.rename_displaced_to_anonymous(name)?;
+                target.strip_id_from_set_aside_name(name)?;
             }
         }
         Ok(target)
@@ -248,7 +248,7 @@ impl ResyncTarget {
             kind::PLACE => self.apply_move_into_synced_dir(objects, op),
             kind::SYNC_PURGE => {
                 inject_at("purge-before");
-                self.purge_displaced_objects(objects)?;
+                self.delete_set_aside_objects(objects)?;
                 inject_at("purge-after");
                 Ok(())
             }
@@ -270,7 +270,7 @@ impl ResyncTarget {
     /// deletion, which may still be running.
     pub fn complete_resync(mut self, objects: &Objects) -> Result<Purger, ApplyError> {
         self.check_deferred_error()?;
-        self.purge_displaced_objects(objects)?;
+        self.delete_set_aside_objects(objects)?;
         self.restore_immutable_and_append_flags(objects)?;
         let still_pending = self.pending.lock().pending_ids();
         if !still_pending.is_empty() {
@@ -326,7 +326,7 @@ impl ResyncTarget {
             self.create_or_link_object_in_dir(objects, &dir, *id, create, 0)?;
         }
         if op.flags & op::MORE == 0 {
-            self.displace_unlisted_entries(objects, &dir)?;
+            self.move_aside_entries_not_listed_by_primary(objects, &dir)?;
             dir.discard_buffered_dir_entries();
             objects.times.set_pending_mtime(op.object, op.mtime);
             self.pending.lock().mark_resolved(op.object);
@@ -336,7 +336,7 @@ impl ResyncTarget {
 
     /// Moves the entries that the primary has not listed to the parking directory, after the last
     /// batch of the directory listing.
-    fn displace_unlisted_entries(
+    fn move_aside_entries_not_listed_by_primary(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -355,7 +355,7 @@ impl ResyncTarget {
             // The entry may have been moved in the meantime, when its object was placed under
             // another name.
             if let Some(stat) = stat_entry(dir, &path)? {
-                self.displace_entry(objects, dir, &path, stat.st_ino)?;
+                self.move_entry_aside(objects, dir, &path, stat.st_ino)?;
             }
         }
         Ok(())
@@ -451,7 +451,7 @@ impl ResyncTarget {
         }
         if self.has_object(objects, id, create)? {
             if let Some(stat) = present {
-                self.displace_entry(objects, dir, &path, stat.st_ino)?;
+                self.move_entry_aside(objects, dir, &path, stat.st_ino)?;
             }
             return self.move_or_link_existing_object(
                 objects,
@@ -468,7 +468,7 @@ impl ResyncTarget {
                 self.pending.lock().mark_content_unknown(id);
                 return Ok(());
             }
-            self.displace_entry(objects, dir, &path, stat.st_ino)?;
+            self.move_entry_aside(objects, dir, &path, stat.st_ino)?;
         }
         self.pending.lock().mark_created(id);
         create_object(objects, dir, id, create)
@@ -525,7 +525,7 @@ impl ResyncTarget {
         misplaced_ancestor: u64,
     ) -> Result<(), ApplyError> {
         with_context("resync", crate::faults::inject_at_disk_step("resync-place"))?;
-        let parked_as = displaced_entry_name(id);
+        let parked_as = name_for_set_aside_object(id);
         if kind == Kind::Directory {
             self.move_directory(objects, dir, id, path, misplaced_ancestor)?;
         } else if let Some(stat) = stat_entry(&self.parked, &parked_as)?
@@ -600,7 +600,7 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         match self.rename_directory(objects, id, dir.as_fd(), path) {
             Err(Errno::INVAL) if misplaced_ancestor != 0 => {
-                self.displace_directory_by_id(objects, ObjectId(misplaced_ancestor))?;
+                self.move_directory_aside_by_id(objects, ObjectId(misplaced_ancestor))?;
                 with_context(
                     "moving a file",
                     self.rename_directory(objects, id, dir.as_fd(), path),
@@ -635,14 +635,19 @@ impl ResyncTarget {
         })
     }
 
-    fn displace_directory_by_id(
+    fn move_directory_aside_by_id(
         &mut self,
         objects: &Objects,
         id: ObjectId,
     ) -> Result<(), ApplyError> {
         with_context(
             "moving an outdated file or directory aside",
-            self.rename_directory(objects, id, self.parked.as_fd(), &displaced_entry_name(id)),
+            self.rename_directory(
+                objects,
+                id,
+                self.parked.as_fd(),
+                &name_for_set_aside_object(id),
+            ),
         )
     }
 
@@ -685,7 +690,7 @@ impl ResyncTarget {
 
     /// Moves an entry of `dir` to the parking directory. If the object has an ID, that ID becomes
     /// its name there.
-    fn displace_entry(
+    fn move_entry_aside(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -693,10 +698,10 @@ impl ResyncTarget {
         inode: u64,
     ) -> Result<(), ApplyError> {
         let parked_as = match id_of_entry(objects, dir.as_fd(), path, inode) {
-            Some(id) => displaced_entry_name(id),
+            Some(id) => name_for_set_aside_object(id),
             None => self.next_name_for_entry_without_id(),
         };
-        self.displace_entry_as(objects, dir, path, &parked_as)
+        self.move_entry_aside_as(objects, dir, path, &parked_as)
     }
 
     fn next_name_for_entry_without_id(&mut self) -> CString {
@@ -707,7 +712,7 @@ impl ResyncTarget {
 
     /// Gives an entry of the parking directory a name without an object ID, because the ID in its
     /// current name belongs to another object.
-    fn rename_displaced_to_anonymous(&mut self, parked_as: &CStr) -> Sys<()> {
+    fn strip_id_from_set_aside_name(&mut self, parked_as: &CStr) -> Sys<()> {
         let other = self.next_name_for_entry_without_id();
         let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).collect();
@@ -716,7 +721,7 @@ impl ResyncTarget {
         })
     }
 
-    fn displace_entry_as(
+    fn move_entry_aside_as(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -731,7 +736,7 @@ impl ResyncTarget {
         if stat_entry(&self.parked, parked_as)?.is_some_and(|stat| stat.st_ino != inode) {
             with_context(
                 "moving an outdated file or directory aside",
-                self.rename_displaced_to_anonymous(parked_as),
+                self.strip_id_from_set_aside_name(parked_as),
             )?;
         }
         with_context(
@@ -784,11 +789,11 @@ impl ResyncTarget {
                 "moving an outdated file or directory aside",
                 objects.get_or_open(name.parent),
             )?;
-            target.displace_entry_as(
+            target.move_entry_aside_as(
                 objects,
                 &dir,
                 &validate_name_in(dir.id, &name.name)?,
-                &displaced_entry_name(op.object),
+                &name_for_set_aside_object(op.object),
             )?;
             dir.discard_buffered_dir_entries();
             objects
@@ -819,7 +824,7 @@ impl ResyncTarget {
 
     /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
     /// are objects that the primary does not have.
-    fn purge_displaced_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+    fn delete_set_aside_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         let mut names = with_context("delete", list_names(&self.parked))?;
         names.retain(|name| !self.purger.in_progress.contains(name));
         if names.is_empty() {
@@ -839,7 +844,7 @@ impl ResyncTarget {
                 objects.record_removal(id, stat.st_ino);
             }
         }
-        self.move_displaced_to_snapshot(objects, &mut names)?;
+        self.move_set_aside_objects_to_snapshot(objects, &mut names)?;
         if names.is_empty() {
             return Ok(());
         }
@@ -863,7 +868,7 @@ impl ResyncTarget {
 
     /// Moves parked objects into the pre-resync snapshot instead of removing them. The objects that
     /// the snapshot does not take remain in `names`.
-    fn move_displaced_to_snapshot(
+    fn move_set_aside_objects_to_snapshot(
         &mut self,
         objects: &Objects,
         names: &mut Vec<CString>,

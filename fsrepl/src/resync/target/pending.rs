@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_reported_once_and_pending_until_resolved() {
+    fn created_objects_are_reported_once_and_stay_pending_until_received() {
         let mut pending = PendingObjects::default();
         (1..=5).for_each(|id| pending.mark_created(ObjectId(id)));
         pending.mark_content_unknown(ObjectId(3));

@@ -60,7 +60,7 @@ fn rename_from_excluded_name_replicates_the_file() {
 }
 
 #[test]
-fn exchange_with_excluded_name_is_replicated() {
+fn rename_exchange_with_excluded_name_is_replicated() {
     let pair =
         create_in_sync_pair(|pair| create_file_with_content(&pair.primary, "x", b"old").unwrap());
     let v = &pair.primary;
@@ -166,7 +166,7 @@ fn directory_with_excluded_entries_can_be_removed_and_replaced() {
 }
 
 #[test]
-fn excluded_tree_and_large_file_need_a_resync() {
+fn renaming_excluded_tree_or_large_file_to_replicated_name_needs_resync() {
     let mut pair = create_in_sync_pair(|_| ());
     let v = pair.primary.clone();
     mkdir(&v, "tree.tmp").unwrap();

@@ -133,7 +133,7 @@ impl Model {
             (_, Replication::All) => Some(op),
             (Op::Write(at, data), _) => self
                 .cursors
-                .count_bytes_before_cursor(ID, *at, data.len())
+                .count_bytes_before_resync_position(ID, *at, data.len())
                 .map(|sent| Op::Write(*at, data[..sent].to_vec())),
             _ => self.cursors.record_size_or_hole_change(ID).then_some(op),
         };

@@ -17,7 +17,7 @@ fn select_seeds(default_count: u64) -> Vec<u64> {
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
         None => (0..number("UNDERSTUDY_SEEDS")
-            .unwrap_or(testbed::scale_case_count_to_tier(default_count)))
+            .unwrap_or(testbed::scale_case_count_to_test_tier(default_count)))
             .collect(),
     }
 }

@@ -75,7 +75,7 @@ fn resync_without_dirty_directories_sends_first_query_immediately() {
 }
 
 #[test]
-fn in_place_changes_are_sent_as_blocks() {
+fn resync_sends_only_changed_blocks() {
     let mut pair = create_disconnected_pair(|pair| {
         create_file_with_content(&pair.primary, "large", &vec![7; 24 << 20]).unwrap();
         create_file_with_content(&pair.primary, "other", &vec![8; 1 << 20]).unwrap();
@@ -472,7 +472,7 @@ fn unlink_during_resync_removes_entry_immutable_on_secondary() {
 /// its default ACL is not. Objects created in it during the resync inherit a different ACL on the
 /// secondary.
 #[test]
-fn objects_created_before_parent_acl_is_synced_are_resynced() {
+fn resync_corrects_acl_inherited_from_outdated_directory() {
     let mut pair = create_disconnected_pair(|pair| {
         // This file is resynced first, so the directory's default ACL is still outdated on the
         // secondary when the application continues.
@@ -549,7 +549,7 @@ fn rename_during_resync_does_not_move_secondarys_outdated_file() {
 /// the first pass, which then completed the second pass prematurely, so that a range was never
 /// sent.
 #[test]
-fn data_shifted_between_resync_passes_is_sent() {
+fn hard_linked_file_converges_if_data_shifts_during_resync() {
     const BLOCK: u64 = 4096;
     for (at, shifts) in (0..80).map(|n| (n / 2, n % 2 == 0)) {
         let mut pair = create_disconnected_pair(|pair| {

@@ -70,7 +70,7 @@ fn failed_tmpfile_link_discards_secondarys_copy_and_can_be_retried() {
 /// Writes can arrive during `linkat`, because the kernel does not serialise it with the writeback
 /// of a memory mapping.
 #[test]
-fn writes_during_the_link_are_replicated() {
+fn writes_while_linking_a_tmpfile_are_replicated() {
     let pair = create_in_sync_pair();
     let id = create_tmpfile(&pair.primary, "").unwrap();
     write_by_id(&pair.primary, id, 0, &vec![1; 32 << 20]).unwrap();
@@ -89,7 +89,7 @@ fn writes_during_the_link_are_replicated() {
 }
 
 #[test]
-fn the_secondary_flushes_only_a_file_that_was_flushed_before_the_link() {
+fn secondary_flushes_tmpfile_only_if_application_flushed_it() {
     let pair = create_in_sync_pair();
     for (name, flushes) in [("not-flushed", 0), ("flushed", 1)] {
         let id = create_tmpfile(&pair.primary, "").unwrap();

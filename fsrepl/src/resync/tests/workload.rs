@@ -50,7 +50,7 @@ pub fn run_to_completion<T: Send + 'static>(
 /// Simulates the kernel's FORGET for an unlinked file that is not open.
 fn forget_if_unlinked(volume: &ReplicatedDir, id: ObjectId) {
     if volume.objects.is_orphan(id) {
-        volume.objects.release_if_orphan(id);
+        volume.objects.release_if_unlinked(id);
     }
 }
 

@@ -232,7 +232,7 @@ fn key_exchange_authenticates_every_byte_of_both_greetings() {
 }
 
 #[test]
-fn an_acceptor_with_several_keys_takes_any_of_them() {
+fn acceptor_accepts_any_key_in_its_key_ring() {
     for (near, far) in [
         (&[1][..], &[1, 2][..]),
         (&[2], &[1, 2]),
@@ -282,7 +282,7 @@ fn insecure_mode_on_one_side_only_is_reported_on_both() {
 }
 
 #[test]
-fn refusal_reason_reaches_the_connector_sanitized() {
+fn connecting_side_receives_sanitized_refusal_reason() {
     let far = |s: &TcpStream| {
         accept(s, &auth_with_keys(&[1]), generous_deadline(), |_, _| {
             Err("not empty\x1b[2J: give --discard-local".into())
@@ -535,7 +535,7 @@ fn replayed_connector_handshake_is_rejected() {
 }
 
 #[test]
-fn connector_sends_no_hello_to_replayed_acceptor_messages() {
+fn connecting_side_rejects_replayed_handshake_before_sending_hello() {
     let auth = auth_with_keys(&[1]);
     let (_, recording) = record_handshake(&auth);
     let mut replay = Playback(&recording, 0);

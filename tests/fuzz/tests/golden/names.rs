@@ -221,7 +221,7 @@ fn serialised_names_are_unchanged() {
 }
 
 #[test]
-fn names_exposed_through_debug_are_unchanged() {
+fn enum_variant_names_shown_via_debug_are_unchanged() {
     let variant_lists = Inventory::from_product_sources().variant_lists;
     let expected = read_golden("debug-names.txt");
     for line in expected.lines().filter(|line| !line.starts_with('#')) {

@@ -209,7 +209,7 @@ fn golden_samples_reencode_unchanged() {
 }
 
 /// Writes `content` as a replica's metadata file (`Identity`) and loads it.
-fn load_identity_file(content: &Value) -> Identity {
+fn load_replica_metadata_file(content: &Value) -> Identity {
     let temp = tempfile::tempdir().expect("create a directory");
     let meta_dir = temp.path().join(META_DIR);
     fs::create_dir(&meta_dir).expect("create the metadata directory");
@@ -231,7 +231,7 @@ fn replica_metadata_in_old_schemas_is_still_loaded() {
         for (line, number) in samples.lines().zip(1..) {
             let mut sample: Value = serde_json::from_str(line).expect("the sample is JSON");
             sample["schema"] = schema.into();
-            let identity = load_identity_file(&sample);
+            let identity = load_replica_metadata_file(&sample);
 
             let mut expected = sample;
             expected["directories"] = json!([

@@ -123,7 +123,7 @@ impl World {
         // existing replica. A new one must still be created, or no initial sync would ever finish.
         let is_skipped =
             self.defects.inconsistency_unrecorded && self.hosts[node].disk.identity.is_some();
-        if !is_skipped && !self.update_or_create_identity(node, follow) {
+        if !is_skipped && !self.update_or_create_replica_metadata(node, follow) {
             return;
         }
         self.hosts[node].disk.session = self.hosts[node]

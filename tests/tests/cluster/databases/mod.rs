@@ -318,12 +318,12 @@ fn run_failover_test(name: &'static str, product: Product) {
 }
 
 #[test]
-fn postgresql_loses_nothing_under_pgbench() {
+fn postgresql_failover_under_pgbench_loses_no_transaction() {
     run_failover_test("c-postgresql", postgresql_product());
 }
 
 #[test]
-fn mysql_loses_nothing_under_sysbench() {
+fn mysql_failover_under_sysbench_loses_no_transaction() {
     run_if_mysql_installed(|_| {
         if testbed::run_checked(Command::new("sysbench").arg("--version"), "").is_err() {
             return testbed::skip("sysbench is not installed: run tests/setup");
@@ -333,11 +333,11 @@ fn mysql_loses_nothing_under_sysbench() {
 }
 
 #[test]
-fn mariadb_loses_nothing() {
+fn mariadb_failover_loses_no_transaction() {
     run_failover_test("c-mariadb", mariadb_product());
 }
 
 #[test]
-fn firebird_loses_nothing() {
+fn firebird_failover_loses_no_transaction() {
     run_failover_test("c-firebird", firebird_product());
 }

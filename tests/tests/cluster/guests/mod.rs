@@ -201,11 +201,11 @@ fn run_guest_failover(name: &'static str, launcher: Launcher) {
 }
 
 #[test]
-fn qemu_guest_moves_with_its_disk() {
+fn qemu_guest_keeps_its_data_across_failover() {
     run_guest_failover("c-kvm", Launcher::Qemu);
 }
 
 #[test]
-fn libvirt_guest_moves_with_its_disk() {
+fn libvirt_guest_keeps_its_data_across_failover() {
     run_guest_failover("c-libvirt", Launcher::Libvirt);
 }

@@ -116,7 +116,7 @@ impl SimFarm {
             self.step_node(position);
         }
         if self.check_overlap {
-            self.assert_no_bucket_accepted_twice();
+            self.assert_no_client_accepted_by_two_servers();
         }
     }
 
@@ -178,7 +178,7 @@ impl SimFarm {
         )
     }
 
-    fn assert_no_bucket_accepted_twice(&self) {
+    fn assert_no_client_accepted_by_two_servers(&self) {
         let (_, overlaps) =
             self.count_accepted_hash_buckets(&self.live_nodes().collect::<Vec<_>>());
         let maps: Vec<_> = self
@@ -441,7 +441,7 @@ fn partial_partition_does_not_flap() {
 }
 
 #[test]
-fn local_pause_does_not_drop_peers() {
+fn paused_server_does_not_declare_peers_lost() {
     let mut farm = SimFarm::new(3);
     farm.run_for(SETTLE_TIME);
     let mut paused = farm.nodes[0].take().unwrap();
@@ -487,7 +487,7 @@ fn configuration_mismatch_is_rejected_and_reported() {
 }
 
 #[test]
-fn delayed_heartbeat_from_earlier_run_is_ignored() {
+fn delayed_heartbeat_from_before_restart_is_ignored() {
     let mut farm = SimFarm::new(2);
     farm.run_for(SETTLE_TIME);
     let now = farm.now;
@@ -531,7 +531,7 @@ fn arbitrary_fault(servers: Member) -> impl Strategy<Value = Fault> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_tier(30) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_test_tier(30) as u32))]
 
     /// Under any sequence of crashes, restarts and drains, no bucket is accepted by two servers,
     /// and the farm converges.

@@ -186,7 +186,7 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
 }
 
 /// Returns all addresses and names by which a browser can reach this node.
-fn list_reachable_host_names(node: &Node) -> BTreeSet<String> {
+fn list_own_addresses_and_host_names(node: &Node) -> BTreeSet<String> {
     let local = &node.cluster.nodes[usize::from(node.local_id.0)];
     let mut all: BTreeSet<String> = local
         .networks
@@ -285,7 +285,7 @@ impl Console {
             // Do not regenerate the certificate on every configuration reload, because that
             // disconnects open pages in browsers where the user accepted it manually.
             let wanted = Some((
-                list_reachable_host_names(&self.node),
+                list_own_addresses_and_host_names(&self.node),
                 self.certificate.read().fingerprint(),
             ));
             if issued_for != wanted {
@@ -458,7 +458,9 @@ async fn run_with_permit<T: Send + 'static>(
 }
 
 fn issue_certificate(node: &Node) -> Result<Certificate, Box<dyn std::error::Error + Send + Sync>> {
-    let names: Vec<String> = list_reachable_host_names(node).into_iter().collect();
+    let names: Vec<String> = list_own_addresses_and_host_names(node)
+        .into_iter()
+        .collect();
     let nodes: Vec<&str> = node
         .cluster
         .nodes
@@ -619,7 +621,7 @@ pub fn build_router(console: Arc<Console>) -> Router {
 }
 
 fn build_openapi_description() -> Value {
-    setup::add_setup_routes(build_api_routes().drop_routes_but_keep_openapi())
+    setup::add_setup_routes(build_api_routes().into_empty_router_with_same_openapi())
         .build_openapi_document()
 }
 

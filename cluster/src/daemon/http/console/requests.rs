@@ -100,7 +100,7 @@ impl<S: SessionAuth> Default for ApiRouter<S> {
 impl<S: SessionAuth> ApiRouter<S> {
     /// Returns a router that has no routes but keeps the OpenAPI description built so far, so that
     /// one document can also cover the routes of another server.
-    pub fn drop_routes_but_keep_openapi<O: SessionAuth>(self) -> ApiRouter<O> {
+    pub fn into_empty_router_with_same_openapi<O: SessionAuth>(self) -> ApiRouter<O> {
         ApiRouter {
             routes: Router::new(),
             paths: self.paths,

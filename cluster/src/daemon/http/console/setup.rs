@@ -440,7 +440,7 @@ async fn join_existing_cluster(call: SetupCall<Join>) -> Result<SetupProgress, H
                 ));
             }
             let (to, code) = (
-                invite::parse_host_address(&to).map_err(invalid_input_error)?,
+                invite::parse_inviting_node_address(&to).map_err(invalid_input_error)?,
                 code.parse().map_err(invalid_input_error)?,
             );
             state.joined = Some(guest::join_cluster(&JoinOptions {

@@ -3,7 +3,8 @@
 use super::{Actor, ApplicationStage, ProcessPurpose};
 use crate::config::Launch;
 use crate::module::application::{
-    ActorMessage, AppEvent, ApplicationSpec, StartRecord, kill_sessions_and_directory_users,
+    ActorMessage, AppEvent, ApplicationSpec, StartRecord,
+    kill_application_and_processes_using_directories,
 };
 use crate::module::output::log_message;
 use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
@@ -22,7 +23,7 @@ impl Actor {
         description: &str,
     ) {
         if purpose == ProcessPurpose::Force && self.is_systemd_unit() {
-            return self.stop_killed_unit();
+            return self.stop_systemd_unit_after_kill();
         }
         if end.success() {
             self.stop_issued = true;
@@ -37,7 +38,7 @@ impl Actor {
     }
 
     /// Stops the unit after killing it, because systemd might otherwise restart it.
-    pub(super) fn stop_killed_unit(&mut self) {
+    pub(super) fn stop_systemd_unit_after_kill(&mut self) {
         let Some(Launch::Unit(unit)) = self.launch_method() else {
             return;
         };
@@ -281,8 +282,12 @@ fn kill_remaining_processes(
     } else {
         &[]
     };
-    let survivors =
-        kill_sessions_and_directory_users(leaders, directories, &*spec.spared, &spec.log);
+    let survivors = kill_application_and_processes_using_directories(
+        leaders,
+        directories,
+        &*spec.spared,
+        &spec.log,
+    );
     if !survivors.is_empty() {
         return Some(describe_processes(&survivors));
     }
