@@ -10,14 +10,16 @@ mod directory;
 mod file;
 mod flags;
 mod legacy;
+mod location;
 mod state;
 mod store;
 
 pub use directory::{Member, MemberState};
 pub(crate) use file::FILE;
 pub use file::{Record, create_meta_dir};
+pub use location::Location;
 pub use state::{Activity, Cache, ConflictCopy, ConflictScope, Origin, ReplicaState, Role, Side};
-pub use store::{IdentityStore, Location};
+pub use store::IdentityStore;
 
 use crate::limits::{IDENTITY_ABANDONED_INTENTS, IDENTITY_HISTORY, IDENTITY_REPLACED};
 use crate::report::DataState;

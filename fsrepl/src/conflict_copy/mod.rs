@@ -28,8 +28,6 @@ pub use unrelated::{
     move_into_conflict_copy, record_pending_move_to_conflict_copy,
 };
 
-pub(crate) use unrelated::walk_tree;
-
 use crate::apply::Exclude;
 use crate::durable;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};

@@ -1,9 +1,10 @@
 //! A conflict copy of the objects that a predicate selects.
 
 use super::copy::{self, CopyError};
-use super::unrelated::{create_parents, open_copy_root, walk_tree};
+use super::unrelated::{create_parents, open_copy_root};
 use super::{Budget, CopyBuilder, Manifest, Provenance, list_copies, open_copies_dir};
 use crate::apply::{Exclude, META_DIR};
+use crate::objects::trees::walk_tree;
 use crate::objects::{Kind, credentials, mtime};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, Stat, statat};

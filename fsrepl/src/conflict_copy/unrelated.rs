@@ -16,17 +16,16 @@ use super::{
 use crate::apply::{Exclude, META_DIR};
 use crate::limits::CONFLICT_COPY_MAX_PASSES;
 use crate::objects::flags::retry_with_immutable_and_append_cleared;
-use crate::objects::trees::open_file_or_dir;
+use crate::objects::trees::{open_file_or_dir, walk_tree};
 use crate::objects::{Kind, credentials};
 use crate::sys::Sys;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, RenameFlags, statat};
 use rustix::io::Errno;
-use std::ffi::{CStr, CString, OsStr};
+use std::ffi::{CStr, CString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::path::Path;
 use uuid::Uuid;
 
 /// The directory in which fsck places the files that it recovers.
@@ -192,7 +191,8 @@ pub fn open_copy_root(copies_dir: &OwnedFd, tree: &Manifest) -> io::Result<Owned
 fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
     let mut moved_all = true;
     for name in list_names(root)? {
-        let is_empty_lost_found = name.as_c_str() == LOST_FOUND && !has_files_in_lost_and_found(root);
+        let is_empty_lost_found =
+            name.as_c_str() == LOST_FOUND && !has_files_in_lost_and_found(root);
         if is_empty_lost_found || name.as_bytes() == META_DIR.as_bytes() {
             continue;
         }
@@ -288,30 +288,6 @@ pub(super) fn create_parents(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) 
     Ok(to)
 }
 
-/// Calls `visit` with the parent directory, name and relative path of every entry. `visit` returns
-/// true if the entry is a directory to descend into.
-pub(crate) fn walk_tree(
-    tree: BorrowedFd<'_>,
-    mut visit: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>,
-) -> io::Result<()> {
-    let mut open = vec![(Rc::new(rustix::io::dup(tree)?), PathBuf::new())];
-    let mut pending: Vec<(Rc<OwnedFd>, CString, PathBuf)> = Vec::new();
-    loop {
-        if let Some((dir, path)) = open.pop() {
-            for name in list_names((*dir).as_fd())? {
-                let path = path.join(OsStr::from_bytes(name.as_bytes()));
-                pending.push((dir.clone(), name, path));
-            }
-        }
-        let Some((dir, name, path)) = pending.pop() else {
-            return Ok(());
-        };
-        if visit((*dir).as_fd(), &name, &path)? {
-            open.push((Rc::new(open_directory((*dir).as_fd(), &name)?), path));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -390,7 +366,8 @@ mod tests {
         ] {
             replica.write(path, path);
         }
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason")
+            .unwrap();
         assert!(
             replica.has_path("top"),
             "recording the intent must not move anything"
@@ -431,8 +408,10 @@ mod tests {
         let replica = Replica::new();
         replica.write("one", "first");
         replica.write("two", "first");
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "another reason").unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason")
+            .unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "another reason")
+            .unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap().len(), 1);
         // Simulate a file that was moved before a crash and then recreated.
         let tree = open_copy_root(
@@ -460,7 +439,8 @@ mod tests {
     #[test]
     fn empty_directory_creates_no_conflict_copy() {
         let replica = Replica::new();
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason")
+            .unwrap();
         replica.move_all_to_conflict_copy(&[]);
         count_moved_files_and_update_manifests(&replica.meta_dir).unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap(), []);

@@ -1,7 +1,7 @@
 //! Migrates replica metadata files of schemas 1 and 2, in which each directory was a replica of its
 //! own.
 
-use super::store::Location;
+use super::location::Location;
 use super::{Activity, Cache, ConflictScope, Identity, LeaseHolder, Member, MemberState, Role};
 use crate::report::DataState;
 

@@ -9,7 +9,8 @@
 //! Each copy also lists the revision that every directory was known to have. A directory with a
 //! lower one has been rolled back.
 
-use super::file::{self, Placement, Record};
+use super::file::{self, Placement};
+use super::location::Location;
 use super::{Cache, Identity, Member, MemberState, cache_marker, legacy};
 use crate::limits::IDENTITY_UNSEEN_REVISIONS;
 use crate::parallel::map_in_parallel;
@@ -19,56 +20,6 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use uuid::Uuid;
-
-/// A directory in which the identity is stored.
-#[derive(Debug)]
-pub struct Location {
-    /// The name in the module's configuration.
-    pub name: String,
-    /// The path, for messages.
-    pub path: PathBuf,
-    /// The directory, open for reading (not `O_PATH`), or `None` if it is unavailable.
-    pub root: Option<OwnedFd>,
-    /// The directory's copy of the identity, if it has one.
-    pub record: Option<Record>,
-}
-
-impl Location {
-    /// Reads the copy of the identity in `root`.
-    ///
-    /// # Errors
-    /// The copy exists, but is unreadable or damaged.
-    pub fn read(name: &str, path: PathBuf, root: OwnedFd) -> Result<Location, Failure> {
-        Ok(Location {
-            name: name.to_owned(),
-            record: file::read_record(root.as_fd())
-                .map_err(|err| add_directory_to_error(&path, err))?,
-            root: Some(root),
-            path,
-        })
-    }
-
-    /// Describes a directory that cannot be read, for example because its disk is not mounted.
-    pub fn unavailable(name: &str, path: PathBuf) -> Location {
-        Location {
-            name: name.to_owned(),
-            path,
-            root: None,
-            record: None,
-        }
-    }
-
-    fn placement(&self) -> Option<&Placement> {
-        self.record.as_ref()?.placement.as_ref()
-    }
-}
-
-fn add_directory_to_error(path: &std::path::Path, failure: Failure) -> Failure {
-    Failure {
-        operation: format!("{} in {}", failure.operation, path.display()),
-        ..failure
-    }
-}
 
 /// The durable storage of a replica's identity.
 #[derive(Debug)]
@@ -176,7 +127,11 @@ impl IdentityStore {
         }
     }
 
-    fn build_directory_records(&self, sets: impl Iterator<Item = Uuid>, state: MemberState) -> Vec<Member> {
+    fn build_directory_records(
+        &self,
+        sets: impl Iterator<Item = Uuid>,
+        state: MemberState,
+    ) -> Vec<Member> {
         let member = |(directory, set): (&StoredDirectory, Uuid)| Member {
             id: directory.id,
             name: directory.name.clone(),

@@ -101,7 +101,12 @@ impl OutOfBand {
 
     /// Durably records a modified object whose ctime is about to be overwritten, because no scan
     /// can find it afterwards.
-    fn persist_out_of_band_evidence(&self, spans: &[Span], id: Option<ObjectId>, kind: Kind) -> Sys<()> {
+    fn persist_out_of_band_evidence(
+        &self,
+        spans: &[Span],
+        id: Option<ObjectId>,
+        kind: Kind,
+    ) -> Sys<()> {
         let keys = id.into_iter().flat_map(|id| whole_object_regions(id, kind));
         self.record_modification_found(spans)
             .and_then(|()| self.activity_log.begin_op().mark_regions_dirty(keys))
@@ -265,7 +270,7 @@ fn find_unmodified_id_ranges(
 ) -> io::Result<Vec<(ObjectId, ObjectId)>> {
     credentials::switch_to_root();
     let mut ids = Vec::new();
-    let walked = crate::conflict_copy::walk_tree(objects.root(), |dir, name, path| {
+    let walked = crate::objects::trees::walk_tree(objects.root(), |dir, name, path| {
         progress.steps.fetch_add(1, Relaxed);
         let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => return Ok(false),

@@ -440,8 +440,9 @@ impl Secondary {
         let keepalive_thread = keepalive::spawn_monitor(self.clone(), session.clone(), timeout)?;
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
-        let prepared = snapshot
-            .and_then(|()| self.save_conflict_copies_before_resync(&session, &admitted, &removed_patterns));
+        let prepared = snapshot.and_then(|()| {
+            self.save_conflict_copies_before_resync(&session, &admitted, &removed_patterns)
+        });
         *self.declined.lock() = prepared.clone().err();
         self.status.notify_watchers();
         let ended = match prepared {
@@ -743,7 +744,7 @@ impl SessionObserver for Secondary {
         })?;
         for directory in &self.directories {
             rollback::drop_snapshot(directory.objects.lock().as_deref(), &directory.meta_dir);
-            *directory.copy_attempt.lock() = preserve::CopyAttempt::NotFailed;
+            *directory.copy_attempt.lock() = directory::CopyAttempt::NotFailed;
         }
         *self.last_rejection.lock() = None;
 

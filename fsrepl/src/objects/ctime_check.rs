@@ -5,7 +5,7 @@
 //! every directory that is moved is queued for the scan. Afterwards, each check only reads an
 //! atomic flag.
 
-use super::trees::open_directory;
+use super::trees::{open_directory, walk_tree};
 use super::{Kind, Objects, credentials};
 use crate::id::ObjectId;
 use crate::sys::{self, Handle, Sys, to_errno};
@@ -107,7 +107,7 @@ impl Objects {
                 return Ok(());
             }
             let top = open_directory(dir, name)?;
-            crate::conflict_copy::walk_tree(top.as_fd(), |dir, name, _| is_directory(dir, name))
+            walk_tree(top.as_fd(), |dir, name, _| is_directory(dir, name))
                 .map_err(|err| to_errno(&err))
         })
     }

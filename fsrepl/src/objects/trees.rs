@@ -6,8 +6,10 @@ use crate::sys::Sys;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
-use std::ffi::{CStr, CString};
+use std::ffi::{CStr, CString, OsStr};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -49,7 +51,7 @@ pub fn find_parent_and_name(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
 }
 
 /// Returns all names in a directory except `.` and `..`.
-pub fn list_names(dir: &OwnedFd) -> Sys<Vec<CString>> {
+pub fn list_names(dir: impl AsFd) -> Sys<Vec<CString>> {
     let reopened = open_directory(dir, c".")?;
     let mut names = Vec::new();
     for entry in rustix::fs::Dir::new(reopened)? {
@@ -60,6 +62,30 @@ pub fn list_names(dir: &OwnedFd) -> Sys<Vec<CString>> {
         }
     }
     Ok(names)
+}
+
+/// Calls `visit` with the parent directory, name and relative path of every entry. `visit` returns
+/// true if the entry is a directory to descend into.
+pub fn walk_tree(
+    tree: BorrowedFd<'_>,
+    mut visit: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>,
+) -> io::Result<()> {
+    let mut open = vec![(Rc::new(rustix::io::dup(tree)?), PathBuf::new())];
+    let mut pending: Vec<(Rc<OwnedFd>, CString, PathBuf)> = Vec::new();
+    loop {
+        if let Some((dir, path)) = open.pop() {
+            for name in list_names((*dir).as_fd())? {
+                let path = path.join(OsStr::from_bytes(name.as_bytes()));
+                pending.push((dir.clone(), name, path));
+            }
+        }
+        let Some((dir, name, path)) = pending.pop() else {
+            return Ok(());
+        };
+        if visit((*dir).as_fd(), &name, &path)? {
+            open.push((Rc::new(open_directory((*dir).as_fd(), &name)?), path));
+        }
+    }
 }
 
 /// Removes `name` and everything below it. Returns early, with success, if `stop` is set. The walk

@@ -1,7 +1,6 @@
 //! The state that a secondary keeps for each of its directories.
 
 use super::AdmittedDirectory;
-use super::preserve::CopyAttempt;
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::apply::read_directory;
 use crate::conflict_copy;
@@ -23,7 +22,24 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 use uuid::Uuid;
+
+/// The outcome of the latest attempt to make a conflict copy since the pair was last in sync. The
+/// need for a conflict copy is recorded on disk, so losing this state only causes another attempt.
+#[derive(Default)]
+pub(super) enum CopyAttempt {
+    #[default]
+    NotFailed,
+    /// The attempt failed and is retried with a backoff, because the primary reconnects every few
+    /// seconds and an attempt may copy gigabytes before it fails.
+    Failed {
+        retry_at: Instant,
+        free_bytes: u64,
+        message: String,
+    },
+    Waived,
+}
 
 /// One directory of a secondary.
 pub(in crate::node) struct SecondaryDirectory {

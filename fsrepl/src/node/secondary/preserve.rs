@@ -1,8 +1,8 @@
 //! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
 
+use super::directory::CopyAttempt;
 use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
-
 use crate::conflict_copy::{self, Budget, Provenance};
 use crate::identity::{ConflictCopy, ConflictScope, boot_id};
 use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
@@ -11,22 +11,6 @@ use crate::replica::Compare;
 use crate::replica::secondary::Session;
 use std::io;
 use std::time::Instant;
-
-/// The outcome of the latest attempt to make a conflict copy since the pair was last in sync. The
-/// need for a conflict copy is recorded on disk, so losing this state only causes another attempt.
-#[derive(Default)]
-pub(super) enum CopyAttempt {
-    #[default]
-    NotFailed,
-    /// The attempt failed and is retried with a backoff, because the primary reconnects every few
-    /// seconds and an attempt may copy gigabytes before it fails.
-    Failed {
-        retry_at: Instant,
-        free_bytes: u64,
-        message: String,
-    },
-    Waived,
-}
 
 impl Secondary {
     /// Makes the outstanding conflict copies, if any, and then records that the resync begins.

@@ -1,0 +1,56 @@
+//! One directory of a replica, with the copy of the identity that was read from it.
+
+use super::file::{self, Placement, Record};
+use crate::report::Failure;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+/// A directory in which the identity is stored.
+#[derive(Debug)]
+pub struct Location {
+    /// The name in the module's configuration.
+    pub name: String,
+    /// The path, for messages.
+    pub path: PathBuf,
+    /// The directory, open for reading (not `O_PATH`), or `None` if it is unavailable.
+    pub root: Option<OwnedFd>,
+    /// The directory's copy of the identity, if it has one.
+    pub record: Option<Record>,
+}
+
+impl Location {
+    /// Reads the copy of the identity in `root`.
+    ///
+    /// # Errors
+    /// The copy exists, but is unreadable or damaged.
+    pub fn read(name: &str, path: PathBuf, root: OwnedFd) -> Result<Location, Failure> {
+        Ok(Location {
+            name: name.to_owned(),
+            record: file::read_record(root.as_fd())
+                .map_err(|err| add_directory_to_error(&path, err))?,
+            root: Some(root),
+            path,
+        })
+    }
+
+    /// Describes a directory that cannot be read, for example because its disk is not mounted.
+    pub fn unavailable(name: &str, path: PathBuf) -> Location {
+        Location {
+            name: name.to_owned(),
+            path,
+            root: None,
+            record: None,
+        }
+    }
+
+    pub(super) fn placement(&self) -> Option<&Placement> {
+        self.record.as_ref()?.placement.as_ref()
+    }
+}
+
+fn add_directory_to_error(path: &Path, failure: Failure) -> Failure {
+    Failure {
+        operation: format!("{} in {}", failure.operation, path.display()),
+        ..failure
+    }
+}
