@@ -20,6 +20,7 @@ use crate::quorum::witness::{Reply, WitnessRequest};
 use crate::replica::{Candidate, Generation};
 use fsrepl::node::api;
 use fsrepl::node::change::IdentityChange;
+use fsrepl::report::FailureKind;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -107,7 +108,12 @@ impl Mirror {
                             %failure,
                             "cannot allow the peer to continue without this node: failed to \
                              record the decision on disk"
-                        )
+                        );
+                        // A hung engine would block every repetition of the request for as long.
+                        // Without the engine, the consent is recorded directly on disk.
+                        if failure.kind == FailureKind::TimedOut && !self.app.is_running() {
+                            self.execute_effect(Effect::KillEngine, inputs);
+                        }
                     }
                 }
             }
