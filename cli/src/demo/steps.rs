@@ -351,8 +351,12 @@ pub fn rejoin_node(
     out.print_step(
         "",
         format!(
-            "{} objects had changed; no others were examined",
-            format_thousands(examined)
+            "{} objects {}",
+            format_thousands(examined),
+            match everything {
+                true => "were examined",
+                false => "had changed; no others were examined",
+            }
         ),
     );
     out.print_step(
