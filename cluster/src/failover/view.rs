@@ -381,7 +381,8 @@ fn has_restarts_left(view: &View) -> bool {
         < view.policy.max_restarts
 }
 
-/// Returns true if the peer will neither send more data nor request this node's consent.
+/// Returns true if the peer will neither send more data nor ask for permission to continue
+/// without this node.
 fn has_peer_finished_replicating(view: &View) -> bool {
     let done = view
         .reachable_peer()

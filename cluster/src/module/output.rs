@@ -166,13 +166,13 @@ impl OutputShared {
                 break;
             };
             has_read = true;
-            self.log_output_and_punch_hole(&mut state, &chunk[..read]);
+            self.log_output_and_free_its_disk_space(&mut state, &chunk[..read]);
         }
         state.chunk = chunk;
         has_read
     }
 
-    fn log_output_and_punch_hole(&self, state: &mut OutputState, bytes: &[u8]) {
+    fn log_output_and_free_its_disk_space(&self, state: &mut OutputState, bytes: &[u8]) {
         let now = state.started.elapsed();
         state.lines.push_bytes(now, bytes, &mut |text| {
             (self.log)(OutputLine {

@@ -162,8 +162,8 @@ impl Serials {
             .unwrap_or_default()
     }
 
-    /// Raises the recorded server serial number of `node` to `serial`, so that servers that it has
-    /// replaced are rejected. The value must come from an authenticated peer.
+    /// Records that the machine behind `node` has been replaced at least `serial` times, so that its
+    /// earlier machines are rejected. The value must come from an authenticated peer.
     pub fn raise_server_serial(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
             *known = serial.max(*known);

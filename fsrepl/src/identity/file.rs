@@ -73,8 +73,8 @@ pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failur
     Ok(Some(Record {
         identity,
         placement: header.placement,
-        // The versions that wrote the first schema did not set the page cache marker, so its
-        // absence proves nothing.
+        // Schema 1 did not set the marker that detects a lost page cache, so a missing marker does
+        // not mean that unflushed writes were lost.
         has_lost_cache_marker: header.schema != FLAGS_SCHEMA && cache_marker::is_missing(root),
     }))
 }

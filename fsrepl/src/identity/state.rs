@@ -6,7 +6,8 @@
 use crate::report::DataState;
 use serde::{Deserialize, Serialize};
 
-/// The durable state of a replica: whether its data is complete and current, and its last use.
+/// The durable state of a replica: whether its data is complete and current, and what it was
+/// last doing (replicating, running alone, or cleanly stopped).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaState {

@@ -217,7 +217,7 @@ impl Primary {
     }
 
     /// Returns the highest sequence number assigned in the current session, or 0 if there is none.
-    pub fn last_session_seq(&self) -> Seq {
+    pub fn last_seq_of_current_session(&self) -> Seq {
         let stream = self.stream.lock();
         if stream.seq == stream.session_start_seq {
             0

@@ -248,7 +248,7 @@ fn remount_of_one_disk_counts_as_page_cache_loss_for_whole_replica() {
     assert!(disks.load(&ALL).has_lost_page_cache(&boot));
 }
 
-/// Writes `identity` as a version would that ran one engine for each directory.
+/// Writes `identity` in schema 2, the format of versions that ran one engine per directory.
 fn write_schema_2(file: &Path, identity: &Identity) {
     let mut value = serde_json::to_value(identity).unwrap();
     value["schema"] = 2.into();

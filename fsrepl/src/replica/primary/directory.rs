@@ -67,7 +67,7 @@ impl ResyncStream for DirectoryStream {
     }
 
     fn last_seq(&self) -> Seq {
-        self.primary.last_session_seq()
+        self.primary.last_seq_of_current_session()
     }
 
     fn wait_applied(&self, seq: Seq) -> bool {

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn created_objects_are_reported_once_and_stay_pending_until_received() {
+    fn created_objects_stay_pending_until_their_content_arrives() {
         let mut pending = PendingObjects::default();
         (1..=5).for_each(|id| pending.mark_created(ObjectId(id)));
         pending.mark_content_unknown(ObjectId(3));
