@@ -13,6 +13,7 @@ use tests::cluster::{MODULE, Node, REACTION_TIMEOUT, SECOND_DIRECTORY};
 use tests::engine::poll_until_some;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::fault::{DataDisk, Role, StopScope};
+use tests::fault_injection::loop_disk::LoopDisk;
 use tests::fault_injection::rig::Rig;
 use tests::files::patterned_bytes;
 use tests::lab::{Lab, run_scenario};
@@ -352,5 +353,37 @@ fn node_with_one_disk_restored_from_an_older_image_is_resynchronised() {
         rig.site.wait_in_sync_with_primary(0);
         assert_marker_files_present(&rig.site.nodes[0].mounted_dirs(), &["older", "newer"]);
         assert_marker_files_present(&replicas, &["older", "newer"]);
+    });
+}
+
+/// Follows "The disk was replaced" in docs/recovery.md.
+#[test]
+fn replaced_disk_receives_a_new_copy() {
+    run_scenario("c-disk-replaced", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_in_sync(lab, AckMode::Memory);
+        write_and_flush_marker_files(&rig.site.nodes[0], "before");
+        shut_down_secondary(&mut rig);
+        rig.boot_without_disk(1, 1);
+        rig.start_daemon(1);
+        let [a, b] = &rig.site.nodes;
+        let status = b.wait_for_status("the missing disk", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "directory_unavailable"
+        });
+        let reason = status["reason"].as_str().expect("a reason");
+        let (_, record) = reason.rsplit_once("remove ").expect("the record is named");
+
+        b.run_cli(["stop", MODULE, "--node", b.name]);
+        let disk = LoopDisk::create(b.host.dir.join("replacement"), 64);
+        disk.mount(&b.host);
+        let bind = [Path::new("mount"), Path::new("--bind")];
+        b.host
+            .run([bind[0], bind[1], disk.mount_point(), &b.data[1]]);
+        b.host.run(["rm", record]);
+        b.run_cli(["start", MODULE, "--node", b.name]);
+        rig.site.wait_in_sync_with_primary(0);
+
+        a.run_cli(["swap", MODULE]);
+        rig.site.wait_in_sync_with_primary(1);
+        assert_marker_files_present(&b.mounted_dirs(), &["before"]);
     });
 }
