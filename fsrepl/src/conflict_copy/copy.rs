@@ -1,13 +1,15 @@
-//! Copies single objects and whole trees, preserving holes, hard links and attributes and using reflinks where
-//! available.
+//! Copies single objects and whole trees, preserving holes, hard links and attributes, and using
+//! reflinks where available.
 
 use super::Budget;
 use crate::apply::{Exclude, read_xattrs, update_owner_and_mode};
+use crate::id::Timestamp;
 use crate::limits::CONFLICT_COPY_CHUNK;
+pub use crate::objects::trees::{list_names, open_directory};
 use crate::objects::{Kind, set_mtime};
 use crate::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Stat, makedev, mknodat, openat, statat};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, makedev, mknodat, openat, statat};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -24,27 +26,12 @@ pub enum CopyError {
     System(#[from] Errno),
 }
 
-const DIRECTORY: OFlags = OFlags::RDONLY
-    .union(OFlags::DIRECTORY)
-    .union(OFlags::NOFOLLOW)
-    .union(OFlags::CLOEXEC);
-
-/// Opens the directory `name` in `parent` without following symlinks.
-pub fn open_directory(parent: BorrowedFd<'_>, name: &CStr) -> Sys<OwnedFd> {
-    openat(parent, name, DIRECTORY, Mode::empty())
-}
-
-/// Lists the names in a directory, without `.` and `..`.
-pub fn list_names(dir: BorrowedFd<'_>) -> Sys<Vec<CString>> {
-    let reopened = openat(dir, c".", DIRECTORY, Mode::empty())?;
-    let mut names = Vec::new();
-    for entry in Dir::new(reopened)? {
-        let name = entry?.file_name().to_owned();
-        if name.as_c_str() != c"." && name.as_c_str() != c".." {
-            names.push(name);
-        }
-    }
-    Ok(names)
+/// A pending step of [`copy_tree`].
+enum Step {
+    /// Copies the named entry from the first directory to the second.
+    Copy(Rc<OwnedFd>, Rc<OwnedFd>, CString),
+    /// Restores the modification time of a copied directory, which creating its entries has changed.
+    SetMtime(Rc<OwnedFd>, Timestamp),
 }
 
 /// Recursively copies the entry `name` of `from` into `to`. Excluded entries are skipped, and
@@ -56,12 +43,19 @@ pub fn copy_tree(
     exclude: &Exclude,
     budget: &mut Budget,
 ) -> Result<(), CopyError> {
-    let mut pending = vec![(
+    let mut pending = vec![Step::Copy(
         Rc::new(rustix::io::dup(from)?),
         Rc::new(rustix::io::dup(to)?),
         name.to_owned(),
     )];
-    while let Some((from, to, name)) = pending.pop() {
+    while let Some(step) = pending.pop() {
+        let (from, to, name) = match step {
+            Step::Copy(from, to, name) => (from, to, name),
+            Step::SetMtime(dir, time) => {
+                set_mtime((*dir).as_fd(), time)?;
+                continue;
+            }
+        };
         let stat = match statat(&*from, &*name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => continue,
             other => other?,
@@ -78,8 +72,12 @@ pub fn copy_tree(
             Rc::new(open_directory((*from).as_fd(), &name)?),
             Rc::new(open_directory((*to).as_fd(), &name)?),
         );
+        pending.push(Step::SetMtime(
+            inner.1.clone(),
+            crate::objects::mtime(&stat),
+        ));
         for child in list_names((*inner.0).as_fd())? {
-            pending.push((inner.0.clone(), inner.1.clone(), child));
+            pending.push(Step::Copy(inner.0.clone(), inner.1.clone(), child));
         }
     }
     Ok(())
@@ -271,4 +269,35 @@ pub fn copy_attributes(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> Sys<()
     let fresh = rustix::fs::fstat(target)?;
     update_owner_and_mode(target, &fresh, stat.st_uid, stat.st_gid, stat.st_mode)?;
     set_mtime(target, crate::objects::mtime(&stat))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::{self, File};
+    use std::time::{Duration, UNIX_EPOCH};
+
+    #[test]
+    fn copied_directory_keeps_its_modification_time() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let source = from.path().join("dir");
+        fs::create_dir(&source).unwrap();
+        fs::write(source.join("file"), "content").unwrap();
+        let time = UNIX_EPOCH + Duration::from_secs(1_000_000);
+        File::open(&source).unwrap().set_modified(time).unwrap();
+        let [from_fd, to_fd] = [&from, &to].map(|dir| File::open(dir.path()).unwrap());
+        let (exclude, mut budget) = (Exclude::new(&[]).unwrap(), Budget::with_limit(1 << 20));
+        assert!(
+            copy_tree(
+                from_fd.as_fd(),
+                c"dir",
+                to_fd.as_fd(),
+                &exclude,
+                &mut budget
+            )
+            .is_ok()
+        );
+        let copy = fs::metadata(to.path().join("dir")).unwrap();
+        assert_eq!(copy.modified().unwrap(), time);
+    }
 }
