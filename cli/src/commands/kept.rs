@@ -255,10 +255,10 @@ fn collect_pre_resync_snapshots(
 
 /// Restores the snapshot that was taken before an unfinished resync.
 fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
-    let response: RestoreResponse = if fetch_cluster_status(global)?
+    let is_module = fetch_cluster_status(global)?
         .module(name)
-        .is_some_and(ModuleStatus::is_mirror)
-    {
+        .is_some_and(ModuleStatus::is_mirror);
+    let response: RestoreResponse = if is_module {
         let request = api::Request::RestoreSnapshot {
             module: name.to_owned(),
             node: args.node.clone(),
@@ -284,10 +284,13 @@ fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> 
             render::format_count(restored.objects, "object"),
             render::format_bytes(restored.bytes),
         );
+        let next_step = match is_module {
+            true => format!("run `understudy promote {name} --accept outdated`"),
+            false => "see \"Serving an outdated copy\" in the manual".to_owned(),
+        };
         output::print_line(&format!(
             "{name} was restored to its pre-resync snapshot: {names}, {objects} and {bytes} of \
-             content were reverted. The data is outdated; to serve it, run `understudy promote \
-             {name} --accept outdated`"
+             content were reverted. The data is outdated; to serve it, {next_step}"
         ));
         if restored.crash_consistent {
             output::print_line(&format!("The restored data is {CRASH_CONSISTENT}."));

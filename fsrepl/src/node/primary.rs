@@ -380,8 +380,9 @@ fn ensure_data_may_be_served(
     }
     let refused = |err: &str| {
         let hint = format!(
-            "make the node with the complete data the primary; to continue with the local data \
-             and lose the rest, remove {}/.understudy first",
+            "make the node with the complete data the primary. If that node is lost for good, see \
+             \"Serving an outdated copy\" in the manual. Do not delete {}/.understudy, which holds \
+             the conflict copies and the pre-resync snapshot",
             options.first_path().display()
         );
         Err(Failure::new(

@@ -150,7 +150,7 @@ impl Registry {
 
     fn build_io_failure(&self, verb: &str, error: &io::Error) -> Failure {
         let operation = format!(
-            "cannot {verb} the list of replicated directories in {}",
+            "cannot {verb} the registration of a replicated directory in {}",
             self.records.display()
         );
         Failure::new(

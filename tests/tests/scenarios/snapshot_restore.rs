@@ -249,3 +249,39 @@ fn resync_completes_when_snapshot_exceeds_space_limit() {
         pair.stop_and_compare();
     });
 }
+
+/// Follows "Serving an outdated copy" in docs/standalone.md.
+#[test]
+fn outdated_copy_can_be_served_without_a_cluster() {
+    run_scenario("serve-outdated", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        fs::write(pair.mount_path().join("file"), "replicated").expect("write a file");
+        let mark = pair.primary().event_count();
+        pair.secondary.take().expect("the engine is running").stop();
+        pair.wait_degraded_since(mark);
+        pair.primary.take().expect("the engine is running").kill();
+        pair.exchange_hosts();
+        let mount = || pair.primary_engine_command().args(["--alone"]).spawn();
+        mount().assert_refuses_to_start(&["serving an outdated copy"]);
+
+        let dir = pair.mount_path();
+        fs::rename(dir.join(".understudy"), dir.with_extension("understudy")).expect("move it");
+        let mut refused = mount();
+        assert!(!refused.wait_exit(DEFAULT_TIMEOUT).success());
+        let find_record = || {
+            let output = refused.stderr();
+            let words = output.split(|c: char| c.is_whitespace() || c == '"');
+            words
+                .map(str::to_owned)
+                .find(|word| word.ends_with(".json"))
+        };
+        let record = poll_until_some(DEFAULT_TIMEOUT, find_record).expect("the file is named");
+        pair.a.run(["rm", record.as_str()]);
+
+        let mut primary = mount();
+        primary.wait_ready();
+        let content = fs::read_to_string(pair.mount_path().join("file")).expect("read the file");
+        assert_eq!(content, "replicated");
+        primary.stop();
+    });
+}
