@@ -437,10 +437,6 @@ impl<R: Recv> FrameReader<R> {
     }
 
     /// Returns the next complete frame, or `None` if `fill_buffer` must be called first.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "the frame borrows the reader, which Iterator cannot express"
-    )]
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, WireError> {
         if self.failed {
             return Err(WireError::Failed);

@@ -240,7 +240,7 @@ fn append_checksum_line(input: &[u8]) -> Vec<u8> {
 fn fuzz_replica_metadata_file(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     let open = || {
-        let location = Location::read("data", "/data".into(), open_dir(scratch.path()).into())?;
+        let location = Location::read("data", "/data".into(), open_dir(scratch.path()))?;
         IdentityStore::open(vec![location])
     };
     scratch.write(".understudy/identity", input);

@@ -287,7 +287,7 @@ fn fuzz_secondary_session(input: &[u8]) -> bool {
         let directory = SessionDirectory {
             name: "data".into(),
             objects: objects.clone(),
-            meta_dir: meta_dir.into(),
+            meta_dir,
             exclude: Exclude::default(),
             activity_log: None,
         };
