@@ -105,7 +105,7 @@ pub struct ArbiterSettings {
     pub profile: Profile,
 }
 
-/// What the requesting node knows about the time at which it lost contact with its peer.
+/// The time at which the requesting node lost contact with its peer, as far as it is known.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PeerLoss {
     /// True if contact may have been lost long before this node noticed, so that the peer may

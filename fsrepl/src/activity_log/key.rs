@@ -4,7 +4,7 @@
 use crate::id::ObjectId;
 use crate::limits;
 
-/// What a dirty region refers to: an object's content, directory entries or attributes. They are
+/// The tracked property of an object: its content, directory entries or attributes. They are
 /// tracked separately so that merging many attribute changes into one coarse region does not make a
 /// resync read file contents.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

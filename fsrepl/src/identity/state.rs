@@ -19,7 +19,7 @@ pub enum ReplicaState {
     Outdated(Activity),
 }
 
-/// What a replica with complete data was last doing: serving alone, resynchronising its peer,
+/// The last activity of a replica with complete data: serving alone, resynchronising its peer,
 /// mirroring, or stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -72,8 +72,8 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// What is paused (SIGSTOP) on a node. Only one pause per node is allowed at a time, because ending
-/// a pause resumes every process of the host.
+/// The target of a pause (SIGSTOP) on a node. Only one pause per node is allowed at a time, because
+/// ending a pause resumes every process of the host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Paused {
     Process(Process),
