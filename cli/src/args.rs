@@ -13,7 +13,7 @@ pub use directory::*;
 pub use setup::*;
 
 use clap::{Args, Parser, Subcommand};
-use fsrepl::node::options::RuntimeDirs;
+use fsrepl::engine::options::RuntimeDirs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,7 +27,10 @@ use std::time::Duration;
     subcommand_required = true,
     help_template = help::top_level_help_template()
 )]
-#[command(after_help = "Try it on this machine: understudy demo")]
+#[cfg_attr(
+    feature = "demo",
+    command(after_help = "Try it on this machine: understudy demo")
+)]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
@@ -165,14 +168,16 @@ pub enum Command {
     /// Generate a key file for a pair of servers
     Keygen(KeygenArgs),
     /// Demonstrate failover on this machine and check for lost data
-    Demo(DemoArgs),
+    #[cfg(feature = "demo")]
+    Demo(cli_demo::DemoArgs),
     /// Print a shell completion script
     Completions(CompletionsArgs),
     /// Print a manual page
     Man(ManArgs),
     /// Run a helper process inside one of the demo's hosts
     #[command(subcommand, hide = true)]
-    DemoPart(DemoPart),
+    #[cfg(feature = "demo")]
+    DemoPart(cli_demo::DemoPart),
 }
 
 /// Arguments of `daemon`.
@@ -237,117 +242,6 @@ pub struct ManArgs {
     pub all: Option<PathBuf>,
 }
 
-/// The application that the demo runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum DemoApp {
-    Ledger,
-    Postgresql,
-    Mariadb,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct DemoArgs {
-    /// Application to run: the built-in ledger, or a database server installed on this machine
-    #[arg(long, value_enum, value_name = "APP", default_value_t = DemoApp::Ledger)]
-    pub app: DemoApp,
-    /// Failure detection profile; use `virtual` on a heavily loaded machine
-    #[arg(long, value_name = "PROFILE", default_value = "lan", value_parser = ["fast", "lan", "virtual", "wan"])]
-    pub profile: String,
-    /// Leave the demo running, and print how to explore and remove it
-    #[arg(long)]
-    pub keep: bool,
-    /// Number of files in the replicated tree
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..=5_000_000))]
-    pub files: u32,
-    /// Number of seconds for which the application runs before its host is killed
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=300))]
-    pub seconds: u64,
-}
-
-/// The helper processes of the demo. Each is this binary, started inside one of the hosts.
-#[derive(Clone, Debug, Subcommand)]
-pub enum DemoPart {
-    /// Run the init process of a host
-    Host {
-        /// Name of the host
-        name: String,
-        /// Keep running after the demo exits
-        #[arg(long)]
-        keep: bool,
-    },
-    /// Run the ledger application as a network service
-    Serve {
-        /// Data directory
-        dir: PathBuf,
-        /// Address on which to listen for clients
-        #[arg(long, value_parser = parse_socket_address)]
-        listen: SocketAddr,
-    },
-    /// Run clients of the ledger application, and print acknowledgements on standard output
-    Client {
-        /// Address of the application
-        #[arg(value_parser = parse_socket_address)]
-        to: SocketAddr,
-        /// Number of concurrent clients
-        #[arg(long)]
-        workers: u32,
-    },
-    /// Run database clients, and print acknowledgements on standard output
-    SqlClient {
-        /// Database product
-        product: String,
-        /// Address of the database server
-        #[arg(value_parser = parse_socket_address)]
-        to: SocketAddr,
-        /// Number of concurrent clients
-        #[arg(long)]
-        workers: u32,
-    },
-    /// Print one line for each entry of a tree
-    List {
-        /// Root of the tree
-        dir: PathBuf,
-    },
-    /// Compare a tree with the digests of the files that were written
-    CheckTree {
-        /// Root of the tree
-        dir: PathBuf,
-        /// File that lists the path and digest of every file
-        #[arg(long)]
-        manifest: PathBuf,
-    },
-    /// Run the ledger application, and print acknowledgements on standard output
-    Ledger {
-        /// Data directory
-        dir: PathBuf,
-        /// Exit after this number of seconds
-        #[arg(long)]
-        seconds: u64,
-        /// Number of concurrent writers
-        #[arg(long)]
-        workers: u32,
-    },
-    /// Create a tree with many files
-    Tree {
-        /// Root of the tree
-        dir: PathBuf,
-        /// Number of files
-        #[arg(long)]
-        files: u32,
-        /// File to which the path and digest of every file are written
-        #[arg(long)]
-        manifest: PathBuf,
-    },
-    /// Compare a ledger with the acknowledged transactions
-    Check {
-        /// Data directory of the ledger
-        dir: PathBuf,
-        /// File with the acknowledgements that the clients recorded
-        #[arg(long)]
-        acknowledged: PathBuf,
-    },
-}
-
 fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| {
         "expected an IP address and a port, such as 10.0.0.2:7400 or [fd00::2]:7400 (host names \
@@ -369,7 +263,7 @@ fn parse_rate(text: &str) -> Result<u64, String> {
     let bytes = if size.bytes().all(|byte| byte.is_ascii_digit()) {
         size.parse().ok().filter(|bytes| *bytes > 0)
     } else {
-        ::cluster::config::parse_size(size)
+        cluster_config::parse_size(size)
     };
     bytes.ok_or_else(|| "expected a rate, such as 50MiB/s, 800kB/s or 1GB/s".into())
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use clap::CommandFactory;
-use fsrepl::node::options::Ack;
+use fsrepl::engine::options::Ack;
 
 fn parse_valid_args(arguments: &[&str]) -> Cli {
     Cli::try_parse_from([&["understudy"], arguments].concat()).expect("the arguments are valid")

@@ -1,13 +1,13 @@
 //! The only place where this crate calls the entry points of the replication engine (`fsrepl`).
 
-use fsrepl::report::{Failure, FailureKind};
-use fsrepl::wire::keys::{Auth, KeyRing};
+use fsrepl_net::wire::keys::{Auth, KeyRing};
+use fsrepl_types::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;
 use std::path::Path;
 use std::time::Duration;
 
-pub use fsrepl::node::api::{self, Request};
-pub use fsrepl::node::{primary, receive};
+pub use fsrepl::engine::control::api::{self, Request};
+pub use fsrepl::engine::{primary, secondary};
 
 /// Loads the keys from the file `key`. Without a file, returns `Auth::Insecure`. Argument parsing
 /// has ensured that `--insecure` was given in that case.
@@ -40,7 +40,7 @@ pub fn generate_key_file(file: &Path) -> Result<(), Failure> {
 
 /// Returns the names of the replicas whose engines are running on this node.
 pub fn list_running_engines(run: &Path) -> Result<Vec<String>, Failure> {
-    Ok(fsrepl::node::control::list_running_engines(run))
+    Ok(fsrepl::engine::control::list_running_engines(run))
 }
 
 /// Sends a request to the engine `name` and returns its response.
@@ -50,5 +50,5 @@ pub fn call_engine<A: DeserializeOwned>(
     request: &Request,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    fsrepl::node::control::call_engine(run, name, request, timeout)
+    fsrepl::engine::control::call_engine(run, name, request, timeout)
 }

@@ -3,7 +3,7 @@
 
 mod args;
 mod commands;
-mod demo;
+
 mod engine;
 mod node;
 mod output;
@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     fsrepl::panics::install_exit_on_panic_hook();
-    if let Some(code) = fsrepl::node::writeback::helper::run_if_requested() {
+    if let Some(code) = fsrepl::engine::mount::writeback::helper::run_if_requested() {
         return code;
     }
     let result = match args::Cli::try_parse() {

@@ -3,9 +3,9 @@
 use crate::args::Global;
 use crate::model::{ClusterStatus, ModuleStatus};
 use cluster::api::{Pong, Request};
-use cluster::config::Problem;
-use fsrepl::node::control;
-use fsrepl::report::{Cause, Failure, FailureKind};
+use cluster_config::Problem;
+use fsrepl::engine::control;
+use fsrepl_types::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader};
@@ -177,7 +177,7 @@ pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
             hint,
         )
     };
-    let wanted = cluster::config::load_cluster(&global.config)
+    let wanted = cluster_config::load_cluster(&global.config)
         .map_err(|problems| failed(Problem::summarize(&problems)))?;
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut signalled = false;

@@ -3,37 +3,15 @@
 use crate::stream::LossyWriter;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
-pub use cli::to_single_line;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
-use serde::Serialize;
+pub use cli_terminal::{SCHEMA, print_json, print_line, print_text};
+use fsrepl::engine::options::EngineResult;
+pub use fsrepl_types::report::to_single_line;
+use fsrepl_types::report::{
+    DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine,
+};
 use serde_json::{Value, json};
-use std::io::Write;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
-
-/// The schema version of every JSON object. Later versions only add keys.
-pub const SCHEMA: u32 = 1;
-
-/// Writes and flushes text. Errors are ignored, because a reader that has exited must not stop a
-/// running engine.
-pub fn print_text(text: &str) {
-    let mut out = std::io::stdout().lock();
-    let _ = out.write_all(text.as_bytes());
-    let _ = out.flush();
-}
-
-/// Writes one line.
-pub fn print_line(line: &str) {
-    print_text(&format!("{line}\n"));
-}
-
-/// Writes one JSON object, with its schema version.
-pub fn print_json(value: &impl Serialize) {
-    let mut value = json!(value);
-    value["schema"] = SCHEMA.into();
-    print_line(&value.to_string());
-}
 
 /// The writer for the lines that report an engine's state changes on stdout. Lines are dropped if
 /// the reader has exited or stalled, which it can detect from their sequence numbers.

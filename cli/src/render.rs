@@ -10,7 +10,7 @@ use crate::output::{data_state_name, state_name, to_single_line};
 pub use ::cluster::health::format_bytes;
 use ::cluster::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
-use fsrepl::node::estimate::Estimate;
+use fsrepl::engine::control::estimate::Estimate;
 use fsrepl::verify::{Difference, DifferenceKind};
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};

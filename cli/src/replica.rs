@@ -5,7 +5,7 @@ use crate::args::Global;
 use crate::engine::{self, Request};
 use crate::node;
 use cluster::api::{EngineRequest, EngineResponse};
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -6,7 +6,7 @@
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::io::Errno;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
@@ -144,16 +144,11 @@ pub fn init_logging() {
     let log = tracing_subscriber::fmt()
         .compact()
         .with_env_filter(filter)
-        .with_ansi(should_use_colours(&io::stderr()));
+        .with_ansi(cli_terminal::should_use_colours(&io::stderr()));
     // The subscriber would report its own errors with `eprintln!`, which can panic.
     log.log_internal_errors(false)
         .with_writer(|| LogWriter)
         .init();
-}
-
-/// Returns true if colours should be used on `stream`.
-pub fn should_use_colours(stream: &impl IsTerminal) -> bool {
-    stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Enables size-based rotation of the file behind stderr.

@@ -1,8 +1,8 @@
 //! Runs commands against a scripted daemon and checks their requests, output and exit codes.
 
 use cluster::api::status::ClusterStatus;
-use fsrepl::node::control::ControlServer;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::control::ControlServer;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Output};

@@ -5,15 +5,16 @@
 
 use crate::fencer::Fencer;
 use crate::net::{Client, Message, NodeIdentity, Serials, SharedKeys};
-use crate::quorum::{
+use crate::witness::{EtcdSettings, WitnessClient};
+use cluster_core::NodeId;
+use cluster_core::heartbeat::Profile;
+use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, Granter, LeadDecision as Answered,
     LeadRequest, QuorumKind,
 };
-use crate::replica::{Candidate, Generation};
-use crate::witness::{EtcdSettings, WitnessClient};
-use crate::{NodeId, config, heartbeat::Profile};
+use cluster_core::replica::{Candidate, Generation};
 use crossbeam::channel::{Sender, unbounded};
-use fsrepl::wire::{KeyError, KeyRing};
+use fsrepl_net::wire::{KeyError, KeyRing};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-pub use crate::ping::ping;
+pub use crate::net::ping::ping;
 
 /// The minimum timeout of one request on one network. The peer must write to its disk before it
 /// responds.
@@ -54,20 +55,20 @@ impl QuorumClient {
     /// Builds the quorum settings from the configuration of `cluster`, reading the witness's key
     /// file. `state` is the node's state directory.
     pub fn from_config(
-        configured: &config::Quorum,
+        configured: &cluster_config::Quorum,
         cluster: &str,
         state: &Path,
     ) -> Result<QuorumClient, KeyError> {
         Ok(match configured {
-            config::Quorum::Disabled => QuorumClient::None,
-            config::Quorum::Tiebreaker { address } => {
+            cluster_config::Quorum::Disabled => QuorumClient::None,
+            cluster_config::Quorum::Tiebreaker { address } => {
                 QuorumClient::Tiebreaker { address: *address }
             }
-            config::Quorum::Witness { address, key_file } => QuorumClient::Witness {
+            cluster_config::Quorum::Witness { address, key_file } => QuorumClient::Witness {
                 address: *address,
                 keys: KeyRing::load(key_file)?.into(),
             },
-            config::Quorum::Etcd(etcd) => {
+            cluster_config::Quorum::Etcd(etcd) => {
                 QuorumClient::Etcd(EtcdSettings::new(etcd.clone(), cluster, state))
             }
         })

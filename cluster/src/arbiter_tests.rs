@@ -1,10 +1,11 @@
 use super::*;
 use crate::net::Server;
-use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{ConsentResponse, LeadRefusal};
-use crate::replica::{LeaseHolder, Replica};
 use crate::witness;
-use fsrepl::wire::Key;
+use cluster_core::quorum::witness::WitnessRequest;
+use cluster_core::quorum::{ConsentResponse, LeadRefusal};
+use cluster_core::replica::{LeaseHolder, Replica};
+use fsrepl_net::wire::Key;
+use fsrepl_types::identity::{Identity, Side};
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
 
@@ -27,10 +28,15 @@ fn numbered_generation(number: u128) -> Generation {
 
 /// Returns an in-sync primary that has lost its secondary and intends to begin generation 2.
 fn primary_that_lost_its_secondary() -> Candidate {
-    let mut replica = Replica::first_primary(numbered_generation(1));
-    replica.begin_mirroring();
-    replica.lease_holder = LeaseHolder::Quorum;
-    replica.record_intended_generation(numbered_generation(2));
+    let mut identity = Identity {
+        current: numbered_generation(1),
+        ..Identity::for_new_replica_set("test")
+    };
+    identity.begin_generation(numbered_generation(1), &[], "boot".into());
+    identity.begin_mirroring(Side::Primary, "boot".into());
+    identity.lease_holder = LeaseHolder::Quorum;
+    identity.record_generation_intent(numbered_generation(2));
+    let replica = Replica::from_identity(&identity, "boot", false);
     Candidate {
         node: NodeId(1),
         replica,
@@ -209,7 +215,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
     assert_eq!(decision, ArbiterDecision::Cancelled);
 
     let witness = arbiter.witness().unwrap();
-    let crate::quorum::witness::Reply::Known { incarnation, .. } = witness
+    let cluster_core::quorum::witness::Reply::Known { incarnation, .. } = witness
         .send_request(SET, &WitnessRequest::Query, LONG)
         .unwrap()
     else {
@@ -301,7 +307,7 @@ fn configured_witness_requires_its_key_file() {
     let temp = tempfile::tempdir().unwrap();
     let key_file = temp.path().join("witness.key");
     let address: SocketAddr = "10.0.0.9:7409".parse().unwrap();
-    let configured = config::Quorum::Witness {
+    let configured = cluster_config::Quorum::Witness {
         address,
         key_file: key_file.clone(),
     };
@@ -313,7 +319,9 @@ fn configured_witness_requires_its_key_file() {
         QuorumKind::Witness
     );
     assert_eq!(
-        from_config(&config::Quorum::Disabled).unwrap().kind(),
+        from_config(&cluster_config::Quorum::Disabled)
+            .unwrap()
+            .kind(),
         QuorumKind::None
     );
 }

@@ -2,14 +2,14 @@
 //! 64).
 //!
 //! Engines can fence the peer without involving their daemon, so the processes of a node share the
-//! fencing state through files in the run directory (docs/formats.md). [`crate::quorum::fence`]
+//! fencing state through files in the run directory (docs/formats.md). [`cluster_core::quorum::fence`]
 //! makes the decisions.
 
-use crate::config::Fence;
 use crate::module::process::CommandSpec;
-use crate::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
-use crate::{Moment, NodeId};
-use fsrepl::node::offline::current_boot_id;
+use cluster_config::Fence;
+use cluster_core::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
+use cluster_core::{Moment, NodeId};
+use fsrepl::engine::offline::current_boot_id;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};

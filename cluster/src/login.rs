@@ -5,13 +5,13 @@
 //! without storing it. The MAC also covers the user's password hash, so changing the password or
 //! removing the user ends the user's sessions on all nodes.
 
-use crate::Moment;
-use crate::config::is_valid_name;
 use crate::net::SharedKeys;
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
-use fsrepl::connection_limiter::source_prefix;
+use cluster_config::is_valid_name;
+use cluster_core::Moment;
 use fsrepl::durable;
+use fsrepl_net::connection_limiter::source_prefix;
 use parking_lot::{Mutex, RwLock};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -406,8 +406,8 @@ pub fn verify_session(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fsrepl::wire::KeyRing;
-    use fsrepl::wire::keys::Key;
+    use fsrepl_net::wire::KeyRing;
+    use fsrepl_net::wire::keys::Key;
 
     fn generate_keys() -> SharedKeys {
         KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into()

@@ -2,8 +2,8 @@
 //!
 //! The engine consults the arbiter directly, before it acknowledges any write in degraded mode.
 
-use crate::identity::Identity;
-use crate::report::Cause;
+use fsrepl_types::identity::Identity;
+use fsrepl_types::report::Cause;
 use uuid::Uuid;
 
 /// The arbiter's response to a request to continue degraded.

@@ -190,19 +190,6 @@ pub fn hold(variable: &str, should_stop: impl Fn() -> bool) {
     }
 }
 
-/// Returns the only protocol version to advertise, if `UNDERSTUDY_TEST_PROTOCOL_VERSION=N` is set.
-pub fn protocol_version_override() -> Option<u16> {
-    static VERSION: OnceLock<Option<u16>> = OnceLock::new();
-    *VERSION.get_or_init(|| {
-        let version = read_test_variable("UNDERSTUDY_TEST_PROTOCOL_VERSION")
-            .and_then(|text| text.parse().ok());
-        if let Some(version) = version {
-            tracing::warn!(version, "fault injection: protocol version overridden");
-        }
-        version
-    })
-}
-
 /// Returns the boot ID from `UNDERSTUDY_TEST_BOOT_ID=TEXT`, which simulates a reboot.
 pub fn boot_id_override() -> Option<String> {
     read_test_variable("UNDERSTUDY_TEST_BOOT_ID")

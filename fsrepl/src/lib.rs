@@ -2,30 +2,26 @@
 //!
 //! A write passes through the modules in this order: `fuse` decodes the request, `activity_log`
 //! records the region that is about to change, and `apply` changes the backing file system.
-//! `replica` then assigns a sequence number, sends the outcome through `wire` and `transport`, and
+//! `replica` then assigns a sequence number, sends the outcome through `fsrepl_net`, and
 //! completes the request when the peer has acknowledged it.
 
 pub mod activity_log;
 pub mod apply;
 pub mod arbiter;
 pub mod conflict_copy;
-pub mod connection_limiter;
 pub mod durable;
+pub mod engine;
 pub mod event_flag;
 pub mod faults;
 pub mod fuse;
 pub mod id;
 pub mod identity;
 pub mod limits;
-pub mod node;
 pub mod objects;
 pub mod op;
 pub mod panics;
 mod parallel;
 pub mod replica;
-pub mod report;
 pub mod resync;
 pub mod sys;
-pub mod transport;
 pub mod verify;
-pub mod wire;

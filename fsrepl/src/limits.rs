@@ -1,5 +1,7 @@
-//! All size limits and timeouts of the data plane.
+//! All size limits and timeouts of the data plane, including those of the crates below it.
 
+pub use fsrepl_net::limits::*;
+pub use fsrepl_types::limits::*;
 use std::time::Duration;
 
 /// The highest valid object ID. At a million new objects per second, reaching it takes two thousand
@@ -11,11 +13,6 @@ pub const MAX_OBJECT_ID: u64 = 1 << 56;
 /// It exceeds the IDs that can be assigned in the 30 s between two checkpoints, at 60,000 per
 /// second. It is no larger because 32-bit programs cannot use inode numbers beyond 32 bits.
 pub const IDS_SKIPPED: u64 = 1 << 21;
-/// Maximum payload bytes per frame. It is small enough for encrypting, sending, decrypting and
-/// applying to overlap.
-pub const FRAME_PAYLOAD: usize = 128 * 1024;
-/// Maximum body bytes per frame (the MessagePack part of infrequent messages).
-pub const FRAME_BODY: usize = 1024 * 1024;
 /// Maximum data bytes in one FUSE read or write request.
 pub const FUSE_MAX_WRITE: usize = 1024 * 1024;
 /// The default duration of silence after which the peer is considered lost.
@@ -89,34 +86,15 @@ pub const COPY_CHUNK: usize = 4 * 1024 * 1024;
 /// Bytes of directory entries read at a time.
 pub const DIRECTORY_BUFFER: usize = 16 * 1024;
 
-/// Minimum interval between log lines about the same kind of error that an unauthenticated client
-/// can trigger at will.
-pub const LOG_RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum bytes of extended attribute names per object (Linux's `XATTR_LIST_MAX`).
 pub const XATTR_LIST: usize = 64 * 1024;
 
-/// Maximum size of an encrypted frame on the wire, including its length field.
-pub const FRAME_TOTAL: usize = 4 + 64 + FRAME_BODY + FRAME_PAYLOAD + 16;
-/// Frames encrypted with one key before both ends switch to the next key (2 TiB of full frames).
-pub const FRAMES_PER_KEY: u64 = 1 << 24;
-/// Initial size in bytes of a connection's receive buffer.
-pub const RECEIVE_BUFFER: usize = 256 * 1024;
-/// Maximum size in bytes of a connection's receive buffer.
-pub const RECEIVE_BUFFER_MAX: usize = 2 * FRAME_TOTAL;
-/// Maximum bytes of application data in a handshake.
-pub const MAX_HELLO_BYTES: usize = 512 * 1024;
 /// Maximum dirty regions in a handshake hello if the secondary makes a conflict copy of them. The
 /// limit is high because a coarser summary would enlarge that copy. Each region takes at most 19
 /// bytes of [`MAX_HELLO_BYTES`].
 pub const HELLO_DIRTY_REGIONS_EXACT: usize = 16 * 1024;
 /// Maximum dirty regions in a handshake hello if the secondary makes no conflict copy of them.
 pub const HELLO_DIRTY_REGIONS: usize = 800;
-/// Maximum length of the reason in a refusal sent to the peer.
-pub const MAX_REFUSAL_LEN: usize = 1024;
-/// Maximum size of a key file in bytes.
-pub const MAX_KEY_FILE_BYTES: u64 = 64 * 1024;
-/// Maximum keys per key file. Key rotation needs two.
-pub const MAX_KEYS: usize = 16;
 /// FUSE request threads in addition to one per core.
 pub const FUSE_THREADS_EXTRA: usize = 2;
 /// Threads that run flushes when no request thread can be spared.
@@ -204,41 +182,19 @@ pub const REMOUNT_BACKOFF: [Duration; 4] = [
 pub const UNGUARDED_SCAN_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum events that an engine buffers for the cluster daemon.
 pub const MAX_BUFFERED_EVENTS: usize = 8;
-/// Maximum previous generations stored in a replica's identity file.
-pub const IDENTITY_HISTORY: usize = 64;
-/// Maximum abandoned generation requests that the identity file stores until the next generation.
-/// Each requires losing the peer, so there are few.
-pub const IDENTITY_ABANDONED_INTENTS: usize = 16;
-/// Maximum IDs of replaced peer replicas that the identity file stores, to reject their disks if
-/// they return. The most recent ones are kept.
-pub const IDENTITY_REPLACED: usize = 16;
 /// Maximum size in bytes of an identity or registry file.
 pub const IDENTITY_FILE: u64 = 64 * 1024;
 /// How far the identity file's revision number skips ahead if a directory is unavailable, so that
 /// it exceeds any revision that this directory may hold.
 pub const IDENTITY_UNSEEN_REVISIONS: u64 = 1 << 32;
-/// The maximum number of directories that one engine replicates.
-pub const MAX_DIRECTORIES: usize = 16;
 /// Maximum concurrent clients per control socket.
 pub const CONTROL_CLIENTS: usize = 16;
 /// Maximum bytes per request or response on a control socket.
 pub const MAX_CONTROL_LINE: usize = 1024 * 1024;
 /// Idle time after which a control client is disconnected.
 pub const CONTROL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of entries in each io_uring of a connection.
-pub const RING_ENTRIES: u32 = 4;
-/// Maximum bytes per io_uring request, which is the kernel's limit for one call.
-pub const RING_REQUEST: usize = 0x7fff_f000;
 /// Maximum encrypted bytes that are buffered when several operations are sent as a batch.
 pub const STREAM_BATCH: usize = 64 * 1024;
-/// Encrypted bytes in the send queue at which writers block. The last frame appended may exceed it,
-/// and one batch of the same size may be in transmission.
-pub const SEND_QUEUE_BYTES: usize = 256 * 1024;
-/// Longest time for which a write that was already acknowledged to the application is buffered, to
-/// be sent to the secondary together with later ones.
-pub const SEND_DELAY: Duration = Duration::from_millis(20);
-/// Batches that one writer sends before it hands the send queue over to its background thread.
-pub const INLINE_SENDS: usize = 4;
 /// Maximum directory entries per resync frame.
 pub const RESYNC_NAMES: usize = 512;
 /// Maximum bytes of names and symlink targets per resync frame. With one more entry and the

@@ -108,7 +108,7 @@ impl<'a> Op<'a> {
 
     /// Returns the size in bytes of the header, body and payload.
     pub fn size(&self) -> u64 {
-        (size_of::<crate::wire::Header>() + self.body.len() + self.payload.len()) as u64
+        (size_of::<fsrepl_net::wire::Header>() + self.body.len() + self.payload.len()) as u64
     }
 
     /// Sets the body.

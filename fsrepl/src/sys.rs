@@ -1,7 +1,7 @@
 //! System calls that have no safe wrapper in any crate: file handles, per-thread credentials, inode
 //! flags, and extended attributes of objects that cannot be opened.
 //!
-//! This module and `uring` are the only places where unsafe code is allowed.
+//! This module is the only place in this crate where unsafe code is allowed.
 #![allow(unsafe_code)]
 
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -586,46 +586,6 @@ pub fn set_timer_slack(slack: std::time::Duration) {
     let _ = rustix::thread::set_current_timer_slack(nanoseconds);
 }
 
-/// The kernel's statistics for the sending direction of a TCP connection.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TcpSendStats {
-    /// Bytes that the peer's TCP stack has acknowledged.
-    pub bytes_acked: u64,
-    /// True if sent data is still unacknowledged. Data that is queued because the peer engine is
-    /// not reading does not count.
-    pub has_unacked: bool,
-    /// The number of consecutive retransmissions of the oldest unacknowledged segment.
-    pub retransmits: u8,
-}
-
-/// Returns the send statistics of a connection, from `TCP_INFO`.
-pub fn read_tcp_send_stats(stream: &std::net::TcpStream) -> Sys<TcpSendStats> {
-    // `struct tcp_info` from <linux/tcp.h>, which is longer than libc's definition. `retransmits`
-    // is a u8 at offset 2, `unacked` a u32 at 24, and `bytes_acked` a u64 at 120.
-    let mut info = [0_u8; 128];
-    let mut len = info.len() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `len` bytes into `info`, and both outlive the call.
-    let ret = unsafe {
-        libc::getsockopt(
-            stream.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            info.as_mut_ptr().cast(),
-            &raw mut len,
-        )
-    };
-    int_result_or_errno(ret)?;
-    if len as usize != info.len() {
-        return Err(Errno::NOSYS);
-    }
-    let bytes_acked = u64::from_ne_bytes(info[120..].try_into().expect("eight bytes"));
-    Ok(TcpSendStats {
-        bytes_acked,
-        has_unacked: info[24..28] != [0; 4],
-        retransmits: info[2],
-    })
-}
-
 /// Makes the C allocator map each allocation of 8 MiB or more separately, so that its pages use
 /// memory only when they are touched.
 ///
@@ -701,7 +661,7 @@ pub fn mount_unresponsive_engine(mount_point: &std::path::Path) -> std::fs::File
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::private::PrivateTree;
+    use crate::engine::mount::private::PrivateTree;
     use std::io::Read;
     use std::os::fd::{AsFd, FromRawFd};
 

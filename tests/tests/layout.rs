@@ -1,23 +1,31 @@
 //! Checks the structure of the code. The modules within each directory have no cyclic dependencies,
-//! and the decision modules use no disks, sockets, processes or clocks.
+//! and the decision core uses no disks, sockets, processes or clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The decision modules of `cluster`, and the names that they must not use.
-const PURE: [&str; 5] = ["controller", "failover", "heartbeat", "quorum", "replica"];
-const IMPURE: [&str; 10] = [
+/// The crates of the decision core.
+const PURE_CRATES: [&str; 2] = ["cluster/core", "fsrepl/types"];
+/// The only dependencies that the decision core may have. None of them opens a file or a socket.
+const PURE_DEPENDENCIES: [&str; 7] = [
+    "fsrepl-types",
+    "rmp-serde",
+    "schemars",
+    "serde",
+    "strum",
+    "thiserror",
+    "uuid",
+];
+/// The parts of the standard library that the decision core must not use.
+const IMPURE: [&str; 7] = [
+    "std::env",
     "std::fs",
     "std::net",
     "std::thread",
     "std::process",
     "Instant::now",
     "SystemTime::now",
-    "crossbeam",
-    "crate::engine",
-    "crate::module",
-    "crate::daemon",
 ];
 
 /// Dependency cycles that are tolerated for now. Do not add entries, and remove an entry when its
@@ -28,15 +36,15 @@ const KNOWN_CYCLES: &[&str] = &[];
 type ModulePath = Vec<String>;
 
 struct CrateSource {
-    crate_name: &'static str,
+    crate_name: String,
     /// The source text of each module, without comments and tests.
     modules: BTreeMap<ModulePath, String>,
 }
 
 fn read_sources() -> Vec<CrateSource> {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let read = |crate_name: &'static str| {
-        let root = workspace.join(crate_name).join("src");
+    let read = |crate_name: String| {
+        let root = workspace.join(&crate_name).join("src");
         let mut modules = BTreeMap::new();
         let mut directories = vec![root.clone()];
         while let Some(directory) = directories.pop() {
@@ -62,9 +70,11 @@ fn read_sources() -> Vec<CrateSource> {
             modules,
         }
     };
-    ["cluster", "fsrepl", "vip", "cli", "benches"]
+    testbed::list_product_crates(&workspace)
+        .into_iter()
+        .chain(["benches".to_owned()])
         .map(read)
-        .into()
+        .collect()
 }
 
 fn module_path_of_file(path: &Path, root: &Path) -> ModulePath {
@@ -223,7 +233,7 @@ impl CrateSource {
             }
         }
         let cycles = uses.into_iter().flat_map(|(directory, graph)| {
-            let location = [vec![self.crate_name.to_owned()], directory]
+            let location = [vec![self.crate_name.clone()], directory]
                 .concat()
                 .join("/");
             find_cyclic_components(&graph)
@@ -294,18 +304,34 @@ fn sibling_modules_have_no_dependency_cycles() {
 }
 
 #[test]
-fn decision_modules_perform_no_io() {
-    let cluster = read_sources()
-        .into_iter()
-        .find(|source| source.crate_name == "cluster")
-        .expect("the cluster crate exists");
-    for (module, text) in cluster.modules.iter().filter(|(module, _)| {
-        module
-            .first()
-            .is_some_and(|first| PURE.contains(&first.as_str()))
-    }) {
-        let bad: Vec<_> = IMPURE.iter().filter(|word| text.contains(**word)).collect();
-        assert!(bad.is_empty(), "{} uses {bad:?}", module.join("/"));
+fn decision_core_performs_no_io() {
+    let mut sources = read_sources();
+    sources.retain(|source| PURE_CRATES.contains(&source.crate_name.as_str()));
+    assert_eq!(sources.len(), PURE_CRATES.len());
+    for CrateSource {
+        crate_name,
+        modules,
+    } in sources
+    {
+        for (module, text) in modules {
+            let bad: Vec<_> = IMPURE.iter().filter(|word| text.contains(**word)).collect();
+            assert!(
+                bad.is_empty(),
+                "{crate_name}: {} uses {bad:?}",
+                module.join("/")
+            );
+        }
+        let path = format!("{}/../{crate_name}/Cargo.toml", env!("CARGO_MANIFEST_DIR"));
+        let manifest: toml::Table = fs::read_to_string(path)
+            .expect("read the manifest")
+            .parse()
+            .expect("parse the manifest");
+        for name in manifest["dependencies"].as_table().expect("a table").keys() {
+            assert!(
+                PURE_DEPENDENCIES.contains(&name.as_str()),
+                "{crate_name} depends on {name}"
+            );
+        }
     }
 }
 
@@ -318,7 +344,7 @@ fn dependency_cycle_is_detected() {
         module("b", "fn f() { super::a::g() }"),
     ];
     let source = CrateSource {
-        crate_name: "x",
+        crate_name: "x".into(),
         modules: modules.into(),
     };
     assert_eq!(source.find_cycles(), ["x: a b"]);

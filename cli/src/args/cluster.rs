@@ -79,7 +79,7 @@ pub enum Accept {
     Split,
 }
 
-impl From<Accept> for cluster::failover::Accept {
+impl From<Accept> for cluster_core::failover::Accept {
     fn from(accept: Accept) -> Self {
         match accept {
             Accept::First => Self::First,

@@ -6,7 +6,7 @@ use super::{
     parse_socket_address,
 };
 use clap::Args;
-use fsrepl::node::options::{Ack, Transport};
+use fsrepl::engine::options::{Ack, Transport};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;

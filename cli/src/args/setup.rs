@@ -213,7 +213,7 @@ pub struct JoinArgs {
 }
 
 fn parse_node_name(text: &str) -> Result<String, String> {
-    if cluster::config::is_valid_name(text) {
+    if cluster_config::is_valid_name(text) {
         Ok(text.to_owned())
     } else {
         Err("expected letters, digits, `.`, `_` and `-`".into())

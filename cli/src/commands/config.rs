@@ -14,12 +14,12 @@ use cluster::api::{
     ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigPushResponse, Diff,
     NodePushResult, PushOutcome, Request,
 };
-use cluster::config::check::{self, ConfigFinding, Severity, check_local_node, find_local_nodes};
-use cluster::config::load::{CLUSTER_FILE, MODULE_FILE, load_cluster_file, load_module_file};
-use cluster::config::{Cluster, Module, Problem, load_cluster, load_cluster_and_modules};
-use cluster::notify;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use cluster::health::notify;
+use cluster_config::check::{self, ConfigFinding, Severity, check_local_node, find_local_nodes};
+use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, load_cluster_file, load_module_file};
+use cluster_config::{Cluster, Module, Problem, load_cluster, load_cluster_and_modules};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,8 @@
 //! Detects a resync that cannot complete because the secondary declines every attempt.
 
 use crate::engine::api::{SECONDARY_FAILURES, Status};
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeMap;
 
 /// The number of failed attempts after which a resync counts as blocked. One is not enough: the

@@ -3,10 +3,10 @@
 
 use crate::args::{FenceArgs, FenceCommand, Global};
 use crate::{node, output};
-use cluster::config::{Problem, load_cluster};
 use cluster::fencer;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use cluster_config::{Problem, load_cluster};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
 
 pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineResult {

@@ -3,8 +3,8 @@
 use crate::args::{Cli, CompletionsArgs, ManArgs};
 use crate::output;
 use clap::CommandFactory;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 
 pub fn print_shell_completions(args: &CompletionsArgs) -> EngineResult {
     let mut script = Vec::new();

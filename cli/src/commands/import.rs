@@ -4,12 +4,12 @@
 use super::module::{print_files, usage_error, validate_module};
 use crate::args::{Global, ImportArgs, ImportFrom, ImportOptions, SafekitArgs};
 use crate::output;
-use cli::import::{self, Import, ImportContext, Note, Source, keepalived, safekit};
-use cluster::config::create::write_module;
-use cluster::config::{self, ModuleKind, check, limits, load};
-use cluster::templates::RenderedFile;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::Failure;
+use cluster_config::create::write_module;
+use cluster_config::import::{self, Import, ImportContext, Note, Source, keepalived, safekit};
+use cluster_config::templates::RenderedFile;
+use cluster_config::{ModuleKind, check, limits, load};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::Failure;
 use globset::Glob;
 use serde_json::json;
 use std::fs::File;
@@ -103,7 +103,7 @@ fn build_import_context(
     global: &Global,
     imported_nodes: Vec<String>,
 ) -> ImportContext {
-    let cluster = config::load_cluster(&global.config).ok();
+    let cluster = cluster_config::load_cluster(&global.config).ok();
     let known = cluster.as_ref().map_or(imported_nodes, |cluster| {
         cluster.nodes.iter().map(|node| node.name.clone()).collect()
     });
@@ -280,7 +280,7 @@ fn write_module_and_report(
         .or(import.name)
         .or(default_name)
         .unwrap_or_default();
-    if !config::is_valid_name(&name) {
+    if !cluster_config::is_valid_name(&name) {
         return Err(usage_error(
             OPERATION,
             &format!("`{name}` is not a valid module name"),

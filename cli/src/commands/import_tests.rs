@@ -4,8 +4,8 @@
 use super::*;
 use crate::args::{Cli, Command};
 use clap::Parser;
-use cluster::config::{Boot, CheckKind, FailurePolicy, Module};
-use fsrepl::node::options::Ack;
+use cluster_config::{Boot, CheckKind, FailurePolicy, Module};
+use fsrepl::engine::options::Ack;
 use std::fs;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -26,7 +26,10 @@ fn create_temp_config_dir() -> TempDir {
 }
 
 fn example_path(name: &str) -> String {
-    format!("{}/src/import/examples/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!(
+        "{}/../cluster/config/src/import/examples/{name}",
+        env!("CARGO_MANIFEST_DIR")
+    )
 }
 
 fn run_import(dir: &Path, extra_args: &[&str]) -> EngineResult {
@@ -49,11 +52,11 @@ fn expect_import_error(extra_args: &[&str]) -> String {
 
 /// Loads the imported module as the daemon would, and returns it together with its import notes.
 fn load_imported_module(dir: &Path, name: &str) -> (Module, String) {
-    let cluster = config::load_cluster(dir).expect("load the cluster");
+    let cluster = cluster_config::load_cluster(dir).expect("load the cluster");
     let notes =
         fs::read_to_string(dir.join("modules").join(name).join("README.md")).expect("notes");
     (
-        config::load_module(dir, name, &cluster).expect("load the module"),
+        cluster_config::load_module(dir, name, &cluster).expect("load the module"),
         notes,
     )
 }

@@ -6,8 +6,8 @@ use crate::model::ModuleOnNode;
 use crate::{node, output, render};
 use cluster::api::{LogRequest, LogResponse, Request};
 use cluster::module::events::{self, Entry};
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -208,7 +208,7 @@ fn print_wait_result(
 mod tests {
     use super::*;
     use crate::model::ModuleState;
-    use cluster::failover::Readiness;
+    use cluster_core::failover::Readiness;
 
     #[test]
     fn wait_command_requires_ready_node_only_for_running_states() {

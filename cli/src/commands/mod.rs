@@ -19,8 +19,8 @@ mod unit;
 mod verify;
 
 use crate::args::{Cli, Command, Global};
-use crate::demo;
-use fsrepl::report::Failure;
+
+use fsrepl_types::report::Failure;
 use std::process::ExitCode;
 
 /// Runs the command given on the command line.
@@ -74,10 +74,12 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Module(args) => module::run_module_subcommand(args, global),
         Command::Import(args) => import::run_import_command(args, global),
         Command::Keygen(args) => process::run_keygen(args, global),
-        Command::Demo(args) => demo::run_demo(args, global.json),
+        #[cfg(feature = "demo")]
+        Command::Demo(args) => cli_demo::run_demo(args, global.json),
         Command::Completions(args) => help::print_shell_completions(args),
         Command::Man(args) => help::generate_man_pages(args),
-        Command::DemoPart(part) => demo::run_helper_process(part),
+        #[cfg(feature = "demo")]
+        Command::DemoPart(part) => cli_demo::run_helper_process(part),
     };
     outcome.map(|()| ExitCode::SUCCESS)
 }

@@ -2,11 +2,11 @@
 
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
-use cluster::config::create::{detect_template_values, validate_module_name, write_module};
-use cluster::config::{self, Problem};
-use cluster::templates::{self, RenderedFile, Template, Values};
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use cluster_config::Problem;
+use cluster_config::create::{detect_template_values, validate_module_name, write_module};
+use cluster_config::templates::{self, RenderedFile, Template, Values};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -125,7 +125,11 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
         .as_deref()
         .map(|unit| super::unit::propose_module_for_service(unit, &mut values))
         .transpose()?;
-    let template = find_template(args.from.as_deref().unwrap_or(cli::unit::TEMPLATE))?;
+    let template = find_template(
+        args.from
+            .as_deref()
+            .unwrap_or(cluster_config::import::unit::TEMPLATE),
+    )?;
     let hint = format!("see `understudy module templates {}`", template.name);
     let detected = detect_template_values(template, &mut values, &global.config)?;
     let mut files = templates::render_template(template, &values)
@@ -183,11 +187,11 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
 /// Validates the new module and returns its problems, or `None` if there is no cluster
 /// configuration to validate it against yet.
 pub(super) fn validate_module(directory: &Path, name: &str) -> Option<Vec<Problem>> {
-    if !directory.join(config::load::CLUSTER_FILE).exists() {
+    if !directory.join(cluster_config::load::CLUSTER_FILE).exists() {
         return None;
     }
-    Some(match config::load_cluster(directory) {
-        Ok(cluster) => config::load_module(directory, name, &cluster)
+    Some(match cluster_config::load_cluster(directory) {
+        Ok(cluster) => cluster_config::load_module(directory, name, &cluster)
             .err()
             .unwrap_or_default(),
         Err(problems) => problems,

@@ -8,8 +8,10 @@ use crate::args::{
 use crate::{engine, output, replica, stream};
 use cluster::daemon::{self, AfterExit, Options};
 use cluster::witness::WitnessServer;
-use fsrepl::node::options::{DirectoryOptions, EngineResult, Listen, MountOptions, ReceiveOptions};
-use fsrepl::report::{EngineEvent, Failure, FailureKind};
+use fsrepl::engine::options::{
+    DirectoryOptions, EngineResult, Listen, MountOptions, ReceiveOptions,
+};
+use fsrepl_types::report::{EngineEvent, Failure, FailureKind};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -46,7 +48,7 @@ fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions
 }
 
 pub fn run_receive_command(args: &ReceiveArgs, global: &Global) -> EngineResult {
-    engine::receive::run(
+    engine::secondary::run(
         build_receive_options(args, global)?,
         output::create_event_reporter(global.json),
     )

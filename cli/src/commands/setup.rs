@@ -12,15 +12,15 @@ use crate::{engine, node, output};
 use cluster::api::console::SetupComplete;
 use cluster::api::setup::{NewCluster, Step};
 use cluster::api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
-use cluster::config::edit::render_cluster_template;
-use cluster::config::load::{CLUSTER_FILE, load_cluster_file};
 use cluster::daemon::http::console::setup;
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
 use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::Systemd;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use cluster_config::edit::render_cluster_template;
+use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{self, Write};
@@ -235,7 +235,7 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     drop(host);
     let daemon_start = node::ensure_daemon_running(global);
     let has_other_nodes =
-        cluster::config::load_cluster(&global.config).is_ok_and(|cluster| cluster.nodes.len() > 1);
+        cluster_config::load_cluster(&global.config).is_ok_and(|cluster| cluster.nodes.len() > 1);
     let addresses: Vec<String> = joined.addresses.iter().map(ToString::to_string).collect();
     print_as_json_or_text(
         global,

@@ -3,11 +3,11 @@
 
 use crate::args::{FarmArgs, FarmCommand, Global, StatusArgs};
 use crate::model::ClusterStatus;
-use crate::{engine, node, output, render, replica, stream};
+use crate::{engine, node, output, render, replica};
 use cluster::api::{ClientAssignment, ClientOwners, Request};
 use cluster::health::{self, HealthSummary};
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind, State};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind, State};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::io::IsTerminal;
@@ -33,7 +33,9 @@ pub fn run_status(args: &StatusArgs, global: &Global) -> EngineResult {
     if global.json {
         output::print_line(&status.to_json().to_string());
     } else {
-        output::print_text(&status.render_text(stream::should_use_colours(&std::io::stdout())));
+        output::print_text(
+            &status.render_text(cli_terminal::should_use_colours(&std::io::stdout())),
+        );
     }
     // A module that runs without the daemon is unsupervised, so exit with an error even if it is
     // still serving.
@@ -315,7 +317,7 @@ fn watch_status(name: Option<&str>, global: &Global) -> EngineResult {
                 if terminal {
                     output::print_text(&format!(
                         "{CLEAR}{}",
-                        now.render_text(stream::should_use_colours(&std::io::stdout()))
+                        now.render_text(cli_terminal::should_use_colours(&std::io::stdout()))
                     ));
                 } else {
                     print_status_changes(before.as_ref(), &now, global.json);

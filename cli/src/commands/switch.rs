@@ -5,8 +5,8 @@ use super::lifecycle::{check_all_nodes_accepted, print_dry_run};
 use crate::args::{Global, ModuleNodeArgs, Switch, SwitchArgs};
 use crate::{node, output};
 use cluster::api::{CommandResponse, ModuleCommand, NodeOutcome, Request};
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
 
 pub fn set_automatic_failover(args: &SwitchArgs, global: &Global) -> EngineResult {

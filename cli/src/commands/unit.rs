@@ -4,14 +4,14 @@
 //! input. All reads are bounded, symbolic links that they control are not followed, and nothing is
 //! executed.
 
-use cli::unit::{
+use cluster::module::process;
+use cluster_config::import::unit::{
     self, Evidence, LocalKind, PROPERTIES, PathClass, Port, Proposal, Reach, ServiceFacts, Unit,
     classify_directory, is_printable_path,
 };
-use cluster::module::process;
-use cluster::templates::Values;
-use fsrepl::node::holders;
-use fsrepl::report::{Failure, FailureKind};
+use cluster_config::templates::Values;
+use fsrepl::engine::mount::holders;
+use fsrepl_types::report::{Failure, FailureKind};
 use procfs::net::{TcpNetEntries, TcpState};
 use procfs::process::{FDPermissions, FDTarget, Process};
 use procfs::{FromRead, FromReadSI, ProcessCGroups, current_system_info};

@@ -5,10 +5,10 @@ use super::{format_age, format_bytes, format_count, format_resync_progress};
 use crate::engine::api::ConflictCopyInfo;
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use crate::output::{data_state_name, state_name, to_single_line};
-use cluster::failover::Readiness;
 use cluster::health::snapshot::CRASH_CONSISTENT;
 use cluster::health::{self, HealthSummary, Level, evaluate_module_health};
 use cluster::module::events::{Entry, EventKind};
+use cluster_core::failover::Readiness;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use std::time::SystemTime;
 

@@ -161,7 +161,7 @@ pub struct SetupComplete {
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ConflictCopyList {
     pub schema: u32,
-    pub kept: Vec<fsrepl::node::api::ConflictCopyInfo>,
+    pub kept: Vec<fsrepl::engine::control::api::ConflictCopyInfo>,
 }
 
 /// The current replication lag.
@@ -171,7 +171,7 @@ pub struct LagResponse {
     /// Whether the module uses `ack = "fsync"` or `"async"`. The other modes have no lag.
     pub ahead: bool,
     /// The lag. It is null unless an in-sync primary responds.
-    pub lag: Option<fsrepl::node::api::Lag>,
+    pub lag: Option<fsrepl::engine::control::api::Lag>,
 }
 
 /// A parameter that names a client of a farm.

@@ -2,7 +2,7 @@
 //! responses.
 //!
 //! All requests are declared here and dispatched in `daemon/operator/mod.rs`. Requests to engines
-//! are in `fsrepl::node::api`.
+//! are in `fsrepl::engine::control::api`.
 //!
 //! Changes must only add fields. A field that an older version omits takes its default value.
 
@@ -10,12 +10,12 @@ pub mod console;
 pub mod setup;
 pub mod status;
 
-use crate::config::check::ConfigFinding;
-use crate::config::push::FileImage;
-use crate::failover::Accept;
 use crate::module::events::Entry;
-use fsrepl::node::api as engine;
-pub use fsrepl::node::api::SCHEMA;
+use cluster_config::check::ConfigFinding;
+use cluster_config::push::FileImage;
+use cluster_core::failover::Accept;
+use fsrepl::engine::control::api as engine;
+pub use fsrepl::engine::control::api::SCHEMA;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -105,7 +105,7 @@ pub enum Request {
     ConfigUnpack {
         files: Vec<FileImage>,
     },
-    /// Returns the local [`crate::config::compare::NodeFacts`].
+    /// Returns the local [`cluster_config::compare::NodeFacts`].
     ConfigFactsHere {},
     /// Reloads the configuration. Returns [`ConfigChanges`].
     Reload {},
@@ -530,7 +530,7 @@ mod tests {
             (&json!("promote"), &json!("pg"), &json!("first"))
         );
         let line = json!({ "schema": 1, "verb": "engine", "args": { "module": "pg", "node": null, "directory": null, "verb": "sync", "args": null } });
-        let Request::Engine(to) = fsrepl::node::control::parse_request(line).unwrap() else {
+        let Request::Engine(to) = fsrepl::engine::control::parse_request(line).unwrap() else {
             panic!("expected an engine request")
         };
         assert_eq!(
@@ -538,11 +538,11 @@ mod tests {
             ("pg", engine::Request::Sync {})
         );
         assert_eq!(
-            fsrepl::node::control::parse_request::<Request>(json!({ "verb": "ping" })).unwrap(),
+            fsrepl::engine::control::parse_request::<Request>(json!({ "verb": "ping" })).unwrap(),
             Request::Ping {}
         );
         let unknown =
-            fsrepl::node::control::parse_request::<Request>(json!({ "verb": "fly", "args": {} }))
+            fsrepl::engine::control::parse_request::<Request>(json!({ "verb": "fly", "args": {} }))
                 .unwrap_err();
         assert!(unknown.to_string().contains("fly"), "{unknown}");
     }

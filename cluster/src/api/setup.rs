@@ -1,7 +1,7 @@
 //! The request and response types of the console's setup wizard.
 
-use crate::config::check::Severity;
-use crate::templates::{Template, Values};
+use cluster_config::check::Severity;
+use cluster_config::templates::{Template, Values};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -105,7 +105,7 @@ pub struct ModuleCheckResult {
     /// exchanged only between daemons.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
-    pub facts: Option<crate::config::compare::NodeFacts>,
+    pub facts: Option<cluster_config::compare::NodeFacts>,
 }
 
 /// A systemd unit on a node.

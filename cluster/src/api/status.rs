@@ -3,9 +3,9 @@
 //! Unknown keys are ignored and missing keys take their default values, because the daemon may be
 //! of a different version.
 
-use crate::failover::{LastFailure, Readiness};
+use cluster_core::failover::{LastFailure, Readiness};
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
-use fsrepl::node::api::{ConflictCopyInfo, Directory, Lag, Resync};
+use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
@@ -227,7 +227,7 @@ pub struct ModuleState {
     pub session: Option<bool>,
     /// The transport of the replication stream on this node, while its engine is connected.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub transport: Option<fsrepl::transport::TransportStatus>,
+    pub transport: Option<fsrepl_net::transport::TransportStatus>,
     /// With `ack = "fsync"` or `"async"`, the lag while replication is congested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub congestion: Option<Lag>,

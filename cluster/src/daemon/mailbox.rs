@@ -1,21 +1,22 @@
 //! The messages that a module's thread receives, and the status that it publishes. This module
 //! contains only types, so any part of the daemon may depend on it.
 
-pub use crate::controller::Refusal;
+pub use cluster_core::controller::Refusal;
 
 use crate::api::status::{CanFailOver, CheckStatus, ModuleState};
+use crate::arbiter;
 use crate::engine::ProcessEvent;
-use crate::failover::{AdvertisedState, Command, Readiness};
-use crate::heartbeat::Presence;
 use crate::module::application::AppEvent;
 use crate::module::checks::{self, CheckEvent, Checks, DriftValues};
-use crate::quorum::lease::{self, LeaseMessage};
-use crate::quorum::{ConsentRequest, ConsentResponse, witness};
-use crate::replica::Generation;
-use crate::{NodeId, arbiter};
+use cluster_core::NodeId;
+use cluster_core::failover::{AdvertisedState, Command, Readiness};
+use cluster_core::heartbeat::Presence;
+use cluster_core::quorum::lease::{self, LeaseMessage};
+use cluster_core::quorum::{ConsentRequest, ConsentResponse, witness};
+use cluster_core::replica::Generation;
 use crossbeam::channel::Sender;
-use fsrepl::node::api::{ConflictCopyInfo, Directory, RestoreResponse, Resync};
-use fsrepl::report::Failure;
+use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, RestoreResponse, Resync};
+use fsrepl_types::report::Failure;
 use serde::{Deserialize, Serialize};
 use std::ops::{Deref, DerefMut};
 use std::time::{Instant, SystemTime};
@@ -92,7 +93,7 @@ pub enum ModuleMessage {
     Guard(bool),
     /// Files in the module's configuration directory, such as scripts, have changed, but no setting
     /// has. Only the directory's digest differs.
-    ConfigFilesChanged(std::sync::Arc<crate::config::Module>),
+    ConfigFilesChanged(std::sync::Arc<cluster_config::Module>),
     /// A farm heartbeat from the given node.
     FarmHeartbeat(NodeId, Vec<u8>),
     /// Drain (true) or undrain (false) this server of a farm.

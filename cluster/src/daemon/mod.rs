@@ -33,17 +33,17 @@ pub mod status_store;
 pub use mailbox::{ModuleSnapshot, PeerStatus};
 pub use node::{ModuleHandle, Node};
 
-use crate::NodeId;
 use crate::arbiter::{QuorumClient, QuorumHandle};
-use crate::config::{self, Cluster, Problem};
 use crate::engine::EnginePaths;
+use crate::health::notify::Notifier;
 use crate::module::output::OutputLine;
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
-use crate::notify::Notifier;
+use cluster_config::{Cluster, Problem};
+use cluster_core::NodeId;
 use crossbeam::channel::bounded;
-use fsrepl::node::control::ControlServer;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::control::ControlServer;
+use fsrepl_types::report::{Failure, FailureKind};
 use outbox::{NodeInfo, Outboxes};
 use quorum_poller::QuorumPoller;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -154,7 +154,7 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
 }
 
 fn load_config(directory: &Path) -> Result<Cluster, Failure> {
-    config::load_cluster(directory).map_err(|problems| {
+    cluster_config::load_cluster(directory).map_err(|problems| {
         let hint = "correct the configuration; `understudy config check` lists all problems";
         Failure::new(
             FailureKind::Usage,
@@ -184,7 +184,7 @@ fn find_local_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Fail
             )
         });
     }
-    let local_nodes = config::check::find_local_nodes(cluster);
+    let local_nodes = cluster_config::check::find_local_nodes(cluster);
     match local_nodes.as_slice() {
         [only] => Ok(only.id),
         [] => Err(usage(
@@ -210,7 +210,10 @@ fn build_node(
         run: options.run.clone(),
     };
     let quorum = QuorumClient::from_config(
-        cluster.quorum.as_ref().unwrap_or(&config::Quorum::Disabled),
+        cluster
+            .quorum
+            .as_ref()
+            .unwrap_or(&cluster_config::Quorum::Disabled),
         &cluster.name,
         &options.state,
     )
@@ -265,7 +268,7 @@ fn build_node(
     notify
         .configure_channels(&cluster.notify)
         .map_err(build_startup_failure)?;
-    let boot = fsrepl::node::offline::current_boot_id();
+    let boot = fsrepl::engine::offline::current_boot_id();
     let node = Node::new(
         (cluster, digest),
         options.config.clone(),
@@ -298,7 +301,7 @@ fn build_rpc_clients(
         NodeIdentity::for_cluster_node(&cluster.name, local_id, cluster.node_name(local_id))
             .with_server_serial(serials.get(local_id));
     let others = cluster.nodes.iter().filter(|node| node.id != local_id);
-    let client = |node: &config::NodeConfig| {
+    let client = |node: &cluster_config::NodeConfig| {
         let addresses = node
             .networks
             .iter()
@@ -323,7 +326,9 @@ fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
     let (handler_node, run_dir) = (node.clone(), node.paths.run.clone());
     let replication = Arc::new(move |module: &str, stream| {
         // Dropping the stream refuses the connection, and the primary retries.
-        if let Err(cause) = fsrepl::node::handoff::send_connection(&run_dir, module, &stream) {
+        if let Err(cause) =
+            fsrepl::engine::control::handoff::send_connection(&run_dir, module, &stream)
+        {
             tracing::debug!(
                 module,
                 %cause,

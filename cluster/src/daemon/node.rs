@@ -7,17 +7,17 @@ use super::replaced::ReplacedNotice;
 use super::status_store::StatusStore;
 use crate::api::status::{FarmOnNode, Warning};
 use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient, QuorumHandle};
-use crate::config::{self, Cluster, Module, ModuleKind, Network};
 use crate::engine::EnginePaths;
-use crate::failover::AdvertisedState;
-use crate::heartbeat::Presence;
+use crate::health::notify::Notifier;
 use crate::login::ConsoleAccess;
 use crate::module::events::{EventKind, LogEvent};
 use crate::net::heartbeats::HeartbeatService;
 use crate::net::{Client, NodeIdentity, Serials, SharedKeys};
-use crate::notify::Notifier;
 use crate::witness::WitnessClient;
-use crate::{Moment, NodeId};
+use cluster_config::{Cluster, Module, ModuleKind, Network};
+use cluster_core::failover::AdvertisedState;
+use cluster_core::heartbeat::Presence;
+use cluster_core::{Moment, NodeId};
 use crossbeam::channel::Sender;
 use parking_lot::{Condvar, Mutex, RwLock};
 use rustix::fs::statvfs;
@@ -205,11 +205,11 @@ impl Node {
     }
 
     /// Returns the configured quorum.
-    pub fn quorum(&self) -> config::Quorum {
+    pub fn quorum(&self) -> cluster_config::Quorum {
         self.cluster
             .quorum
             .clone()
-            .unwrap_or(config::Quorum::Disabled)
+            .unwrap_or(cluster_config::Quorum::Disabled)
     }
 
     /// Returns the witness client if the quorum is a witness or etcd.
@@ -244,7 +244,7 @@ impl Node {
 
     /// Returns the arbiter for promoting this node in `module`. It retries without a timeout.
     pub fn build_promotion_arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
-        let profile = crate::heartbeat::Profile {
+        let profile = cluster_core::heartbeat::Profile {
             suspend_timeout: Duration::from_secs(365 * 86_400),
             ..self.cluster.profile
         };

@@ -3,8 +3,8 @@
 
 use super::mailbox::PeerStatus;
 use super::status_store::StatusStore;
-use crate::NodeId;
 use crate::net::{Client, Message};
+use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;

@@ -3,12 +3,12 @@
 
 use super::mailbox::ModuleMessage;
 use super::node::Node;
-use crate::config::{self, Check, CheckKind, Module, ModuleKind};
-use crate::failover::{Event, OnFailure};
 use crate::module::application::{self, AppEvent, ApplicationSpec};
 use crate::module::checks::{self, CheckContext, CheckEvent};
 use crate::module::systemd::Systemd;
 use crate::module::{CallContext, Environment};
+use cluster_config::{Check, CheckKind, Module, ModuleKind};
+use cluster_core::failover::{Event, OnFailure};
 use crossbeam::channel::Sender;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -116,7 +116,7 @@ pub fn build_client_side_virtual_ip_checks(module: &Module) -> Vec<Check> {
     outside
         .map(|check| Check {
             name: format!("{} from here", check.name),
-            on_failure: config::FailurePolicy::Log,
+            on_failure: cluster_config::FailurePolicy::Log,
             ..check.clone()
         })
         .collect()
@@ -154,13 +154,15 @@ impl CheckEvent {
             CheckEvent::WaitCleared => return Some(Event::ChecksPassed),
         };
         match on_failure {
-            config::FailurePolicy::Restart => Some(Event::AppFailed(format!(
+            cluster_config::FailurePolicy::Restart => Some(Event::AppFailed(format!(
                 "the check `{name}` failed: {reason}"
             ))),
-            config::FailurePolicy::Failover => Some(Event::CheckFailed(name, OnFailure::Failover)),
-            config::FailurePolicy::Stop => Some(Event::CheckFailed(name, OnFailure::Stop)),
-            config::FailurePolicy::Wait => Some(Event::CheckFailed(name, OnFailure::Wait)),
-            config::FailurePolicy::Log => None,
+            cluster_config::FailurePolicy::Failover => {
+                Some(Event::CheckFailed(name, OnFailure::Failover))
+            }
+            cluster_config::FailurePolicy::Stop => Some(Event::CheckFailed(name, OnFailure::Stop)),
+            cluster_config::FailurePolicy::Wait => Some(Event::CheckFailed(name, OnFailure::Wait)),
+            cluster_config::FailurePolicy::Log => None,
         }
     }
 }
@@ -180,14 +182,14 @@ mod tests {
             .into_failover_event()
         };
         assert_eq!(
-            failed(config::FailurePolicy::Restart),
+            failed(cluster_config::FailurePolicy::Restart),
             Some(Event::AppFailed("the check `sql` failed: no answer".into()))
         );
         assert_eq!(
-            failed(config::FailurePolicy::Wait),
+            failed(cluster_config::FailurePolicy::Wait),
             Some(Event::CheckFailed("sql".into(), OnFailure::Wait))
         );
-        assert_eq!(failed(config::FailurePolicy::Log), None);
+        assert_eq!(failed(cluster_config::FailurePolicy::Log), None);
         assert_eq!(
             CheckEvent::WaitCleared.into_failover_event(),
             Some(Event::ChecksPassed)

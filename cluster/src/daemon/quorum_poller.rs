@@ -10,8 +10,8 @@
 
 use super::mailbox::{ModuleMessage, QuorumResponse};
 use crate::arbiter::QuorumHandle;
-use crate::heartbeat::Profile;
-use crate::quorum::witness::{MAX_SETS_PER_QUERY, Reply, WitnessRequest};
+use cluster_core::heartbeat::Profile;
+use cluster_core::quorum::witness::{MAX_SETS_PER_QUERY, Reply, WitnessRequest};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ fn query_quorum(
         }
         QuorumHandle::Tiebreaker(address) => {
             let responses = matches!(
-                crate::ping::ping(*address, profile.witness_poll_interval),
+                crate::net::ping::ping(*address, profile.witness_poll_interval),
                 Ok(true)
             );
             if responses {

@@ -4,10 +4,10 @@ use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::mirror::{self, Mirror};
 use super::node::{ModuleHandle, Node};
 use super::standalone;
-use crate::config::{self, Boot, Module, ModuleKind};
 use crate::engine::{Engine, EnginePaths};
-use crate::failover::{Command, Readiness};
 use crate::module::unit_guard::DropIns;
+use cluster_config::{Boot, Module, ModuleKind};
+use cluster_core::failover::{Command, Readiness};
 use crossbeam::channel::bounded;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use vip::manager::Event as AddressEvent;
 /// Returns the modules whose engine, started by an earlier daemon, is running as primary. Their
 /// virtual IPs must not be removed when this daemon starts.
 pub fn find_local_primary_modules(home: &EnginePaths) -> BTreeSet<String> {
-    let running = fsrepl::node::control::list_running_engines(&home.run);
+    let running = fsrepl::engine::control::list_running_engines(&home.run);
     running
         .into_iter()
         .filter(|name| Engine::is_running_as_primary(home, name))
@@ -43,10 +43,11 @@ pub fn create_module_digest_cache(
         {
             return digests.clone();
         }
-        let names = config::load::list_module_names(&config).unwrap_or_default();
+        let names = cluster_config::load::list_module_names(&config).unwrap_or_default();
         let digest = |name: String| {
             let digest =
-                config::load::compute_module_digest(&config.join("modules").join(&name)).ok()?;
+                cluster_config::load::compute_module_digest(&config.join("modules").join(&name))
+                    .ok()?;
             Some((name, digest))
         };
         let digests: BTreeMap<String, String> = names.into_iter().filter_map(digest).collect();
@@ -57,7 +58,7 @@ pub fn create_module_digest_cache(
 
 /// Loads and starts all modules of this node. A module that fails to load is logged and skipped.
 pub fn start_all_modules(node: &Arc<Node>) {
-    let names = match config::load::list_module_names(&node.config) {
+    let names = match cluster_config::load::list_module_names(&node.config) {
         Ok(names) => names,
         Err(problem) => return tracing::error!(%problem, "failed to list the modules"),
     };
@@ -67,7 +68,7 @@ pub fn start_all_modules(node: &Arc<Node>) {
     };
     let mut modules = Vec::new();
     for name in names {
-        match config::load_module(&node.config, &name, &node.cluster) {
+        match cluster_config::load_module(&node.config, &name, &node.cluster) {
             Ok(module) => modules.push(module),
             Err(problems) => not_loaded(&name, &format_config_problems(&problems)),
         }
@@ -199,7 +200,7 @@ fn send_peer_state(node: &Node, name: &str, module: &Module) {
 
 /// Applies a changed module configuration as far as possible. Returns one message per change.
 pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) -> Vec<String> {
-    let changes = config::reload::list_module_changes(&handle.module, &module);
+    let changes = cluster_config::reload::list_module_changes(&handle.module, &module);
     let name = module.name.clone();
     if changes.is_empty() {
         if module.digest == handle.module.digest {
@@ -272,7 +273,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
 }
 
 /// Joins all problems into one line.
-pub fn format_config_problems(problems: &[config::Problem]) -> String {
+pub fn format_config_problems(problems: &[cluster_config::Problem]) -> String {
     problems
         .iter()
         .map(ToString::to_string)
@@ -324,8 +325,9 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
             let Some(handle) = node.module(&held.module) else {
                 return;
             };
-            let fails = |address: &config::VirtualIp| {
-                address.address == held.ip && address.on_loss == config::AddressLossPolicy::Failover
+            let fails = |address: &cluster_config::VirtualIp| {
+                address.address == held.ip
+                    && address.on_loss == cluster_config::AddressLossPolicy::Failover
             };
             if handle.module.virtual_ips.iter().any(fails) {
                 let _ = handle

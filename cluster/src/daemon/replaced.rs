@@ -4,9 +4,9 @@
 //! and applies until the local configuration names this server again (`understudy node replace` on
 //! another node).
 
-use crate::NodeId;
-use crate::config::Cluster;
 use crate::net;
+use cluster_config::Cluster;
+use cluster_core::NodeId;
 use fsrepl::durable;
 use parking_lot::Mutex;
 use std::io;
@@ -90,7 +90,7 @@ mod tests {
             ),
         )
         .unwrap();
-        let mut cluster = crate::config::load_cluster(state.path()).unwrap();
+        let mut cluster = cluster_config::load_cluster(state.path()).unwrap();
         let me = NodeId(1);
         let load = |cluster: &Cluster| ReplacedNotice::load(state.path(), cluster, me).unwrap();
         let replaced = load(&cluster);

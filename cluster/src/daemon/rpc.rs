@@ -5,12 +5,12 @@ use super::mailbox::{ModuleMessage, PeerStatus};
 use super::node::{Node, PeerUpdate};
 use super::operator;
 use super::status_store::RemoteStatus;
-use crate::NodeId;
-use crate::heartbeat::{PeerChange, Presence};
 use crate::net::heartbeats::HeartbeatEvent;
 use crate::net::{self, Caller, Message};
+use cluster_core::NodeId;
+use cluster_core::heartbeat::{PeerChange, Presence};
 use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
-use fsrepl::node::control;
+use fsrepl::engine::control;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
 
 fn store_advertised_state(
     node: &Node,
-    from: crate::NodeId,
+    from: cluster_core::NodeId,
     version: String,
     config_digest: String,
     modules: &BTreeMap<String, String>,

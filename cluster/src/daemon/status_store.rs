@@ -2,14 +2,14 @@
 //! endpoint and the state advertised to peers.
 
 use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::NodeId;
 use crate::api::status::Service;
-use crate::config::Module;
-use crate::failover::{AdvertisedState, Command};
 use crate::module::events::{EventKind, EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
+use cluster_config::Module;
+use cluster_core::NodeId;
+use cluster_core::failover::{AdvertisedState, Command};
 use fsrepl::durable;
-use fsrepl::node::options::Ack;
+use fsrepl::engine::options::Ack;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,14 +1,14 @@
 //! Decides whether a primary engine may continue without its secondary. The engine makes the
 //! request itself, because the daemon may not be running.
 
-use crate::NodeId;
 use crate::arbiter::{self, ClusterArbiter, PeerLoss};
-use crate::replica::{Candidate, Replica};
+use cluster_core::NodeId;
+use cluster_core::replica::{Candidate, Replica};
 use fsrepl::arbiter::{Arbiter, ArbiterDecision};
 
-use fsrepl::node::identity::Identity;
-use fsrepl::node::offline::current_boot_id;
-use fsrepl::report::Cause;
+use fsrepl::engine::offline::current_boot_id;
+use fsrepl_types::identity::Identity;
+use fsrepl_types::report::Cause;
 
 use std::time::Duration;
 use uuid::Uuid;

@@ -2,9 +2,9 @@
 //! daemon exits, and that the next daemon reattaches to.
 //!
 //! - `spec` defines the file that the daemon writes for an engine, and `run` turns it into a call
-//!   of `fsrepl::node` in the engine's process.
+//!   of `fsrepl::engine` in the engine's process.
 //! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
-//!   engine's status (`fsrepl::node::api`) by long polling on the control socket.
+//!   engine's status (`fsrepl::engine::control::api`) by long polling on the control socket.
 //! - `arbitration` contains the requests that an engine makes without the daemon, to the peer and
 //!   the quorum.
 
@@ -22,8 +22,8 @@ pub use process::{
 pub use run::{PeerDialer, load_key_ring, run};
 pub use spec::{EngineSpec, GenerationSpec, RoleSpec, SCHEMA as SPEC_SCHEMA};
 
-use fsrepl::node::api::{RecordResponse, Request};
-use fsrepl::report::Failure;
+use fsrepl::engine::control::api::{RecordResponse, Request};
+use fsrepl_types::report::Failure;
 use serde::de::DeserializeOwned;
 use std::path::Path;
 use std::time::Duration;
@@ -37,14 +37,14 @@ pub fn call_engine<A: DeserializeOwned>(
     module: &str,
     request: &Request,
 ) -> Result<A, Failure> {
-    fsrepl::node::control::call_engine(run, module, request, REQUEST_TIMEOUT)
+    fsrepl::engine::control::call_engine(run, module, request, REQUEST_TIMEOUT)
 }
 
 /// Makes the engine record a change of its replica state. The change is durable when this returns.
 pub fn record_identity_change(
     run: &Path,
     module: &str,
-    change: &fsrepl::node::change::IdentityChange,
+    change: &fsrepl_types::identity::IdentityChange,
 ) -> Result<(), Failure> {
     call_engine::<RecordResponse>(
         run,

@@ -6,11 +6,11 @@
 //! or the disk was full), no conclusion is drawn about the engine's data.
 
 use super::spec::EngineSpec;
-use crate::config::{Fence, Quorum};
 use crate::module::process::ProcessStat;
-use fsrepl::node::api::{Confirmed, EngineView, Request};
-use fsrepl::node::control;
-use fsrepl::report::{Cause, Failure, FailureKind};
+use cluster_config::{Fence, Quorum};
+use fsrepl::engine::control;
+use fsrepl::engine::control::api::{Confirmed, EngineView, Request};
+use fsrepl_types::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -475,7 +475,7 @@ pub fn read_exit_reason_file(run: &Path, engine: &str, pid: u32) -> Option<Engin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fsrepl::report::FailureKind;
+    use fsrepl_types::report::FailureKind;
 
     /// Regression test: with a full run directory, the surviving node could not start its engine,
     /// so neither node served.

@@ -1,5 +1,5 @@
 //! The entry point of an engine process. It converts the specification into options for
-//! `fsrepl::node`, and connects to the peer's engine over any of several networks, through the port
+//! `fsrepl::engine`, and connects to the peer's engine over any of several networks, through the port
 //! that all modules share.
 
 use super::arbitration::EngineArbiter;
@@ -8,13 +8,13 @@ use super::spec::{EngineSpec, RoleSpec, SCHEMA};
 use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
 use crate::fencer::Fencer;
 use crate::net::{NodeIdentity, Serials};
-use fsrepl::node::options::{
+use fsrepl::engine::options::{
     Ack, ClusterOptions, Dial, EngineResult, Listen, MountOptions, Promotion, ReceiveOptions,
     RuntimeDirs,
 };
-use fsrepl::node::{primary, receive};
-use fsrepl::report::{Failure, FailureKind, Reporter};
-use fsrepl::wire::keys::{Auth, KeyError, KeyRing};
+use fsrepl::engine::{primary, secondary};
+use fsrepl_net::wire::keys::{Auth, KeyError, KeyRing};
+use fsrepl_types::report::{Failure, FailureKind, Reporter};
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -43,7 +43,7 @@ fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter)
             primary::run(build_primary_options(spec, keys, dirs, begin)?, report)
         }
         RoleSpec::Secondary { discard } => {
-            receive::run(build_secondary_options(spec, auth, dirs, *discard), report)
+            secondary::run(build_secondary_options(spec, auth, dirs, *discard), report)
         }
     }
 }

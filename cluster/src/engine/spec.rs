@@ -1,10 +1,10 @@
 //! The specification of an engine: one file with everything that it needs at startup. The engine
 //! does not read the configuration, so a half-edited configuration cannot prevent a failover.
 
-use crate::NodeId;
-use crate::config::{Fence, Quorum};
-use crate::heartbeat::Profile;
-use fsrepl::node::options::{Ack, DirectoryOptions};
+use cluster_config::{Fence, Quorum};
+use cluster_core::NodeId;
+use cluster_core::heartbeat::Profile;
+use fsrepl::engine::options::{Ack, DirectoryOptions};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ pub struct EngineSpec {
     /// If true, prevents CPU sleep states from adding latency to the write path.
     pub low_latency: bool,
     /// The preferred transport for the replication stream.
-    pub transport: fsrepl::transport::Transport,
+    pub transport: fsrepl_net::transport::Transport,
     pub idmap: bool,
     /// The resync rate limit, in bytes per second.
     pub resync_max_rate: Option<u64>,

@@ -6,6 +6,7 @@
 
 pub mod incidents;
 mod messages;
+pub mod notify;
 pub mod preview;
 pub mod snapshot;
 #[cfg(test)]
@@ -13,7 +14,7 @@ mod tests;
 
 use crate::api::status::{CanFailOver, ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus};
 pub use crate::api::status::{Finding, HealthSummary, Level};
-use crate::failover::FailedComponent;
+use cluster_core::failover::FailedComponent;
 use messages::Case;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -107,7 +108,9 @@ fn classify_running_mirror(
         "STOP" => Case::PeerStopped,
         _ if peer.reason_code == "directory_unavailable" => Case::PeerDirectoryUnavailable,
         _ if matches!(peer.reason_code.as_str(), "split" | "unrelated") => Case::PeerSplit,
-        _ if peer.reason_code == fsrepl::node::api::RESYNC_BLOCKED => Case::ResyncBlocked,
+        _ if peer.reason_code == fsrepl::engine::control::api::RESYNC_BLOCKED => {
+            Case::ResyncBlocked
+        }
         _ if peer.reason_code == "exhausted" => Case::FailedOnPeer,
         "SECOND" if failover.reason_code == "other_configuration" => Case::OtherConfiguration,
         _ if !peer.is_ready() && peer.trouble.is_some() => Case::PeerCannotReplicate,

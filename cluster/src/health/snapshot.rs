@@ -1,6 +1,6 @@
 //! Messages about the pre-resync snapshot and about data that was restored from it.
 
-use fsrepl::node::api::ConflictCopies;
+use fsrepl::engine::control::api::ConflictCopies;
 
 /// Labels a snapshot, or restored data, that dates from after a crash.
 pub const CRASH_CONSISTENT: &str =

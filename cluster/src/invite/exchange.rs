@@ -10,7 +10,7 @@
 use super::Code;
 use crate::net::secure::{SecureConnection, SecureError};
 use crate::net::{DeadlineStream, limits};
-use fsrepl::wire::{Auth, Channel, HandshakeError, Key, KeyRing};
+use fsrepl_net::wire::{Auth, Channel, HandshakeError, Key, KeyRing};
 use opaque_ke::errors::ProtocolError;
 use opaque_ke::ksf::Identity;
 use opaque_ke::rand::{self, CryptoRng, RngCore};

@@ -6,12 +6,12 @@ use super::{
     Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome,
     encode_message, host,
 };
-use crate::config::load::CLUSTER_FILE;
-use crate::config::push;
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{connect_replication, limits};
-use fsrepl::report::{Failure, FailureKind};
-use fsrepl::wire::KeyRing;
+use cluster_config::load::CLUSTER_FILE;
+use cluster_config::push;
+use fsrepl_net::wire::KeyRing;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -314,7 +314,7 @@ fn install_received_files(
 
 /// Installs a witness key. The file gets its final name only once it is complete and valid.
 fn install_witness_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<()> {
-    if !crate::config::is_valid_name(cluster) {
+    if !cluster_config::is_valid_name(cluster) {
         return Err(io::Error::new(
             ErrorKind::InvalidData,
             "the cluster name is invalid",

@@ -9,17 +9,17 @@ use super::{
     Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome,
     encode_message,
 };
-use crate::NodeId;
-use crate::config::load::CLUSTER_FILE;
-use crate::config::push::{self, FileImage, PushError};
-use crate::config::{self, Cluster, NodeConfig, Problem, Quorum};
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{Message, NodeIdentity, Serials, Server, SharedKeys, limits};
+use cluster_config::load::CLUSTER_FILE;
+use cluster_config::push::{self, FileImage, PushError};
+use cluster_config::{Cluster, NodeConfig, Problem, Quorum};
+use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use fsrepl::connection_limiter::PortSlots;
-use fsrepl::node::handoff;
-use fsrepl::report::{Failure, FailureKind};
-use fsrepl::wire::KeyRing;
+use fsrepl::engine::control::handoff;
+use fsrepl_net::connection_limiter::PortSlots;
+use fsrepl_net::wire::KeyRing;
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -154,7 +154,7 @@ fn identify_local_node<'a>(
     cluster: &'a Cluster,
     name: Option<&str>,
 ) -> Result<&'a NodeConfig, Failure> {
-    let detect = || match config::check::find_local_nodes(cluster).as_slice() {
+    let detect = || match cluster_config::check::find_local_nodes(cluster).as_slice() {
         [one] => Some(*one),
         _ => None,
     };
@@ -185,7 +185,7 @@ impl Host {
         node: Option<&str>,
         daemon: bool,
     ) -> Result<Host, Failure> {
-        let cluster = config::load_cluster(config).map_err(|problems| {
+        let cluster = cluster_config::load_cluster(config).map_err(|problems| {
             let hint = "create a cluster with `understudy init`, or correct its file";
             Failure::new(
                 FailureKind::Usage,
@@ -277,7 +277,7 @@ impl Host {
     /// Formats the address to which the guest must connect as the operator should type it, omitting
     /// the default port.
     pub fn display_address(&self) -> String {
-        if self.address.port() == config::Ports::default().control {
+        if self.address.port() == cluster_config::Ports::default().control {
             self.address.ip().to_string()
         } else {
             self.address.to_string()
@@ -566,7 +566,7 @@ fn build_join_refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -
 }
 
 fn load_cluster_or_refuse(dir: &Path) -> Result<Cluster, JoinRefusal> {
-    config::load_cluster(dir).map_err(|problems| {
+    cluster_config::load_cluster(dir).map_err(|problems| {
         build_join_refusal(
             Problem::summarize(&problems),
             "correct the configuration on the inviting node",
@@ -647,9 +647,9 @@ pub(super) fn admit_node(
             }
             let name = choose_node_name(&cluster, request)?;
             let like = &host.networks;
-            config::edit::add_node(dir, &name, &request.addresses, like).map_err(|cause| {
-                build_join_refusal(cause, "correct the configuration on the inviting node")
-            })?;
+            cluster_config::edit::add_node(dir, &name, &request.addresses, like).map_err(
+                |cause| build_join_refusal(cause, "correct the configuration on the inviting node"),
+            )?;
             name
         }
     };
@@ -749,7 +749,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
                 })?;
             }
             let listens = SocketAddr::new(*address, WITNESS_PORT);
-            config::edit::add_witness(dir, listens, WITNESS_KEY).map_err(|err| {
+            cluster_config::edit::add_witness(dir, listens, WITNESS_KEY).map_err(|err| {
                 build_join_refusal(err, "correct the configuration on the inviting node")
             })?;
             file

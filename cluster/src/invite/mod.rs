@@ -13,9 +13,9 @@ pub mod host;
 #[cfg(test)]
 mod tests;
 
-use crate::config::is_valid_name;
-use crate::config::push::FileImage;
 use crate::net::limits;
+use cluster_config::is_valid_name;
+use cluster_config::push::FileImage;
 use opaque_ke::rand::Rng;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -159,7 +159,7 @@ pub fn local_node_name(position: usize) -> String {
 /// `node2`, and so on.
 fn node_name_from_host(host: &str, position: usize) -> String {
     let short = host.split('.').next().unwrap_or_default();
-    let fits_suffix = short.len() + 4 <= crate::config::limits::MAX_NAME_LEN;
+    let fits_suffix = short.len() + 4 <= cluster_config::limits::MAX_NAME_LEN;
     if is_valid_name(short) && short != "localhost" && fits_suffix {
         short.to_owned()
     } else {
@@ -185,7 +185,7 @@ pub fn source_address_for(to: IpAddr) -> io::Result<IpAddr> {
 
 /// Parses the address of an inviting node. The port defaults to the control port.
 pub fn parse_inviting_node_address(text: &str) -> Result<SocketAddr, String> {
-    let port = crate::config::Ports::default().control;
+    let port = cluster_config::Ports::default().control;
     text.parse()
         .or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port)))
         .map_err(|_| "expected an IP address, such as 10.0.0.1".into())

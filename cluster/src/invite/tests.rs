@@ -4,11 +4,11 @@
 use super::guest::{self, JoinOptions, Joined};
 use super::host::{Host, InvitationEvent};
 use super::{Code, InvitedAs};
-use crate::config::edit::render_cluster_template;
-use crate::config::{Quorum, load_cluster};
-use crate::templates::{self, Values};
-use fsrepl::report::{Failure, FailureKind};
-use fsrepl::wire::KeyRing;
+use cluster_config::edit::render_cluster_template;
+use cluster_config::templates::{self, Values};
+use cluster_config::{Quorum, load_cluster};
+use fsrepl_net::wire::KeyRing;
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 use std::fs;

@@ -1,7 +1,7 @@
 //! The threads and processes that a daemon runs for one module.
 //!
 //! This code makes no decisions. It reports events to the failover state machine
-//! ([`crate::failover`]) and executes its actions.
+//! ([`cluster_core::failover`]) and executes its actions.
 //!
 //! - [`application`] starts, monitors, stops and kills the module's application.
 //! - [`checks`] runs the health checks.

@@ -9,7 +9,7 @@ use super::checks::{CheckContext, probe::run_probe};
 use super::process::{CommandSpec, summarize_output};
 use super::systemd::Systemd;
 use super::{CallContext, limits};
-use crate::config::{Application, Check, CheckKind, FailurePolicy, Launch};
+use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
 use std::ffi::OsString;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -6,7 +6,7 @@
 use super::limits;
 use super::process::CommandSpec;
 use super::systemd::Systemd;
-use fsrepl::node::mounts::FUSE_FS_TYPE;
+use fsrepl::engine::mount::mountinfo::FUSE_FS_TYPE;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};

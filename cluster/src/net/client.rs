@@ -11,9 +11,9 @@
 use super::message::Preface;
 use super::secure::{MessageKind, SecureConnection, SecureError};
 use super::{Message, NodeIdentity, Serials, SharedKeys, limits};
-use crate::NodeId;
+use cluster_core::NodeId;
 use crossbeam::channel::{RecvTimeoutError, bounded};
-use fsrepl::wire::{Channel, HandshakeError};
+use fsrepl_net::wire::{Channel, HandshakeError};
 use parking_lot::Mutex;
 use std::io;
 use std::net::{SocketAddr, TcpStream};

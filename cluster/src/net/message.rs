@@ -8,9 +8,9 @@
 //! consumed.
 
 use super::{DeadlineStream, limits};
-use crate::quorum::lease::LeaseMessage;
-use crate::quorum::{ConsentRequest, ConsentResponse};
-use crate::replica::Generation;
+use cluster_core::quorum::lease::LeaseMessage;
+use cluster_core::quorum::{ConsentRequest, ConsentResponse};
+use cluster_core::replica::Generation;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};

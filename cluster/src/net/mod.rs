@@ -8,6 +8,7 @@
 //! - [`server`], [`client`]: requests and responses, and [`connect_replication`] for the engines'
 //!   connections.
 //! - [`heartbeats`]: heartbeats and farm datagrams.
+//! - [`ping`]: ICMP echo requests.
 //!
 //! [`Serials`] tracks which server currently owns a node name. A permanently failed server is
 //! replaced by one with the same name and a higher serial number, so that the old one is rejected
@@ -18,6 +19,7 @@ pub mod client;
 pub mod heartbeats;
 pub mod limits;
 pub mod message;
+pub mod ping;
 pub mod secure;
 pub mod server;
 #[cfg(test)]
@@ -29,9 +31,9 @@ pub use server::{
     Acceptor, Caller, ConnectionSlot, Handler, NewConnection, ReplicationHandler, Server,
 };
 
-use crate::NodeId;
-use crate::config::Cluster;
-use fsrepl::wire::{Auth, KeyRing};
+use cluster_config::Cluster;
+use cluster_core::NodeId;
+use fsrepl_net::wire::{Auth, KeyRing};
 use parking_lot::RwLock;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};

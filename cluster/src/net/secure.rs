@@ -1,8 +1,8 @@
 //! Sends and receives complete messages over an authenticated connection. A message consists of one
-//! or more [`fsrepl::wire`] frames.
+//! or more [`fsrepl_net::wire`] frames.
 
 use super::{DeadlineStream, configure_stream, limits};
-use fsrepl::wire::{
+use fsrepl_net::wire::{
     Auth, Channel, FrameReader, HandshakeError, Header, Sealer, WireError, handshake,
 };
 use std::io::{self, Write};

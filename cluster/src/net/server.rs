@@ -7,9 +7,9 @@
 use super::message::{Preface, PrefaceError};
 use super::secure::{MessageKind, SecureConnection, SecureError};
 use super::{NodeIdentity, Serials, SharedKeys, limits};
-use crate::NodeId;
-use fsrepl::connection_limiter::{self, LogRateLimiter, PortSlots};
-use fsrepl::wire::{Channel, HandshakeError};
+use cluster_core::NodeId;
+use fsrepl_net::connection_limiter::{self, LogRateLimiter, PortSlots};
+use fsrepl_net::wire::{Channel, HandshakeError};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;

@@ -1,8 +1,8 @@
 use super::secure::{MessageKind, SecureConnection};
 use super::*;
-use crate::NodeId;
+use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, unbounded};
-use fsrepl::wire::{self, Channel, Key};
+use fsrepl_net::wire::{self, Channel, Key};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -13,10 +13,9 @@
 //! higher value than etcd holds begins a new incarnation, in which nothing is granted until an
 //! in-sync pair has registered.
 
-use crate::config;
 use crate::net::CallError;
-use crate::quorum::witness::{Record, Reply, Witness, WitnessRequest};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use cluster_core::quorum::witness::{Record, Reply, Witness, WitnessRequest};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -55,7 +54,7 @@ const KEYS_PER_TXN: usize = 100;
 /// The connection settings for etcd, and the cluster whose records it holds.
 #[derive(Clone, Debug)]
 pub struct EtcdSettings {
-    etcd: config::Etcd,
+    etcd: cluster_config::Etcd,
     cluster: String,
     counter_path: PathBuf,
 }
@@ -63,7 +62,7 @@ pub struct EtcdSettings {
 impl EtcdSettings {
     /// Creates the settings for the named cluster. `state` is the node's persistent state
     /// directory.
-    pub fn new(etcd: config::Etcd, cluster: &str, state: &Path) -> EtcdSettings {
+    pub fn new(etcd: cluster_config::Etcd, cluster: &str, state: &Path) -> EtcdSettings {
         EtcdSettings {
             etcd,
             cluster: cluster.to_owned(),
@@ -368,7 +367,7 @@ const MAX_ERROR_CHARS: usize = 200;
 
 /// A client for etcd's JSON gateway. It can be shared between threads.
 pub struct Gateway {
-    config: config::Etcd,
+    config: cluster_config::Etcd,
     /// The cached connection pool and authentication token. It is recreated after etcd rejects a
     /// request, so that renewed credential files take effect.
     session: Mutex<Option<Arc<EtcdSession>>>,
@@ -384,7 +383,7 @@ struct EtcdSession {
 
 impl Gateway {
     /// Creates the client. No file is read and no connection is made before the first request.
-    pub fn new(config: config::Etcd) -> Gateway {
+    pub fn new(config: cluster_config::Etcd) -> Gateway {
         Gateway {
             config,
             session: Mutex::default(),

@@ -1,5 +1,5 @@
 //! The witness server and its client. The server records the grants of many clusters, using
-//! [`crate::quorum::witness`] for the decisions, and responds only after the record is on disk. A
+//! [`cluster_core::quorum::witness`] for the decisions, and responds only after the record is on disk. A
 //! key authorises voting for its own cluster only. Alternatively, etcd stores the records
 //! (`etcd.rs`).
 //!
@@ -17,7 +17,7 @@ pub use server::WitnessServer;
 pub use server::WitnessedCluster;
 
 use crate::net::{CallError, ConnectionPool, PoolPurpose, SharedKeys};
-use crate::quorum::witness::{Reply, WitnessRequest};
+use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use etcd::EtcdStore;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ use uuid::Uuid;
 /// The protocol version. Increment it when an older program would misread the messages.
 const VERSION: u16 = 2;
 /// The maximum size of an encoded query in bytes. A claim (a request to continue degraded) names at
-/// most [`crate::quorum::witness::MAX_LINEAGE`] generations.
+/// most [`cluster_core::quorum::witness::MAX_LINEAGE`] generations.
 pub const MAX_QUERY_BYTES: usize = 16 * 1024;
 
 /// A request about one module.

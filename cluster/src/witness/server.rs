@@ -4,13 +4,13 @@
 use super::WitnessQuery;
 use crate::net::secure::{MessageKind, SecureConnection, SecureError};
 use crate::net::{Acceptor, NewConnection, limits};
-use crate::quorum::witness::{Reply, Witness, WitnessRequest};
 use crate::witness;
+use cluster_core::quorum::witness::{Reply, Witness, WitnessRequest};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
-use fsrepl::connection_limiter::LogRateLimiter;
 use fsrepl::durable;
-use fsrepl::report::{Failure, FailureKind};
-use fsrepl::wire::{Auth, Channel, KeyRing};
+use fsrepl_net::connection_limiter::LogRateLimiter;
+use fsrepl_net::wire::{Auth, Channel, KeyRing};
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::{Mutex, RwLock};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,11 @@
 use super::*;
-use crate::NodeId;
 use crate::net::{CallError, SharedKeys};
-use crate::quorum::witness::{MAX_LINEAGE, MAX_SETS_PER_QUERY, Record, Reply, WitnessRequest};
-use fsrepl::report::FailureKind;
-use fsrepl::wire::KeyRing;
+use cluster_core::NodeId;
+use cluster_core::quorum::witness::{
+    MAX_LINEAGE, MAX_SETS_PER_QUERY, Record, Reply, WitnessRequest,
+};
+use fsrepl_net::wire::KeyRing;
+use fsrepl_types::report::FailureKind;
 use proptest::prelude::*;
 use std::fs;
 use std::net::SocketAddr;
@@ -56,7 +58,7 @@ impl WitnessDirs {
         }
     }
 
-    fn try_start_witness(&self) -> Result<WitnessServer, fsrepl::report::Failure> {
+    fn try_start_witness(&self) -> Result<WitnessServer, fsrepl_types::report::Failure> {
         WitnessServer::start(
             "127.0.0.1:0".parse().unwrap(),
             &self.keys_dir(),

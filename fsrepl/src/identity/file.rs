@@ -1,8 +1,9 @@
 //! The identity file of one directory. `docs/formats.md` describes the format.
 
-use super::{Identity, META_DIR, boot_id, cache_marker, flags};
+use super::{META_DIR, boot_id, cache_marker, flags};
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};
-use crate::report::{Failure, FailureKind};
+use fsrepl_types::identity::Identity;
+use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -39,7 +40,7 @@ pub struct Record {
 /// directory has the newest copy, and whether one was rolled back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Placement {
-    /// The [`super::Member::id`] of the directory that holds this copy.
+    /// The [`fsrepl_types::identity::Member::id`] of the directory that holds this copy.
     pub directory: Uuid,
     /// Increases with every change of the identity.
     pub revision: u64,
@@ -48,7 +49,7 @@ pub(super) struct Placement {
 }
 
 impl Record {
-    /// Returns the [`super::Member::id`] of the directory that holds this copy.
+    /// Returns the [`fsrepl_types::identity::Member::id`] of the directory that holds this copy.
     pub(super) fn directory_id(&self) -> Uuid {
         (self.placement.as_ref()).map_or(self.identity.node, |placement| placement.directory)
     }
@@ -277,6 +278,7 @@ fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
 mod tests {
     use super::*;
     use crate::identity::*;
+    use fsrepl_types::identity::*;
 
     fn open_root(temp: &tempfile::TempDir) -> File {
         File::open(temp.path()).unwrap()

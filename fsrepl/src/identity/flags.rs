@@ -1,9 +1,9 @@
 //! Schema 1 of the identity file, which expresses the state as flags. It is only read.
 
-use super::{
+use fsrepl_types::identity::{
     Activity, Cache, ConflictCopy, Identity, LeaseHolder, Origin, ReplicaState, Role, Side,
 };
-use crate::report::DataState;
+use fsrepl_types::report::DataState;
 use serde::Deserialize;
 use uuid::Uuid;
 

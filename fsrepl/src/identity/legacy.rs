@@ -2,8 +2,10 @@
 //! own.
 
 use super::location::Location;
-use super::{Activity, Cache, ConflictScope, Identity, LeaseHolder, Member, MemberState, Role};
-use crate::report::DataState;
+use fsrepl_types::identity::{
+    Activity, Cache, ConflictScope, Identity, LeaseHolder, Member, MemberState, Role,
+};
+use fsrepl_types::report::DataState;
 
 /// Merges the identities of a module's directories into one, or returns `None` if there are none.
 /// With several identities, the first resync compares everything.

@@ -1,7 +1,7 @@
 //! One directory of a replica, with the copy of the identity that was read from it.
 
 use super::file::{self, Placement, Record};
-use crate::report::Failure;
+use fsrepl_types::report::Failure;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 

@@ -11,10 +11,11 @@
 
 use super::file::{self, Placement};
 use super::location::Location;
-use super::{Cache, Identity, Member, MemberState, cache_marker, legacy};
+use super::{cache_marker, legacy};
 use crate::limits::IDENTITY_UNSEEN_REVISIONS;
 use crate::parallel::map_in_parallel;
-use crate::report::{Failure, FailureKind};
+use fsrepl_types::identity::{Cache, Identity, IdentityChange, Member, MemberState};
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -150,6 +151,25 @@ impl IdentityStore {
         // Fail before writing anything if a directory is already known to be unavailable.
         (self.directories.iter()).try_for_each(|directory| directory.root().map(drop))?;
         self.write_all(identity).into_iter().collect()
+    }
+
+    /// Applies `change` to `identity` and stores the result. On failure, `identity` is unchanged.
+    ///
+    /// A change that makes the replica outdated needs only one working disk.
+    pub fn store_change(
+        &self,
+        identity: &mut Identity,
+        change: &IdentityChange,
+    ) -> Result<(), Failure> {
+        let mut next = identity.clone();
+        change.apply(&mut next);
+        if change.ends_session() {
+            self.store_on_any_disk(&next)?;
+        } else {
+            self.store(&next)?;
+        }
+        *identity = next;
+        Ok(())
     }
 
     /// Like [`IdentityStore::store`], but succeeds if at least one directory was written.

@@ -10,7 +10,7 @@ pub mod secondary;
 pub use mode::Ack;
 
 use crate::id::ObjectId;
-use crate::identity::Identity;
+use fsrepl_types::identity::Identity;
 use serde::{Deserialize, Serialize};
 
 use uuid::Uuid;

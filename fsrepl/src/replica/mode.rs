@@ -1,7 +1,7 @@
 //! The primary's replication state machine, as one transition table. It is pure: it maps an event
 //! to an action, which [`super::primary`] performs.
-use crate::transport::TcpSendStats;
-use crate::wire::WireError;
+use fsrepl_net::transport::TcpSendStats;
+use fsrepl_net::wire::WireError;
 use serde::{Deserialize, Serialize};
 
 /// The point at which a write is acknowledged to the application.

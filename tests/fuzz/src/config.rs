@@ -3,11 +3,11 @@
 use crate::Target;
 use crate::input::{join_records, split_records};
 use crate::sandbox::Scratch;
-use cli::import::{self, Import, ImportContext, Source, keepalived, safekit};
-use cli::unit::{self, Evidence, ServiceFacts, Unit};
-use cluster::config::push::{self, FileImage};
-use cluster::config::{self, Problem};
-use cluster::templates::{self, RenderedFile};
+use cluster_config::Problem;
+use cluster_config::import::unit::{self, Evidence, ServiceFacts, Unit};
+use cluster_config::import::{self, Import, ImportContext, Source, keepalived, safekit};
+use cluster_config::push::{self, FileImage};
+use cluster_config::templates::{self, RenderedFile};
 use std::fs;
 use std::path::{Component, Path};
 
@@ -59,7 +59,7 @@ fn assert_load_errors_are_valid<T>(result: Result<T, Vec<Problem>>, input: &[u8]
 fn fuzz_cluster_toml(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     scratch.write("cluster.toml", input);
-    assert_load_errors_are_valid(config::load_cluster(scratch.path()), input)
+    assert_load_errors_are_valid(cluster_config::load_cluster(scratch.path()), input)
 }
 
 fn build_cluster_seeds() -> Vec<Vec<u8>> {
@@ -87,12 +87,15 @@ fn fuzz_module_toml(input: &[u8]) -> bool {
     let (scratch, records) = (Scratch::new(), split_records(input));
     scratch.write("cluster.toml", CLUSTER);
     let scripts = String::from_utf8_lossy(records.get(1).unwrap_or(&&[][..]));
-    for name in scripts.lines().filter(|name| config::is_valid_name(name)) {
+    for name in scripts
+        .lines()
+        .filter(|name| cluster_config::is_valid_name(name))
+    {
         scratch.write(format!("modules/app/{name}"), "#!/bin/sh\n");
     }
     scratch.write("modules/app/module.toml", records[0]);
     let (_, mut modules) =
-        config::load_cluster_and_modules(scratch.path()).expect("cluster.toml is valid");
+        cluster_config::load_cluster_and_modules(scratch.path()).expect("cluster.toml is valid");
     assert_load_errors_are_valid(modules.remove(0).1, records[0])
 }
 
@@ -139,7 +142,7 @@ fn fuzz_config_push(input: &[u8]) -> bool {
     }
     let after = push::pack_config_dir(&dir).expect("pack the configuration");
     assert!(is_accepted || after == before);
-    config::load_cluster_and_modules(&dir).expect("the configuration is still valid");
+    cluster_config::load_cluster_and_modules(&dir).expect("the configuration is still valid");
     is_accepted
 }
 
@@ -200,7 +203,11 @@ fn fuzz_keepalived_import(input: &[u8]) -> bool {
 
 macro_rules! example {
     ($path:literal) => {
-        include_bytes!(concat!("../../../cli/src/import/examples/", $path)).to_vec()
+        include_bytes!(concat!(
+            "../../../cluster/config/src/import/examples/",
+            $path
+        ))
+        .to_vec()
     };
 }
 

@@ -12,16 +12,17 @@ use crate::sockets::{
 };
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::api::{self, console, setup};
+use cluster::daemon;
 use cluster::invite::{self, Code, exchange};
 use cluster::login::{self, AuthenticatedUser, Role, Users};
 use cluster::net::message::Preface;
 use cluster::net::secure::{MessageKind, SecureConnection};
 use cluster::net::{Message, NodeIdentity, SharedKeys};
-use cluster::quorum::witness::{Witness, WitnessRequest};
 use cluster::witness::{self, EtcdSettings, WitnessClient, WitnessQuery};
-use cluster::{NodeId, config, daemon};
-use fsrepl::node::api as engine;
-use fsrepl::wire::{self, Auth, Channel, Header};
+use cluster_core::NodeId;
+use cluster_core::quorum::witness::{Witness, WitnessRequest};
+use fsrepl::engine::control::api as engine;
+use fsrepl_net::wire::{self, Auth, Channel, Header};
 use serde_json::{Value, json};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -149,8 +150,8 @@ fn build_message_seeds() -> Vec<Vec<u8>> {
 /// a peer.
 fn fuzz_api_json(input: &[u8]) -> bool {
     if let Ok(request) = serde_json::from_slice::<Value>(input) {
-        let _ = fsrepl::node::control::parse_request::<api::Request>(request.clone());
-        let _ = fsrepl::node::control::parse_request::<engine::Request>(request);
+        let _ = fsrepl::engine::control::parse_request::<api::Request>(request.clone());
+        let _ = fsrepl::engine::control::parse_request::<engine::Request>(request);
     }
     check_json_round_trip::<api::Request>(input)
         | check_json_round_trip::<api::status::ClusterStatus>(input)
@@ -250,7 +251,7 @@ fn build_witness_seeds() -> Vec<Vec<u8>> {
 fn fuzz_etcd_responses(input: &[u8]) -> bool {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen on loopback");
     let address = listener.local_addr().expect("get the listening address");
-    let etcd = config::Etcd {
+    let etcd = cluster_config::Etcd {
         endpoints: vec![address],
         ca: None,
         identity: None,

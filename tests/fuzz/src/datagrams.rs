@@ -3,10 +3,10 @@
 
 use crate::Target;
 use crate::input::{ID, check_round_trip, fixed_key_ring, join_records, split_records};
-use cluster::NodeId;
-use cluster::heartbeat::{self, PeerMonitor, Profile};
 use cluster::net::heartbeats::{Packet, ReplayWindow};
-use fsrepl::wire::datagram::{DatagramOpener, DatagramSealer};
+use cluster_core::NodeId;
+use cluster_core::heartbeat::{self, PeerMonitor, Profile};
+use fsrepl_net::wire::datagram::{DatagramOpener, DatagramSealer};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -232,7 +232,7 @@ const TOKEN: [u8; 16] = [7; 16];
 fn fuzz_icmp_echo_replies(input: &[u8]) -> bool {
     let is_reply = [IpAddr::from([1; 4]), IpAddr::from([1; 16])]
         .into_iter()
-        .any(|address| cluster::ping::is_echo_reply(address, input, &TOKEN));
+        .any(|address| cluster::net::ping::is_echo_reply(address, input, &TOKEN));
     assert!(!is_reply || input.windows(TOKEN.len()).any(|bytes| bytes == TOKEN));
     is_reply
 }

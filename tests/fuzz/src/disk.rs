@@ -11,21 +11,22 @@ use crate::input::{
 use crate::sandbox::{Scratch, open_dir, run_in_chroot};
 use cluster::daemon::status_store::DesiredState;
 use cluster::engine::EngineSpec;
-use cluster::heartbeat::Profile;
 use cluster::login::Users;
 use cluster::module::application::StartRecord;
 use cluster::module::events::{self, EventLog, LogEvent};
-use cluster::quorum::witness::WitnessRequest;
 use cluster::witness::WitnessedCluster;
+use cluster_core::heartbeat::Profile;
+use cluster_core::quorum::witness::WitnessRequest;
 use fsrepl::activity_log::{ActivityLog, Limits};
 use fsrepl::conflict_copy::snapshot::{PreResyncSnapshot, UndoHeader};
 use fsrepl::id::ObjectId;
 
-use fsrepl::identity::{Identity, IdentityStore, Location, boot_id};
-use fsrepl::node::registry::Registry;
+use fsrepl::engine::records::registry::Registry;
+use fsrepl::identity::{IdentityStore, Location, boot_id};
 use fsrepl::objects::Objects;
-use fsrepl::wire::KeyRing;
 use fsrepl::{limits, op};
+use fsrepl_net::wire::KeyRing;
+use fsrepl_types::identity::Identity;
 use serde_json::json;
 use std::fs;
 use std::path::Path;
@@ -390,7 +391,8 @@ fn build_state_file_seeds() -> Vec<Vec<u8>> {
 /// Fuzzes the `mountinfo` parser. The kernel writes this file, but unprivileged users choose the
 /// names in it.
 fn fuzz_mount_table(input: &[u8]) -> bool {
-    let mounts = fsrepl::node::mounts::read_mountinfo(&Scratch::new().write("mountinfo", input));
+    let mounts =
+        fsrepl::engine::mount::mountinfo::read_mountinfo(&Scratch::new().write("mountinfo", input));
     let mounts = mounts.expect("malformed lines are skipped");
     assert!(mounts.len() <= input.split(|byte| *byte == b'\n').count());
     !mounts.is_empty()

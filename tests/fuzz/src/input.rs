@@ -1,6 +1,6 @@
 //! The structure of fuzz inputs, and checks that several targets share.
 
-use fsrepl::wire::{Header, Key, KeyRing, Sealer};
+use fsrepl_net::wire::{Header, Key, KeyRing, Sealer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -10,7 +10,7 @@ use crate::sockets::{
 use fsrepl::activity_log::DirtySet;
 use fsrepl::apply::Exclude;
 use fsrepl::id::ObjectId;
-use fsrepl::identity::Identity;
+use fsrepl_types::identity::Identity;
 
 use fsrepl::objects::Objects;
 use fsrepl::op::{self, Op, QueryRequest, QueryResult, kind};
@@ -19,9 +19,9 @@ use fsrepl::replica::secondary::{Session, SessionDirectory, SessionEnd, SessionO
 
 use fsrepl::replica::{Ack, Hello, Refusal, Welcome};
 use fsrepl::resync::digest;
-use fsrepl::transport::{self, Link, ReaderThread, Receiver, Transport};
-use fsrepl::wire::{self, Auth, Channel, FrameReader, Header, Opener, Recv, Sealer, WireError};
 use fsrepl::{limits, verify};
+use fsrepl_net::transport::{self, Link, ReaderThread, Receiver, Transport};
+use fsrepl_net::wire::{self, Auth, Channel, FrameReader, Header, Opener, Recv, Sealer, WireError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

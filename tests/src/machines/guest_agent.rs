@@ -192,7 +192,7 @@ impl Agent {
         command.env("UNDERSTUDY_TEST_HANDSHAKE", "30s");
         command
             .env("UNDERSTUDY_TEST_CHECKPOINT", "2s")
-            .env("RUST_LOG", "info,fsrepl::node::supervise=debug")
+            .env("RUST_LOG", "info,fsrepl::engine::primary::supervise=debug")
             .stdin(Stdio::null());
         let child = command
             .stdout(Stdio::piped())

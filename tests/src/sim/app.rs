@@ -4,8 +4,8 @@
 use super::host::AppState;
 use super::queue::SimEvent;
 use super::world::World;
-use cluster::controller::Input;
-use cluster::failover::Event;
+use cluster_core::controller::Input;
+use cluster_core::failover::Event;
 
 impl World {
     pub(super) fn start_app(&mut self, node: usize) {

@@ -7,20 +7,20 @@ use super::log::node_name;
 use super::queue::{Body, Packet, Proc, QUORUM_HOST, SimEvent};
 use super::quorum_host::MODULE;
 use super::world::World;
-use cluster::controller::{Controller, Effect, Input, Promotion, Stored};
-use cluster::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
-use cluster::heartbeat::{PeerChange, PeerMonitor, Presence};
-use cluster::quorum::witness::{Reply, WitnessRequest};
-use cluster::quorum::{
+use cluster_core::controller::{Controller, Effect, Input, Promotion, Stored};
+use cluster_core::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
+use cluster_core::heartbeat::{PeerChange, PeerMonitor, Presence};
+use cluster_core::quorum::witness::{Reply, WitnessRequest};
+use cluster_core::quorum::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, LeadDecision,
     LeadRequest, QuorumKind, lease,
 };
-use cluster::replica::Identity;
-use cluster::replica::{
+use cluster_core::replica::Identity;
+use cluster_core::replica::{
     Candidate, DataState as State, Generation, LeaseHolder, Relation, Replica, Role,
     compare_generation_histories,
 };
-use cluster::{Moment, NodeId};
+use cluster_core::{Moment, NodeId};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;

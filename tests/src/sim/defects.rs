@@ -1,8 +1,8 @@
 //! Deliberate defects. The checkers must detect each of them, which shows that the checks are
 //! effective.
 
-use cluster::failover::{Action, Guard, Phase, Row, Trigger, View, table};
-use cluster::heartbeat::Presence;
+use cluster_core::failover::{Action, Guard, Phase, Row, Trigger, View, table};
+use cluster_core::heartbeat::Presence;
 use std::sync::Arc;
 
 /// The defects that are enabled.

@@ -14,10 +14,10 @@ use super::host::{AppState, Ops};
 use super::log::node_name;
 use super::queue::{Body, Packet, Proc, SimEvent};
 use super::world::World;
-use cluster::Moment;
-use cluster::controller::{Cause, EngineReport, Input};
-use cluster::quorum::ArbitrationEvent;
-use cluster::replica::Identity;
+use cluster_core::Moment;
+use cluster_core::controller::{Cause, EngineReport, Input};
+use cluster_core::quorum::ArbitrationEvent;
+use cluster_core::replica::Identity;
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use super::net::BOTH;
 use super::plan::Fault;
 use super::queue::{Ms, Proc, SimEvent};
 use super::world::World;
-use cluster::failover::Command;
+use cluster_core::failover::Command;
 
 impl World {
     /// Schedules the faults of a simulation run, relative to the current time.

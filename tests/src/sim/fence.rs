@@ -4,8 +4,8 @@
 use super::log::node_name;
 use super::queue::{Ms, Proc, SimEvent};
 use super::world::World;
-use cluster::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
-use cluster::quorum::{ArbitrationEvent, LeadRequest};
+use cluster_core::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
+use cluster_core::quorum::{ArbitrationEvent, LeadRequest};
 use std::time::Duration;
 
 const DELAY: Duration = Duration::from_millis(300);

@@ -3,10 +3,10 @@
 use super::daemon::Daemon;
 use super::engine::Engine;
 use super::queue::Ms;
-use cluster::Moment;
-use cluster::quorum::fence::Attempt;
-use cluster::replica::Identity;
-use cluster::replica::Replica;
+use cluster_core::Moment;
+use cluster_core::quorum::fence::Attempt;
+use cluster_core::replica::Identity;
+use cluster_core::replica::Replica;
 use std::time::Duration;
 
 /// A set of operations, with one bit for each. A simulation run never has more operations than fit.

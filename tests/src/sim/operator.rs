@@ -6,8 +6,8 @@ use super::ledger::Rule;
 use super::log::node_name;
 use super::queue::{Ms, SimEvent};
 use super::world::World;
-use cluster::controller::Input;
-use cluster::failover::{Command, Event, Phase};
+use cluster_core::controller::Input;
+use cluster_core::failover::{Command, Event, Phase};
 
 /// The time after the last repair within which the cluster must be ready.
 pub(super) const RECOVERY_TIMEOUT: Ms = 12_000;

@@ -3,10 +3,10 @@
 
 use super::queue::{Ms, Proc};
 use crate::rng::Rng;
-use cluster::NodeId;
-use cluster::failover::{Accept, Command, OnFailure, Policy};
-use cluster::heartbeat::Profile;
-use cluster::quorum::QuorumKind;
+use cluster_core::NodeId;
+use cluster_core::failover::{Accept, Command, OnFailure, Policy};
+use cluster_core::heartbeat::Profile;
+use cluster_core::quorum::QuorumKind;
 use std::time::Duration;
 
 /// A fault or an operator command. Durations are in simulated milliseconds, and nodes are indexes.

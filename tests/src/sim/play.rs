@@ -7,7 +7,7 @@ use super::plan::{Config, FAULT_WINDOW, Fault, Plan, build_cluster_configs};
 use super::queue::{Ms, SimEvent};
 use super::world::{Failure, World};
 use crate::rng::Rng;
-use cluster::failover::{Accept, Command};
+use cluster_core::failover::{Accept, Command};
 
 /// The result of a simulation run.
 #[derive(Clone, Debug)]

@@ -1,12 +1,12 @@
 //! The event queue of the simulation. The order of events depends only on the seed.
 
 use super::engine::Frame;
-use cluster::controller::{Input, Session};
-use cluster::failover::{AdvertisedState, Command, OnFailure};
-use cluster::heartbeat::Heartbeat;
-use cluster::quorum::lease::LeaseMessage;
-use cluster::quorum::{ConsentRequest, ConsentResponse, witness};
-use cluster::replica::Generation;
+use cluster_core::controller::{Input, Session};
+use cluster_core::failover::{AdvertisedState, Command, OnFailure};
+use cluster_core::heartbeat::Heartbeat;
+use cluster_core::quorum::lease::LeaseMessage;
+use cluster_core::quorum::{ConsentRequest, ConsentResponse, witness};
+use cluster_core::replica::Generation;
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 use std::rc::Rc;
@@ -150,7 +150,7 @@ pub(super) enum SimEvent {
     AgentExits {
         node: usize,
         boot: u32,
-        started: cluster::Moment,
+        started: cluster_core::Moment,
         succeeds: bool,
     },
     QuorumHostUp,

@@ -2,7 +2,7 @@
 
 use super::queue::{Body, Ms, QUORUM_HOST, SimEvent};
 use super::world::World;
-use cluster::quorum::witness::{Witness, WitnessRequest};
+use cluster_core::quorum::witness::{Witness, WitnessRequest};
 use std::rc::Rc;
 use uuid::Uuid;
 

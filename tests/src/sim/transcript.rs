@@ -7,9 +7,9 @@ use super::plan::{Config, Fault};
 use super::play::start_in_sync_pair;
 use super::queue::Ms;
 use super::world::World;
-use cluster::NodeId;
-use cluster::failover::Command;
-use cluster::quorum::QuorumKind;
+use cluster_core::NodeId;
+use cluster_core::failover::Command;
+use cluster_core::quorum::QuorumKind;
 
 /// A scripted simulation run. At time 0, node1 is primary and in sync with node2.
 #[derive(Debug)]

@@ -10,9 +10,9 @@ use super::plan::{Config, Fault};
 use super::queue::{Ms, Proc, Queue, SimEvent};
 use super::quorum_host::QuorumHost;
 use crate::rng::Rng;
-use cluster::controller::Input;
-use cluster::failover::{Command, Event, Row};
-use cluster::quorum::witness::Witness;
+use cluster_core::controller::Input;
+use cluster_core::failover::{Command, Event, Row};
+use cluster_core::quorum::witness::Witness;
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -271,7 +271,7 @@ impl World {
         });
         let applied_ops = self.hosts[node].disk.data.applied;
         let peer = &self.hosts[1 - node];
-        let newer = peer.disk.replica.data == cluster::replica::DataState::Uptodate
+        let newer = peer.disk.replica.data == cluster_core::replica::DataState::Uptodate
             && peer.disk.started
             && !peer.disk.replica.rebooted;
         let alone = peer.daemon.is_none() || !newer || !self.net.is_connected();

@@ -74,3 +74,19 @@ fn spawn_unshare(unshare: &mut Command) -> io::Result<Child> {
         "failed to create namespaces: root is required",
     ))
 }
+
+/// Returns the directories of the crates that make up the product, relative to the repository
+/// `root`: the four top-level crates and those nested in them.
+pub fn list_product_crates(root: &std::path::Path) -> Vec<String> {
+    let mut crates = Vec::new();
+    for top in ["fsrepl", "cluster", "vip", "cli"] {
+        crates.push(top.to_owned());
+        for entry in std::fs::read_dir(root.join(top)).expect("list a crate's directory") {
+            let entry = entry.expect("read a directory entry");
+            if entry.path().join("Cargo.toml").exists() {
+                crates.push(format!("{top}/{}", entry.file_name().display()));
+            }
+        }
+    }
+    crates
+}

@@ -4,10 +4,11 @@
 //! Tests of whole clusters with etcd are in `host_gone.rs`, `witness_down.rs` and `paused.rs`.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
-use cluster::config;
-use cluster::quorum::witness::{Reply, WitnessRequest};
+
+use cluster::net::CallError;
 use cluster::witness::{EtcdSettings, WitnessClient};
-use cluster::{NodeId, net::CallError};
+use cluster_core::NodeId;
+use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -33,8 +34,8 @@ fn start_etcd(lab: &std::sync::Arc<tests::lab::Lab>, count: usize) -> (Host, Etc
     (host, etcd)
 }
 
-fn config_without_tls(count: usize) -> config::Etcd {
-    config::Etcd {
+fn config_without_tls(count: usize) -> cluster_config::Etcd {
+    cluster_config::Etcd {
         endpoints: client_endpoints(ADDRESS, count),
         ca: None,
         identity: None,
@@ -43,7 +44,7 @@ fn config_without_tls(count: usize) -> config::Etcd {
 }
 
 /// Creates a client for node `name`, with its own state directory.
-fn create_client(host: &Host, name: &str, etcd: config::Etcd) -> WitnessClient {
+fn create_client(host: &Host, name: &str, etcd: cluster_config::Etcd) -> WitnessClient {
     let state = host.dir.join(name);
     fs::create_dir_all(&state).expect("create a state directory");
     WitnessClient::with_etcd(EtcdSettings::new(etcd, "demo", &state))
@@ -296,7 +297,7 @@ fn tls_and_user_authentication_are_enforced() {
             etcd.run_etcdctl(&host, &command.split(' ').collect::<Vec<_>>());
         }
         let password = write("password", "word\n");
-        let full_config = config::Etcd {
+        let full_config = cluster_config::Etcd {
             ca: Some(certificate.clone()),
             identity: Some((certificate, key)),
             login: Some(("pair".into(), password.clone())),
@@ -308,19 +309,19 @@ fn tls_and_user_authentication_are_enforced() {
             &node,
             &build_new_generation_request(2, 2)
         )));
-        let refused = |etcd: config::Etcd| {
+        let refused = |etcd: cluster_config::Etcd| {
             create_client(&host, "2", etcd)
                 .send_request(SET, &WitnessRequest::Query, WORK_TIMEOUT)
                 .expect_err("access must be denied")
         };
         assert!(matches!(
-            refused(config::Etcd {
+            refused(cluster_config::Etcd {
                 login: None,
                 ..full_config.clone()
             }),
             CallError::Refused(_)
         ));
-        let anonymous = refused(config::Etcd {
+        let anonymous = refused(cluster_config::Etcd {
             identity: None,
             ..full_config.clone()
         });

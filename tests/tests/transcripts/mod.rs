@@ -4,8 +4,8 @@
 //! `UNDERSTUDY_BLESS=1 cargo test -p tests --test simulation transcripts` regenerates them. Review
 //! the diff afterwards.
 
-use cluster::failover::{Accept, Command};
-use cluster::quorum::QuorumKind;
+use cluster_core::failover::{Accept, Command};
+use cluster_core::quorum::QuorumKind;
 use std::path::Path;
 use tests::sim::{Fault, Ms, Proc, Transcript};
 

@@ -12,8 +12,8 @@ use cluster::api::{
     NodeFailure, Request,
 };
 use cluster::health::snapshot::build_promotion_warning;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
 use goal::{CommandKind, Goal, LogFollower, Progress};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -229,7 +229,7 @@ impl<'a> Invocation<'a> {
         let text = format!("{label}: {loss}");
         if global.json {
             output::print_json(
-                &json!({ "event": "loss", "accept": cluster::failover::Accept::from(accept), "text": text }),
+                &json!({ "event": "loss", "accept": cluster_core::failover::Accept::from(accept), "text": text }),
             );
         } else {
             output::print_line(&output::to_single_line(&text));

@@ -3,10 +3,10 @@
 use crate::args::VerifyArgs;
 use crate::engine::api::{VerifyPhase, VerifyStatus};
 use crate::render;
-use fsrepl::node::options::EngineResult;
+use fsrepl::engine::options::EngineResult;
 use fsrepl::op::PreserveFailure;
-use fsrepl::report::{Failure, FailureKind};
 use fsrepl::verify::Side;
+use fsrepl_types::report::{Failure, FailureKind};
 
 /// The module or stand-alone replica being verified, with the roles at the start of the command.
 pub struct Subject {

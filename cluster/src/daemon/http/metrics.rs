@@ -2,9 +2,9 @@
 
 use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleSnapshot;
-use crate::failover::Readiness;
-use crate::heartbeat::{LinkState, Presence};
-use fsrepl::node::api::{Resync, Status};
+use cluster_core::failover::Readiness;
+use cluster_core::heartbeat::{LinkState, Presence};
+use fsrepl::engine::control::api::{Resync, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;

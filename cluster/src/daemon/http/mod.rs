@@ -22,14 +22,14 @@ pub use tls::TlsEndpoint;
 use super::node::{ModuleHandle, Node};
 use super::operator;
 use crate::api::Request;
-use crate::config::ModuleKind;
-use crate::heartbeat::Presence;
 use axum_server::Server;
 use axum_server::accept::Accept;
 use axum_server::tls_rustls::RustlsAcceptor;
-use fsrepl::connection_limiter::{PortSlot, PortSlots};
-use fsrepl::node::api::Status;
+use cluster_config::ModuleKind;
+use cluster_core::heartbeat::Presence;
+use fsrepl::engine::control::api::Status;
 use fsrepl::panics::catch_panic;
+use fsrepl_net::connection_limiter::{PortSlot, PortSlots};
 use hyper_util::rt::TokioTimer;
 use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
 use routes::{Access, HttpShared, build_router};
@@ -293,7 +293,7 @@ async fn reload_tls_files_periodically(mut protected: TlsEndpoint) {
 }
 
 // Connection deadlines. Every connection is closed after a fixed time, however slowly the client
-// reads or writes. `fsrepl::connection_limiter` allocates the slots.
+// reads or writes. `fsrepl_net::connection_limiter` allocates the slots.
 
 /// Admits connections within the slot limits.
 #[derive(Clone)]
@@ -509,12 +509,12 @@ fn elapsed_since_rfc3339(since: &str) -> Option<Duration> {
 
 fn collect_address_metrics(handle: &ModuleHandle, held: &[AddressStatus]) -> Vec<AddressMetrics> {
     let module = &handle.module;
-    let is_held = |address: &crate::config::VirtualIp| {
+    let is_held = |address: &cluster_config::VirtualIp| {
         held.iter().any(|held| {
             held.module == module.name && held.ip == address.address && held.lost.is_none()
         })
     };
-    let to_metrics = |address: &crate::config::VirtualIp| AddressMetrics {
+    let to_metrics = |address: &cluster_config::VirtualIp| AddressMetrics {
         address: address.address.to_string(),
         held: is_held(address),
     };
@@ -536,7 +536,7 @@ fn collect_peer_metrics(node: &Node) -> Vec<PeerMetrics> {
         .nodes
         .iter()
         .filter(|member| member.id != node.local_id);
-    let peer = |member: &crate::config::NodeConfig| {
+    let peer = |member: &cluster_config::NodeConfig| {
         let links = heartbeats.link_states_to(member.id);
         let networks = links
             .iter()

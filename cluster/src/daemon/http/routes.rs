@@ -9,7 +9,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
-use fsrepl::connection_limiter::PortSlots;
+use fsrepl_net::connection_limiter::PortSlots;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;

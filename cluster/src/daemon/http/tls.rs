@@ -3,9 +3,9 @@
 //! restart.
 
 use super::limits;
-use crate::config::Tls;
 use axum_server::tls_rustls::RustlsConfig;
-use fsrepl::report::{Failure, FailureKind};
+use cluster_config::Tls;
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
@@ -83,7 +83,7 @@ impl TlsEndpoint {
     ///
     /// # Errors
     /// One of the files is unusable. The error names it and includes a hint.
-    pub fn from_config(http: &crate::config::Http) -> Result<Option<TlsEndpoint>, Failure> {
+    pub fn from_config(http: &cluster_config::Http) -> Result<Option<TlsEndpoint>, Failure> {
         http.tls.as_ref().map(TlsEndpoint::load).transpose()
     }
 

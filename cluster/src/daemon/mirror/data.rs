@@ -6,23 +6,25 @@ use super::{
     AVAILABILITY_POLL_INTERVAL, FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL,
     Mirror,
 };
-use crate::config::Module;
-use crate::controller::{Session, Stored};
 use crate::daemon::status_store::StatusStore;
 use crate::engine::{self, Engine};
 use crate::module::process::{ProcessIdentity, signal_process};
-use crate::replica::{Generation, Replica};
+use cluster_config::Module;
+use cluster_core::controller::{Session, Stored};
+use cluster_core::replica::{Generation, Replica};
 use fsrepl::conflict_copy::snapshot::RollbackReport;
-use fsrepl::node::api::{ConflictCopyInfo, EngineView};
-use fsrepl::node::change::IdentityChange;
-use fsrepl::node::holders::{Holder, find_processes_using_device};
-use fsrepl::node::identity::{Identity, LeaseHolder, META_DIR};
-use fsrepl::node::mount_guard::ReadOnlyCover;
-use fsrepl::node::mounts::fuse_device_mounted_on;
-use fsrepl::node::offline::OfflineReplica;
-use fsrepl::node::options::DirectoryOptions;
-use fsrepl::node::{conflict_commands, mount};
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::control::api::{ConflictCopyInfo, EngineView};
+use fsrepl::engine::control::conflict_commands;
+use fsrepl::engine::mount;
+use fsrepl::engine::mount::guard::ReadOnlyCover;
+use fsrepl::engine::mount::holders::{Holder, find_processes_using_device};
+use fsrepl::engine::mount::mountinfo::fuse_device_mounted_on;
+use fsrepl::engine::offline::OfflineReplica;
+use fsrepl::engine::options::DirectoryOptions;
+use fsrepl::identity::META_DIR;
+use fsrepl_types::identity::IdentityChange;
+use fsrepl_types::identity::{Identity, LeaseHolder};
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::path::PathBuf;
@@ -59,7 +61,7 @@ impl LocalReplica {
             run: node.paths.run.clone(),
             module: module.name.clone(),
             boot: node.boot.clone(),
-            durable: module.ack == fsrepl::node::options::Ack::Disk,
+            durable: module.ack == fsrepl::engine::options::Ack::Disk,
             conflict_copies: Vec::new(),
             unavailable: None,
             next_poll: Instant::now(),
@@ -432,7 +434,7 @@ impl UnmountWorker {
             "a nested mount, a loop device or an export (there is no process to terminate)"
                 .to_owned()
         } else {
-            fsrepl::node::holders::describe_processes(users)
+            fsrepl::engine::mount::holders::describe_processes(users)
         };
         let text = format!(
             "a replicated directory is still in use by {description}; forcing the unmount, so \

@@ -7,20 +7,20 @@ use super::{
     WITNESS_OVERRIDE_TIMEOUT,
 };
 use crate::arbiter::PeerLoss;
-use crate::config::AddressLossPolicy;
-use crate::controller::{Effect, Input, Promotion, ScriptContext, Session};
 use crate::engine::{GenerationSpec, RoleSpec};
-use crate::failover::{Event, Phase};
-use crate::heartbeat::Presence;
 use crate::module::CallContext;
 use crate::module::application::ApplicationRunner;
 use crate::net::Message;
-use crate::quorum::lease::LeaseMessage;
-use crate::quorum::witness::{Reply, WitnessRequest};
-use crate::replica::{Candidate, Generation};
-use fsrepl::node::api;
-use fsrepl::node::change::IdentityChange;
-use fsrepl::report::FailureKind;
+use cluster_config::AddressLossPolicy;
+use cluster_core::controller::{Effect, Input, Promotion, ScriptContext, Session};
+use cluster_core::failover::{Event, Phase};
+use cluster_core::heartbeat::Presence;
+use cluster_core::quorum::lease::LeaseMessage;
+use cluster_core::quorum::witness::{Reply, WitnessRequest};
+use cluster_core::replica::{Candidate, Generation};
+use fsrepl::engine::control::api;
+use fsrepl_types::identity::IdentityChange;
+use fsrepl_types::report::FailureKind;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -580,7 +580,7 @@ impl Mirror {
 }
 
 /// Converts a configured virtual IP for the address manager.
-pub fn to_address_manager_config(address: &crate::config::VirtualIp) -> DesiredAddress {
+pub fn to_address_manager_config(address: &cluster_config::VirtualIp) -> DesiredAddress {
     DesiredAddress {
         ip: address.address,
         prefix: address.prefix,

@@ -2,13 +2,13 @@
 
 use super::super::mailbox::ModuleMessage;
 use super::{APP_KILL_TIMEOUT, Mirror};
-use crate::controller::{EngineReport, Input};
 use crate::daemon::node::runs_different_binary;
 use crate::engine::{Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
-use crate::failover::Event;
 use crate::module::systemd::Systemd;
-use fsrepl::node::api::{EngineView, Request};
-use fsrepl::report::{Cause, State};
+use cluster_core::controller::{EngineReport, Input};
+use cluster_core::failover::Event;
+use fsrepl::engine::control::api::{EngineView, Request};
+use fsrepl_types::report::{Cause, State};
 use std::time::{Duration, Instant};
 
 impl Mirror {

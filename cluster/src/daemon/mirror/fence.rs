@@ -1,8 +1,8 @@
 //! Fencing on behalf of one module, and its result in the module's status and log.
 
 use super::Mirror;
-use crate::failover::Event;
 use crate::fencer::{FenceStatus, run_fence_agent};
+use cluster_core::failover::Event;
 
 impl Mirror {
     /// Fences the peer before a promotion, if an agent is configured, and waits for the result.

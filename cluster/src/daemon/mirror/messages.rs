@@ -4,16 +4,16 @@
 use super::super::mailbox::{AddressOperation, ModuleMessage, Refusal};
 use super::Mirror;
 use crate::arbiter::ArbiterDecision;
-use crate::controller::Input;
 use crate::daemon::mirror;
-use crate::failover::{Command, Event, OnFailure, Phase, Step};
-use crate::heartbeat::Presence;
 use crate::module::application::AppEvent;
 use crate::module::checks::CheckEvent;
-use fsrepl::node::api::{Request, RestoreResponse, SCHEMA};
-use fsrepl::node::change::IdentityChange;
-use fsrepl::node::control;
-use fsrepl::report::{Failure, FailureKind};
+use cluster_core::controller::Input;
+use cluster_core::failover::{Command, Event, OnFailure, Phase, Step};
+use cluster_core::heartbeat::Presence;
+use fsrepl::engine::control;
+use fsrepl::engine::control::api::{Request, RestoreResponse, SCHEMA};
+use fsrepl_types::identity::IdentityChange;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::sync::atomic::Ordering::SeqCst;
 
 impl Mirror {

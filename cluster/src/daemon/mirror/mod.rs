@@ -26,24 +26,26 @@ use super::mailbox::ModuleMessage;
 use super::node::{Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
-use crate::NodeId;
 use crate::api::status::{CanFailOver, ModuleState, Service};
-use crate::config::Module;
-use crate::config::load::compute_module_digest;
-use crate::controller::{Controller, Input, LeaseState};
 use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
 use crate::engine::Engine;
-use crate::failover::{Event, FailedComponent, Machine, Phase, Policy, Readiness, State, Step};
 use crate::fencer::Fencer;
-use crate::heartbeat::Presence;
 use crate::module::application::ApplicationRunner;
 use crate::module::checks::{Checks, DriftCheck, DriftValues};
 use crate::net::heartbeats::HeartbeatService;
-use crate::quorum::ConsentResponse;
+use cluster_config::Module;
+use cluster_config::load::compute_module_digest;
+use cluster_core::NodeId;
+use cluster_core::controller::{Controller, Input, LeaseState};
+use cluster_core::failover::{
+    Event, FailedComponent, Machine, Phase, Policy, Readiness, State, Step,
+};
+use cluster_core::heartbeat::Presence;
+use cluster_core::quorum::ConsentResponse;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
-use fsrepl::node::api::{EngineView, RESYNC_BLOCKED};
-use fsrepl::node::options::Ack;
+use fsrepl::engine::control::api::{EngineView, RESYNC_BLOCKED};
+use fsrepl::engine::options::Ack;
 use parking_lot::Mutex;
 use scripted::ScriptedAddresses;
 use serde_json::json;
@@ -90,7 +92,7 @@ pub struct Mirror {
     fencer: Option<Arc<Fencer>>,
     /// The time of the last contact with the peer. Set while a promotion, or a primary with
     /// suspended I/O, may be waiting for the peer to be fenced.
-    fence_contact: Option<crate::Moment>,
+    fence_contact: Option<cluster_core::Moment>,
     /// The channel for the response to the peer's consent request.
     consent_reply: Option<Sender<Option<ConsentResponse>>>,
     configuration: ConfigComparison,
@@ -259,7 +261,7 @@ impl Mirror {
             return TICK;
         }
         match self.node.quorum().kind() {
-            crate::quorum::QuorumKind::None => IDLE_TICK.1,
+            cluster_core::quorum::QuorumKind::None => IDLE_TICK.1,
             _ => (self.node.cluster.profile.witness_poll_interval * 2)
                 .clamp(IDLE_TICK.0, IDLE_TICK.1),
         }

@@ -4,12 +4,12 @@
 //! Such a script may take many seconds, so it runs on a separate thread, and only the most recent
 //! request is executed.
 
-use crate::config::{AddressScript, Module, VirtualIp};
 use crate::daemon::mailbox::{AddressOperation, ModuleMessage};
 use crate::daemon::node::Node;
 use crate::daemon::parts;
 use crate::module::process::CommandSpec;
 use crate::module::{CallContext, Environment};
+use cluster_config::{AddressScript, Module, VirtualIp};
 use crossbeam::channel::Sender;
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
@@ -165,7 +165,7 @@ mod tests {
             address: "192.0.2.7".parse().unwrap(),
             prefix: 32,
             interface: None,
-            on_loss: crate::config::AddressLossPolicy::Restore,
+            on_loss: cluster_config::AddressLossPolicy::Restore,
             reset_connections: true,
             script: Some(AddressScript {
                 file: file.clone(),

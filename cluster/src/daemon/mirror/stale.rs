@@ -7,9 +7,9 @@
 use super::super::node::Node;
 use super::super::parts;
 use super::super::status_store::StatusStore;
-use crate::config::Module;
 use crate::module::stale::{Inspector, StaleError};
 use crate::module::unit_guard::{DropIns, uses_default_system_directories};
+use cluster_config::Module;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -4,20 +4,20 @@ use super::super::mailbox::{ModuleMessage, Refusal};
 use super::super::node::{ModuleHandle, Node};
 use super::super::status_store::DesiredState;
 use super::{build_refusal_failure, build_usage_failure, first_start};
-use crate::NodeId;
 use crate::api::{
     ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
     SCHEMA, ShutdownResponse,
 };
-use crate::config::ModuleKind;
 use crate::daemon::operator;
-use crate::failover::{Accept, Command};
 use crate::health::preview::{describe_last_outage, predict_command_steps};
 use crate::health::snapshot::build_promotion_warning;
+use cluster_config::ModuleKind;
+use cluster_core::NodeId;
+use cluster_core::failover::{Accept, Command};
 use crossbeam::channel::bounded;
-use fsrepl::node::api::RestoreResponse;
-use fsrepl::node::control;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::control;
+use fsrepl::engine::control::api::RestoreResponse;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,16 +14,17 @@ use crate::api::{
     ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
     NodeReplaceResult, Pong, PushOutcome, Request, SCHEMA, UnreachableNode,
 };
-use crate::config::compare::NodeFacts;
-use crate::config::push::FileImage;
-use crate::config::{self, Module};
 use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::ModuleHandle;
 use crate::daemon::{operator, registry};
-use crate::heartbeat::Presence;
-use crate::{NodeId, net};
+use crate::net;
+use cluster_config::Module;
+use cluster_config::compare::NodeFacts;
+use cluster_config::push::FileImage;
+use cluster_core::NodeId;
+use cluster_core::heartbeat::Presence;
 use crossbeam::channel::bounded;
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ fn build_config_failure(operation: &str, err: impl std::fmt::Display) -> Failure
 
 /// Returns the transferable files of this node's configuration.
 pub fn collect_config_files(node: &Node) -> Result<ConfigFiles, Failure> {
-    let files = config::push::pack_config_dir(&node.config)
+    let files = cluster_config::push::pack_config_dir(&node.config)
         .map_err(|err| build_config_failure("cannot read the configuration", err))?;
     Ok(ConfigFiles {
         schema: SCHEMA,
@@ -48,7 +49,7 @@ pub fn collect_config_files(node: &Node) -> Result<ConfigFiles, Failure> {
 
 /// Replaces this node's configuration and reloads it.
 pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
-    config::push::install_config(&node.config, files)
+    cluster_config::push::install_config(&node.config, files)
         .map_err(|err| build_config_failure("cannot install the configuration", err))?;
     reload_config(node)
 }
@@ -57,7 +58,7 @@ pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigCha
 fn other_nodes<'a>(
     node: &'a Node,
     only: Option<&'a str>,
-) -> impl Iterator<Item = &'a config::NodeConfig> {
+) -> impl Iterator<Item = &'a cluster_config::NodeConfig> {
     node.cluster.nodes.iter().filter(move |member| {
         member.id != node.local_id && only.is_none_or(|name| name == member.name)
     })
@@ -114,7 +115,7 @@ pub fn diff_config_with_nodes(
     only: Option<&str>,
 ) -> Result<ConfigDiffResponse, Failure> {
     let packed = collect_config_files(node)?.files;
-    let one = |member: &config::NodeConfig| {
+    let one = |member: &cluster_config::NodeConfig| {
         let diff = diff_config_with_node(node, member.id, &packed).map_or_else(
             |err| Diff::Unknown {
                 error: err.to_string(),
@@ -134,11 +135,11 @@ pub fn diff_config_with_nodes(
 
 fn diff_config_with_node(
     node: &Arc<Node>,
-    to: crate::NodeId,
+    to: cluster_core::NodeId,
     packed: &[FileImage],
 ) -> Result<String, Failure> {
     let theirs: ConfigFiles = operator::call_node(node, to, &Request::ConfigPack {})?;
-    Ok(config::push::diff_configs(packed, &theirs.files))
+    Ok(cluster_config::push::diff_configs(packed, &theirs.files))
 }
 
 /// Returns this node's configuration digests, version and accounts, for comparison with other
@@ -150,7 +151,7 @@ pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
         .values()
         .map(|handle| (*handle.module).clone())
         .collect();
-    let facts = config::compare::collect_node_properties_for_comparison(
+    let facts = cluster_config::compare::collect_node_properties_for_comparison(
         &node.cluster,
         &modules,
         node.name(),
@@ -171,7 +172,7 @@ pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigCompari
     let (mut findings, mut unreachable) = (Vec::new(), Vec::new());
     for member in other_nodes(node, None) {
         match operator::call_node::<NodeFacts>(node, member.id, &Request::ConfigFactsHere {}) {
-            Ok(theirs) => findings.extend(config::compare::list_differences_between_nodes(
+            Ok(theirs) => findings.extend(cluster_config::compare::list_differences_between_nodes(
                 &local, &theirs,
             )),
             Err(failure) => unreachable.push(UnreachableNode {
@@ -190,7 +191,7 @@ pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigCompari
 /// Reloads the configuration. New modules are started, and changes that need a restart are
 /// reported.
 pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
-    let invalid = |problems: Vec<config::Problem>| {
+    let invalid = |problems: Vec<cluster_config::Problem>| {
         let hint = "correct the configuration; nothing was changed";
         Failure::new(
             FailureKind::Usage,
@@ -199,13 +200,13 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             hint,
         )
     };
-    let cluster = config::load_cluster(&node.config).map_err(invalid)?;
+    let cluster = cluster_config::load_cluster(&node.config).map_err(invalid)?;
     let change = |file: &str, change: String| ConfigChange {
         file: file.to_owned(),
         change,
     };
     let mut changes: Vec<ConfigChange> =
-        config::reload::list_cluster_changes(&node.cluster, &cluster)
+        cluster_config::reload::list_cluster_changes(&node.cluster, &cluster)
             .iter()
             .map(|changed| change("cluster.toml", changed.to_string()))
             .collect();
@@ -219,13 +220,13 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             node.serials.raise_server_serial(member.id, member.serial);
         }
     }
-    let names =
-        config::load::list_module_names(&node.config).map_err(|problem| invalid(vec![problem]))?;
+    let names = cluster_config::load::list_module_names(&node.config)
+        .map_err(|problem| invalid(vec![problem]))?;
     let mut loaded = Vec::new();
     for name in &names {
         loaded.push((
             name.clone(),
-            config::load_module(&node.config, name, &node.cluster).map_err(invalid)?,
+            cluster_config::load_module(&node.config, name, &node.cluster).map_err(invalid)?,
         ));
     }
     for (name, module) in loaded {
@@ -380,12 +381,12 @@ fn refuse_if_node_reachable(node: &Node, target: NodeId, operation: &str) -> Res
 }
 
 fn have_common_mirror_module(node: &Node, one: NodeId, other: NodeId) -> bool {
-    let names = config::load::list_module_names(&node.config).unwrap_or_default();
+    let names = cluster_config::load::list_module_names(&node.config).unwrap_or_default();
     let modules = names
         .iter()
-        .filter_map(|name| config::load_module(&node.config, name, &node.cluster).ok());
+        .filter_map(|name| cluster_config::load_module(&node.config, name, &node.cluster).ok());
     modules
-        .filter(|module| module.kind == config::ModuleKind::Mirror)
+        .filter(|module| module.kind == cluster_config::ModuleKind::Mirror)
         .any(|module| [one, other].iter().all(|id| module.nodes.contains(id)))
 }
 
@@ -409,9 +410,9 @@ pub fn record_node_replacement(
     // Setting the serial number changes the digest of `cluster.toml`. Record the new digest as
     // applied only if the file had no other unapplied changes, so that such changes still show as a
     // difference.
-    let current =
-        config::load_cluster(&node.config).is_ok_and(|file| file.digest == *node.digest.read());
-    let cluster = config::edit::set_node_serial(&node.config, name, serial)
+    let current = cluster_config::load_cluster(&node.config)
+        .is_ok_and(|file| file.digest == *node.digest.read());
+    let cluster = cluster_config::edit::set_node_serial(&node.config, name, serial)
         .map_err(|err| failed(err.to_string()))?;
     if current {
         node.digest.write().clone_from(&cluster.digest);

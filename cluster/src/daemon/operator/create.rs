@@ -5,19 +5,20 @@ use super::super::node::Node;
 use super::{build_refusal_failure, build_usage_failure, config};
 use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use crate::api::{Diff, Request, SCHEMA};
-use crate::config::check::{Severity, check_module};
-use crate::config::compare::{
-    NodeFacts, collect_node_properties_for_comparison, list_differences_between_nodes,
-};
-use crate::config::create::{detect_template_values, validate_module_name, write_module};
-use crate::config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_as_if_installed};
-use crate::config::{Module, Problem};
 use crate::daemon::operator;
 use crate::module::process::CommandSpec;
 use crate::module::systemd::Systemd;
-use crate::templates::{self, Template, Values};
-use fsrepl::node::{control, holders::find_processes_using_dir};
-use fsrepl::report::Failure;
+use cluster_config::check::{Severity, check_module};
+use cluster_config::compare::{
+    NodeFacts, collect_node_properties_for_comparison, list_differences_between_nodes,
+};
+use cluster_config::create::{detect_template_values, validate_module_name, write_module};
+use cluster_config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_as_if_installed};
+use cluster_config::templates::{self, Template, Values};
+use cluster_config::{Module, Problem};
+use fsrepl::engine::control;
+use fsrepl::engine::mount::holders::find_processes_using_dir;
+use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
 use std::fs;
 use std::sync::Arc;

@@ -2,11 +2,11 @@
 
 use super::super::node::Node;
 use super::build_usage_failure;
-use crate::config::Module;
-use fsrepl::node::api::{AddressedRequest, Request, Status};
-use fsrepl::node::options::select_directories;
-use fsrepl::node::{conflict_commands, control};
-use fsrepl::report::{Failure, FailureKind};
+use cluster_config::Module;
+use fsrepl::engine::control::api::{AddressedRequest, Request, Status};
+use fsrepl::engine::control::{self, conflict_commands};
+use fsrepl::engine::options::select_directories;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::Value;
 use std::time::Duration;
 

@@ -7,13 +7,13 @@
 
 use super::super::node::{ModuleHandle, Node};
 use super::{build_refusal_failure, build_usage_failure};
-use crate::NodeId;
 use crate::api::{DataSummary, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning};
-use crate::config::ModuleKind;
 use crate::daemon::operator;
+use cluster_config::ModuleKind;
+use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
 use fsrepl::conflict_copy::NewestFiles;
-use fsrepl::report::Failure;
+use fsrepl_types::report::Failure;
 use std::cmp::Ordering;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -351,7 +351,7 @@ fn require_confirmation_for_suspicious_source(
 mod tests {
     use super::*;
     use crate::daemon::mailbox::format_rfc3339;
-    use fsrepl::report::FailureKind;
+    use fsrepl_types::report::FailureKind;
     use std::time::SystemTime;
 
     const DAY: u64 = 86_400;

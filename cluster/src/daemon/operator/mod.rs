@@ -10,12 +10,12 @@ pub mod status;
 pub(super) use engine::query_engine_status as engine_status;
 
 use super::node::{ModuleHandle, Node};
-use crate::NodeId;
 use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
 use crate::login::Users;
 use crate::net::Message;
-use fsrepl::node::api::Confirmed;
-use fsrepl::report::{Failure, FailureKind};
+use cluster_core::NodeId;
+use fsrepl::engine::control::api::Confirmed;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

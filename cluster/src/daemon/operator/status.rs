@@ -6,19 +6,20 @@
 use super::super::node::{ModuleHandle, Node};
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, TextFile, status as api};
-use crate::config::ModuleKind;
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::daemon::node;
-use crate::failover::Readiness;
 use crate::health::incidents::IncidentDebouncer;
+use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
-use crate::heartbeat::Presence;
-use crate::notify::Notification;
-use crate::{NodeId, health, support};
+use crate::{health, support};
+use cluster_config::ModuleKind;
+use cluster_core::NodeId;
+use cluster_core::failover::Readiness;
+use cluster_core::heartbeat::Presence;
 use fsrepl::conflict_copy::snapshot;
-use fsrepl::node::api::{ConflictCopies, ConflictCopyInfo, Lag, Request};
-use fsrepl::node::conflict_commands;
-use fsrepl::node::options::Ack;
+use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request};
+use fsrepl::engine::control::conflict_commands;
+use fsrepl::engine::options::Ack;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -428,7 +429,7 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
                 .is_some_and(addressed)
         })
     };
-    let one = |address: &crate::config::VirtualIp| Address {
+    let one = |address: &cluster_config::VirtualIp| Address {
         name: address.name.clone(),
         address: format!("{}/{}", address.address, address.prefix),
         interface: address.interface.clone(),

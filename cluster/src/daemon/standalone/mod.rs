@@ -9,13 +9,13 @@ use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statu
 use super::node::{LocalFarm, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
-use crate::NodeId;
 use crate::api::status;
-use crate::config::{FailurePolicy, Module};
-use crate::failover::{Command, Readiness};
 use crate::module::CallContext;
 use crate::module::application::{AppEvent, ApplicationRunner};
 use crate::module::checks::{CheckEvent, Checks};
+use cluster_config::{FailurePolicy, Module};
+use cluster_core::NodeId;
+use cluster_core::failover::{Command, Readiness};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::Mutex;
 use std::net::IpAddr;

@@ -12,9 +12,9 @@
 //! | Stopping | stopped | the planned state | repeated failures back off first |
 //! | Stopping | timeout | Stopping | stops with force, then kills |
 
-use crate::Moment;
-use crate::config::Application;
-use crate::failover::RestartBudget;
+use cluster_config::Application;
+use cluster_core::Moment;
+use cluster_core::failover::RestartBudget;
 use std::time::Duration;
 
 /// Timeout for each forced stop or kill.

@@ -6,7 +6,6 @@
 mod stop;
 
 use super::{ActorMessage, AppEvent, ApplicationSink, ApplicationSpec, StartRecord};
-use crate::config::Launch;
 use crate::module::output::{OutputReader, log_message};
 use crate::module::process::{
     CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, list_session_members,
@@ -14,6 +13,7 @@ use crate::module::process::{
 };
 use crate::module::systemd::UnitState;
 use crate::module::{CallContext, limits};
+use cluster_config::Launch;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use rustix::process::Signal;
 use std::ffi::OsString;

@@ -17,14 +17,14 @@ mod tests;
 use super::output::OutputSink;
 use super::systemd::Systemd;
 use super::{CallContext, Environment};
-use crate::config;
+
 use crate::module::limits;
 use crate::module::output::log_message;
 use crate::module::process::{
     ProcessIdentity, ProcessStat, list_session_members, signal_process, signal_session,
 };
 use crossbeam::channel::{Sender, bounded, unbounded};
-use fsrepl::node::holders::{HeldBy, Holder, find_processes_using_dir};
+use fsrepl::engine::mount::holders::{HeldBy, Holder, find_processes_using_dir};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -44,7 +44,7 @@ pub struct ApplicationSpec {
     pub module_dir: PathBuf,
     /// The application to run. With `None`, the module has only data and addresses, and starting
     /// and stopping complete immediately.
-    pub application: Option<config::Application>,
+    pub application: Option<cluster_config::Application>,
     /// The directory for the record of the started processes (`MODULE.app.json`) and for their
     /// output (`MODULE.out`). It must exist and must not survive a reboot.
     pub run: PathBuf,

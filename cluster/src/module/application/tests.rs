@@ -2,10 +2,10 @@
 //! ends.
 
 use super::*;
-use crate::config::Launch;
 use crate::module::CallContext;
 use crate::module::output::OutputLine;
 use crate::module::process::{ProcessIdentity, ProcessStat, list_session_members, signal_process};
+use cluster_config::Launch;
 use crossbeam::channel::Receiver;
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -86,14 +86,17 @@ impl Fixture {
                 variables: [("PORT".to_owned(), "5432".to_owned())].into(),
             },
             module_dir: self.path("module"),
-            application: self.launch.clone().map(|launch| config::Application {
-                launch,
-                probe: None,
-                start_timeout: TIMEOUT,
-                stop_timeout: TIMEOUT,
-                max_restarts: 3,
-                restart_window: TIMEOUT,
-            }),
+            application: self
+                .launch
+                .clone()
+                .map(|launch| cluster_config::Application {
+                    launch,
+                    probe: None,
+                    start_timeout: TIMEOUT,
+                    stop_timeout: TIMEOUT,
+                    max_restarts: 3,
+                    restart_window: TIMEOUT,
+                }),
             run: self.path("run"),
             systemd: self.systemd.clone(),
             spared: Arc::new(move || spared.lock().clone()),

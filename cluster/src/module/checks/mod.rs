@@ -20,7 +20,7 @@ mod tests;
 use super::process::{CommandSpec, RunOutput};
 use super::systemd::Systemd;
 use super::{CallContext, Environment, limits};
-use crate::config::{Check, FailurePolicy};
+use cluster_config::{Check, FailurePolicy};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded, unbounded};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -2,10 +2,10 @@
 //! its echo request until then.
 
 use super::CheckContext;
-use crate::config::CheckKind;
 use crate::module::limits;
 use crate::module::process::{RunOutput, all_processes, summarize_output};
-use crate::ping::{open_icmp_socket, send_echo};
+use crate::net::ping::{open_icmp_socket, send_echo};
+use cluster_config::CheckKind;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream};

@@ -3,10 +3,10 @@
 
 use super::probe::{ProbeResult, run_probe};
 use super::{CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
-use crate::Moment;
-use crate::config::{Check, CheckTiming, FailurePolicy};
 use crate::module::limits;
 use crate::module::process::summarize_output;
+use cluster_config::{Check, CheckTiming, FailurePolicy};
+use cluster_core::Moment;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::Mutex;
 use std::sync::Arc;

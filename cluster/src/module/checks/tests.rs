@@ -1,8 +1,8 @@
 //! Tests of the checks with real probes: scripts whose result is controlled by a file.
 
 use super::*;
-use crate::config::{CheckKind, CheckTiming};
 use crate::module::process::ProcessStat;
+use cluster_config::{CheckKind, CheckTiming};
 use crossbeam::channel::Receiver;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -5,10 +5,10 @@
 //! own heartbeats are ignored.
 
 use super::HeartbeatEvent;
-use crate::NodeId;
-use crate::config::Cluster;
-use crate::heartbeat::ServerSerials;
 use crate::net::Serials;
+use cluster_config::Cluster;
+use cluster_core::NodeId;
+use cluster_core::heartbeat::ServerSerials;
 use std::collections::BTreeMap;
 
 /// The size of the header that precedes the farm's payload.

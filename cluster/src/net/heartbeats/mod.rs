@@ -1,4 +1,4 @@
-//! The I/O side of heartbeats: sockets, a clock and a dedicated thread. [`crate::heartbeat`]
+//! The I/O side of heartbeats: sockets, a clock and a dedicated thread. [`cluster_core::heartbeat`]
 //! contains the decision logic.
 //!
 //! Farm datagrams use the same sockets, because they are small, tolerate loss, and depend on the
@@ -9,17 +9,19 @@ mod farm;
 mod tests;
 
 use super::{Serials, SharedKeys, limits};
-use crate::config::Cluster;
-use crate::heartbeat::{Heartbeat, LinkState, PeerChange, PeerMonitor, Presence, Profile, Stall};
-use crate::{Moment, NodeId};
+use cluster_config::Cluster;
+use cluster_core::heartbeat::{
+    Heartbeat, LinkState, PeerChange, PeerMonitor, Presence, Profile, Stall,
+};
+use cluster_core::{Moment, NodeId};
 use crossbeam::channel::{Sender, TrySendError};
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use farm::{Packet, ReplayWindow};
 use farm::{SenderKind, SerialTracker};
-use fsrepl::connection_limiter::LogRateLimiter;
 use fsrepl::durable;
-use fsrepl::wire::KeyRing;
-use fsrepl::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};
+use fsrepl_net::connection_limiter::LogRateLimiter;
+use fsrepl_net::wire::KeyRing;
+use fsrepl_net::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};
 use parking_lot::{Mutex, RwLock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::{BTreeMap, VecDeque};

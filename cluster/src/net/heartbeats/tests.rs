@@ -1,9 +1,9 @@
 use super::*;
-use crate::config::{Http, Network, NodeConfig, Notify, Ports};
-use crate::heartbeat::{Heartbeat, HeartbeatId, Profile};
+use cluster_config::{Http, Network, NodeConfig, Notify, Ports};
+use cluster_core::heartbeat::{Heartbeat, HeartbeatId, Profile};
 use crossbeam::channel::{Receiver, unbounded};
-use fsrepl::wire::datagram::DatagramOpener;
-use fsrepl::wire::{Key, KeyRing};
+use fsrepl_net::wire::datagram::DatagramOpener;
+use fsrepl_net::wire::{Key, KeyRing};
 use std::net::IpAddr;
 use std::time::Instant;
 

@@ -1,6 +1,7 @@
 use super::*;
-use crate::identity::{FILE, META_DIR, Side, boot_id};
-use crate::report::DataState;
+use crate::identity::{FILE, META_DIR, boot_id};
+use fsrepl_types::identity::Side;
+use fsrepl_types::report::DataState;
 use std::fs::{self, File};
 use std::path::Path;
 

@@ -8,8 +8,6 @@ use syn::punctuated::Punctuated;
 use syn::visit::{self, Visit};
 use syn::{Attribute, Expr, Fields, Ident, ItemEnum, ItemStruct, Lit, Meta, Token};
 
-const CRATES: [&str; 4] = ["fsrepl", "cluster", "vip", "cli"];
-
 /// The options of all `#[serde(...)]` attributes on an item. Flags have an empty value.
 struct SerdeOptions(BTreeMap<String, String>);
 
@@ -175,8 +173,8 @@ impl Visit<'_> for Inventory {
 impl Inventory {
     fn from_product_sources() -> Self {
         let mut inventory = Self::default();
-        for name in CRATES {
-            inventory.scan_sources(&repository_root().join(name).join("src"));
+        for directory in testbed::list_product_crates(&repository_root()) {
+            inventory.scan_sources(&repository_root().join(directory).join("src"));
         }
         inventory.serialised.sort();
         inventory

@@ -1,9 +1,10 @@
 //! Decodes the stored samples and checks that encoding them again gives the same bytes.
 
 use crate::{golden_path, read_golden};
-use fsrepl::identity::{Identity, IdentityStore, Location, META_DIR, ReplicaState};
-use fsrepl::node::api as engine;
+use fsrepl::engine::control::api as engine;
+use fsrepl::identity::{IdentityStore, Location, META_DIR};
 use fsrepl::{op, replica};
+use fsrepl_types::identity::{Identity, ReplicaState};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -63,7 +64,7 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "cluster-heartbeat",
-        reencode_compact_msgpack::<cluster::heartbeat::Heartbeat>,
+        reencode_compact_msgpack::<cluster_core::heartbeat::Heartbeat>,
     ),
     (
         "cluster-peer-status",
@@ -79,7 +80,7 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "witness-response",
-        reencode_named_msgpack::<cluster::quorum::witness::Reply>,
+        reencode_named_msgpack::<cluster_core::quorum::witness::Reply>,
     ),
     (
         "invitation-hello",
@@ -108,7 +109,7 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ("socket-engine-view", reencode_json::<engine::EngineView>),
     (
         "socket-engine-event",
-        reencode_json::<fsrepl::report::EngineNotice>,
+        reencode_json::<fsrepl_types::report::EngineNotice>,
     ),
     (
         "status-cluster",
@@ -120,9 +121,12 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ("status-verify", reencode_json::<engine::VerifyStatus>),
     (
         "status-estimate",
-        reencode_json::<fsrepl::node::estimate::Estimate>,
+        reencode_json::<fsrepl::engine::control::estimate::Estimate>,
     ),
-    ("disk-identity", reencode_json::<fsrepl::identity::Identity>),
+    (
+        "disk-identity",
+        reencode_json::<fsrepl_types::identity::Identity>,
+    ),
     (
         "disk-manifest",
         reencode_json::<fsrepl::conflict_copy::Manifest>,
@@ -133,11 +137,11 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "disk-registry",
-        reencode_json::<fsrepl::node::registry::ReplicaRecord>,
+        reencode_json::<fsrepl::engine::records::registry::ReplicaRecord>,
     ),
     (
         "disk-witness",
-        reencode_json::<cluster::quorum::witness::Witness>,
+        reencode_json::<cluster_core::quorum::witness::Witness>,
     ),
     (
         "disk-desired-state",
@@ -157,7 +161,7 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "disk-fence-attempt",
-        reencode_json::<cluster::quorum::fence::Attempt>,
+        reencode_json::<cluster_core::quorum::fence::Attempt>,
     ),
     ("disk-users", reencode_json::<cluster::login::Users>),
 ];

@@ -3,11 +3,11 @@
 use super::{EngineRole, Frame, World};
 use crate::sim::log::node_name;
 use crate::sim::queue::Body;
-use cluster::Moment;
-use cluster::controller::{Cause, EngineReport, Input};
-use cluster::quorum::{ArbitrationEvent, ConsentRequest, LeadDecision, LeadRequest};
-use cluster::replica::{Candidate, Generation};
-use cluster::replica::{Identity, Side};
+use cluster_core::Moment;
+use cluster_core::controller::{Cause, EngineReport, Input};
+use cluster_core::quorum::{ArbitrationEvent, ConsentRequest, LeadDecision, LeadRequest};
+use cluster_core::replica::{Candidate, Generation};
+use cluster_core::replica::{Identity, Side};
 use std::rc::Rc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

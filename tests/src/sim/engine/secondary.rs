@@ -3,9 +3,9 @@
 
 use super::{EngineRole, Frame, World};
 use crate::sim::queue::Body;
-use cluster::controller::EngineReport;
-use cluster::replica::{Identity, Side};
-use cluster::replica::{Relation, Replica, compare_generation_histories};
+use cluster_core::controller::EngineReport;
+use cluster_core::replica::{Identity, Side};
+use cluster_core::replica::{Relation, Replica, compare_generation_histories};
 
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Secondary {

@@ -228,8 +228,8 @@ impl Certificate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fsrepl::wire::KeyRing;
-    use fsrepl::wire::keys::Key;
+    use fsrepl_net::wire::KeyRing;
+    use fsrepl_net::wire::keys::Key;
 
     #[test]
     fn authority_permits_node_names_but_not_subdomains() {

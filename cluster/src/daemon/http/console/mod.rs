@@ -36,9 +36,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
 use certificate::Certificate;
-use fsrepl::connection_limiter::PortSlots;
-use fsrepl::node::{api as engine, control, options::Ack};
-use fsrepl::report::{Failure, FailureKind};
+use fsrepl::engine::control::{self, api as engine};
+use fsrepl::engine::options::Ack;
+use fsrepl_net::connection_limiter::PortSlots;
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::RwLock;
 use requests::{ApiRouter, Call, SessionAuth};
 use serde::Serialize;
@@ -786,7 +787,7 @@ async fn get_current_user(
     }: Call<NoParams, NoParams>,
 ) -> Result<CurrentUser, HttpFailure> {
     let node = &console.node;
-    let at = |member: &crate::config::NodeConfig| {
+    let at = |member: &cluster_config::NodeConfig| {
         let address = SocketAddr::new(member.networks[0].advertise, node.cluster.ports.console);
         NodeConsole {
             node: member.name.clone(),
@@ -994,7 +995,7 @@ async fn find_server_assigned_to_client(
 async fn list_templates(_: Call<NoParams, NoParams>) -> Result<Templates, HttpFailure> {
     Ok(Templates {
         schema: SCHEMA,
-        templates: crate::templates::all_templates(),
+        templates: cluster_config::templates::all_templates(),
     })
 }
 
@@ -1197,7 +1198,7 @@ async fn send_test_notifications(
 ) -> Result<NotifyTestResponse, HttpFailure> {
     let results = console
         .run_blocking(|node| {
-            crate::notify::send_test_notification(
+            crate::health::notify::send_test_notification(
                 &node.cluster.notify,
                 &node.cluster.name,
                 node.name(),
@@ -1222,7 +1223,7 @@ async fn collect_support_bundles(
     Call { console, .. }: Call<NoParams, NoParams>,
 ) -> Result<SupportResponse, HttpFailure> {
     let nodes = console.run_blocking(|node| {
-        let one = |member: &crate::config::NodeConfig| {
+        let one = |member: &cluster_config::NodeConfig| {
             operator::dispatch_request(
                 node,
                 Request::Support {

@@ -10,7 +10,6 @@ use super::{HttpFailure, add_static_page_routes, certificate, run_with_permit, s
 use crate::api::console::{Credentials, CurrentUser, LoginResponse, NoParams, SetupComplete};
 use crate::api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
 use crate::api::{ConsoleLink, SCHEMA};
-use crate::config::{self, Ports};
 use crate::invite::guest::{self, JoinOptions, Joined};
 use crate::invite::host::{Host, InvitationEvent};
 use crate::invite::{self, InvitedAs};
@@ -18,11 +17,13 @@ use crate::login::{self, AuthenticatedUser, Authenticator, Role, Users};
 use crate::net::SharedKeys;
 use axum::http::Method;
 use axum_server::tls_rustls::RustlsAcceptor;
+use cluster_config::Ports;
 use crossbeam::channel::{Sender, bounded};
-use fsrepl::connection_limiter::PortSlots;
-use fsrepl::node::options::EngineResult;
-use fsrepl::report::{Failure, FailureKind};
-use fsrepl::wire::{KeyRing, keys::Key};
+use fsrepl::engine::options::EngineResult;
+use fsrepl_net::connection_limiter::PortSlots;
+use fsrepl_net::wire::KeyRing;
+use fsrepl_net::wire::keys::Key;
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -74,13 +75,17 @@ fn invalid_input_error(reason: impl Into<String>) -> Failure {
 /// Returns the step at which the setup of this configuration starts or resumes, or `None` if there
 /// is nothing to set up.
 pub fn detect_setup_step(config: &Path) -> Option<Step> {
-    if !config.join(config::load::CLUSTER_FILE).try_exists().ok()? {
+    if !config
+        .join(cluster_config::load::CLUSTER_FILE)
+        .try_exists()
+        .ok()?
+    {
         return Some(Step::Server);
     }
-    config::load::list_module_names(config)
+    cluster_config::load::list_module_names(config)
         .ok()
         .filter(Vec::is_empty)?;
-    let single_node = config::load_cluster(config)
+    let single_node = cluster_config::load_cluster(config)
         .ok()
         .filter(|cluster| cluster.nodes.len() == 1 && cluster.ports.console != 0)?;
     Some(if single_node.quorum.is_some() {
@@ -433,7 +438,7 @@ async fn join_existing_cluster(call: SetupCall<Join>) -> Result<SetupProgress, H
          }| {
             if name
                 .as_ref()
-                .is_some_and(|name| !config::is_valid_name(name))
+                .is_some_and(|name| !cluster_config::is_valid_name(name))
             {
                 return Err(invalid_input_error(
                     "a server name may contain only letters, digits, `.`, `_` and `-`",

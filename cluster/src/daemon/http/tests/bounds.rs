@@ -1,7 +1,7 @@
 //! Tests of the connection limits, with slow, numerous and abusive clients.
 
 use super::{ConnectionSlots, TIMEOUT, connect, send_request, start_public_server};
-use fsrepl::connection_limiter::PortSlots;
+use fsrepl_net::connection_limiter::PortSlots;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;

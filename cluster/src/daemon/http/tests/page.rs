@@ -6,9 +6,9 @@ use crate::daemon::ModuleSnapshot;
 use crate::daemon::http::metrics::{
     AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics,
 };
-use crate::failover::Readiness;
-use crate::heartbeat::{LinkState, Presence};
-use fsrepl::node::api::Resync;
+use cluster_core::failover::Readiness;
+use cluster_core::heartbeat::{LinkState, Presence};
+use fsrepl::engine::control::api::Resync;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::super::tls::TlsEndpoint;
 use super::{ConnectionSlots, FakeSource, connect, read_response, serve_plain_and_tls};
-use crate::config::{Http, Tls};
+use cluster_config::{Http, Tls};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use std::fs::{self, Permissions};
@@ -205,7 +205,7 @@ fn tls_error_message_names_the_unusable_file() {
         let failure = TlsEndpoint::from_config(&build_http_config(dir.path()))
             .err()
             .unwrap();
-        assert_eq!(failure.kind, fsrepl::report::FailureKind::Usage);
+        assert_eq!(failure.kind, fsrepl_types::report::FailureKind::Usage);
         let (message, path) = (failure.to_string(), dir.path().join(file));
         assert!(
             message.contains(path.to_str().unwrap()) && !message.contains(TOKEN),

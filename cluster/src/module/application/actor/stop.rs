@@ -1,7 +1,6 @@
 //! Stops the application, escalating from a graceful stop to force and then to killing.
 
 use super::{Actor, ApplicationStage, ProcessPurpose};
-use crate::config::Launch;
 use crate::module::application::{
     ActorMessage, AppEvent, ApplicationSpec, StartRecord,
     kill_application_and_processes_using_directories,
@@ -9,7 +8,8 @@ use crate::module::application::{
 use crate::module::output::log_message;
 use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
 use crate::module::{CallContext, limits};
-use fsrepl::node::holders::describe_processes;
+use cluster_config::Launch;
+use fsrepl::engine::mount::holders::describe_processes;
 use rustix::process::Signal;
 use std::ffi::OsString;
 use std::thread;

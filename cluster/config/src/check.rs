@@ -1,0 +1,498 @@
+//! Checks this machine for problems that would otherwise appear only when a module starts here, or
+//! during a failover.
+
+use super::system::{self, Interface, PortUsage};
+use super::{Cluster, Launch, Module, NodeConfig, Quorum};
+use cluster_core::quorum::fence::longest_io_suspension;
+use fsrepl_net::wire::keys::KeyRing;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The severity of a configuration check's result.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Information only.
+    Note,
+    /// Something may not work as intended.
+    Warning,
+    /// Something will not work.
+    Error,
+}
+
+/// One result of a configuration check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfigFinding {
+    /// The severity.
+    pub severity: Severity,
+    /// The subject: `cluster`, `node NAME` or `module NAME`.
+    pub subject: String,
+    /// The problem.
+    pub text: String,
+    /// The next step for the operator.
+    #[serde(rename = "cure")]
+    pub hint: String,
+}
+
+impl fmt::Display for ConfigFinding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let severity = match self.severity {
+            Severity::Note => "note",
+            Severity::Warning => "warning",
+            Severity::Error => "error",
+        };
+        write!(f, "{severity}: {}: {}", self.subject, self.text)?;
+        if self.hint.is_empty() {
+            Ok(())
+        } else {
+            write!(f, "; {}", self.hint)
+        }
+    }
+}
+
+/// Collects the check results for one subject: the cluster, a node or a module.
+pub(super) struct ConfigFindings<'a> {
+    pub(super) subject: String,
+    pub(super) all: &'a mut Vec<ConfigFinding>,
+}
+
+impl ConfigFindings<'_> {
+    pub(super) fn add(
+        &mut self,
+        severity: Severity,
+        text: impl Into<String>,
+        hint: impl Into<String>,
+    ) {
+        self.all.push(ConfigFinding {
+            severity,
+            subject: self.subject.clone(),
+            text: text.into(),
+            hint: hint.into(),
+        });
+    }
+
+    fn add_error(&mut self, text: impl Into<String>, hint: impl Into<String>) {
+        self.add(Severity::Error, text, hint);
+    }
+}
+
+/// Returns the nodes whose addresses are configured on this machine. Normally there is one.
+pub fn find_local_nodes(cluster: &Cluster) -> Vec<&NodeConfig> {
+    cluster
+        .nodes
+        .iter()
+        .filter(|node| {
+            node.networks
+                .iter()
+                .any(|network| system::is_local_address(network.bind))
+        })
+        .collect()
+}
+
+/// Returns the prefix length of the local network that contains `address`, if there is one.
+pub fn find_local_prefix_length(address: IpAddr) -> Option<u8> {
+    system::list_interfaces()
+        .iter()
+        .filter(|interface| interface.contains(address))
+        .map(|interface| interface.prefix)
+        .max()
+}
+
+/// Checks this machine as `node`, for the cluster and for the modules that run on it.
+///
+/// The checks read files and bind ports, but change nothing. A directory that a running engine has
+/// mounted counts as valid, because the engine has already checked it.
+pub fn check_local_node(
+    cluster: &Cluster,
+    modules: &[Module],
+    node: &NodeConfig,
+) -> Vec<ConfigFinding> {
+    let mut all = Vec::new();
+    let mut findings = ConfigFindings {
+        subject: format!("node {}", node.name),
+        all: &mut all,
+    };
+    check_keys_and_credentials(cluster, &mut findings);
+    check_node_addresses(cluster, node, &mut findings);
+    check_fence_and_notify_commands(cluster, &mut findings);
+    check_fence_timing(cluster, &mut findings);
+    all.extend(
+        modules
+            .iter()
+            .filter(|module| module.nodes.contains(&node.id))
+            .flat_map(check_module),
+    );
+    all
+}
+
+/// Checks this machine for one module that runs on it.
+pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
+    let mut all = Vec::new();
+    let mut findings = ConfigFindings {
+        subject: format!("module {}", module.name),
+        all: &mut all,
+    };
+    check_directories(module, &mut findings);
+    check_virtual_ips(module, &system::list_interfaces(), &mut findings);
+    check_application(module, &mut findings);
+    all
+}
+
+fn check_keys_and_credentials(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+    if let Err(error) = KeyRing::load(&cluster.key_file) {
+        findings.add_error(
+            error.to_string(),
+            "create it with `understudy keygen`, or copy it from another node",
+        );
+    }
+    if let Some(Quorum::Witness { key_file, .. }) = &cluster.quorum {
+        if let Err(error) = KeyRing::load(key_file) {
+            findings.add_error(
+                error.to_string(),
+                "copy the key file that the witness has for this cluster",
+            );
+        } else if KeyRing::load(key_file).ok() == KeyRing::load(&cluster.key_file).ok() {
+            findings.add_error(
+                "the witness key is the same as the cluster key",
+                "create a separate key for the witness, because the cluster key grants root \
+                 access to every node",
+            );
+        }
+    }
+    if let Some(Quorum::Etcd(etcd)) = &cluster.quorum {
+        check_credential_files(
+            etcd.required_files(),
+            etcd.secret_files(),
+            "[quorum]",
+            findings,
+        );
+        if etcd.ca.is_none() {
+            findings.add(
+                Severity::Warning,
+                "etcd is used without TLS, so any client that can reach it can decide which node \
+                 is primary",
+                "configure certificates for etcd, and set `ca` in [quorum]",
+            );
+        }
+    }
+    if let Some(tls) = &cluster.http.tls {
+        check_credential_files(
+            [&tls.certificate, &tls.key, &tls.token_file].into_iter(),
+            [&tls.key, &tls.token_file].into_iter(),
+            "[http]",
+            findings,
+        );
+    }
+}
+
+fn check_credential_files<'a>(
+    all: impl Iterator<Item = &'a PathBuf>,
+    secret: impl Iterator<Item = &'a PathBuf>,
+    table: &str,
+    findings: &mut ConfigFindings<'_>,
+) {
+    for file in all {
+        if let Err(error) = std::fs::File::open(file) {
+            findings.add_error(
+                format!("cannot read {} ({error})", file.display()),
+                format!("install the file, or correct {table}"),
+            );
+        }
+    }
+    for file in secret {
+        if std::fs::metadata(file).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
+            findings.add_error(
+                format!("{} is accessible to other users", file.display()),
+                format!("chmod 600 {}", file.display()),
+            );
+        }
+    }
+}
+
+fn check_node_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings<'_>) {
+    for network in &node.networks {
+        if !system::is_local_address(network.bind) {
+            findings.add_error(
+                format!("its address {} is not on this machine", network.bind),
+                "configure it on an interface, or correct it in cluster.toml",
+            );
+            continue;
+        }
+        let ports = cluster.ports;
+        let mut required_ports = vec![
+            (false, ports.control, "control"),
+            (false, ports.http, "http"),
+        ];
+        required_ports.extend((ports.console != 0).then_some((false, ports.console, "console")));
+        if network.heartbeat {
+            required_ports.push((true, ports.heartbeat, "heartbeat"));
+        }
+        required_ports.extend(
+            cluster
+                .http
+                .tls
+                .as_ref()
+                .map(|tls| (false, tls.port, "http.tls_port")),
+        );
+        for (udp, port, key) in required_ports {
+            check_port_available((network.bind, port), udp, key, findings);
+        }
+    }
+}
+
+/// Checks that a port is free or is held by an understudy daemon.
+fn check_port_available(
+    at: (IpAddr, u16),
+    udp: bool,
+    key: &str,
+    findings: &mut ConfigFindings<'_>,
+) {
+    let PortUsage::InUse(holder) = system::probe_port_usage(at.into(), udp) else {
+        return;
+    };
+    let protocol = if udp { "UDP" } else { "TCP" };
+    let holder = match holder.as_deref() {
+        Some("understudy") => return,
+        Some(name) => format!("held by {name}"),
+        None => "held by another process".into(),
+    };
+    findings.add_error(
+        format!("port {} ({key}, {protocol}) of {} is {holder}", at.1, at.0),
+        "stop that process, or set another port in [ports] on all nodes",
+    );
+}
+
+fn check_fence_and_notify_commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+    let fence = cluster
+        .fence
+        .as_ref()
+        .map(|fence| ("fence", &fence.command));
+    let notify = cluster
+        .notify
+        .command
+        .as_ref()
+        .map(|command| ("notify", command));
+    for (table, command) in fence.into_iter().chain(notify) {
+        check_program_is_executable(command, &format!("[{table}]"), findings);
+    }
+}
+
+/// The shortest `[fence] delay` that is accepted without a warning. Few fence devices cut the power
+/// in less time.
+const SHORTEST_FENCE_DELAY: Duration = Duration::from_secs(2);
+
+fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+    let Some(fence) = cluster.fence_agent_if_no_quorum() else {
+        return;
+    };
+    if fence.delay < SHORTEST_FENCE_DELAY {
+        findings.add(
+            Severity::Warning,
+            format!(
+                "[fence] delay is {:?}, so both nodes may power each other off in a partition",
+                fence.delay
+            ),
+            "set it to more than the time that the agent needs to cut the power",
+        );
+    }
+    let needed = longest_io_suspension(&cluster.profile, fence.delay, fence.timeout);
+    if needed > cluster.profile.suspend_timeout {
+        findings.add(
+            Severity::Warning,
+            format!(
+                "fencing may take {needed:?}, but suspended writes fail with EIO after {:?}",
+                cluster.profile.suspend_timeout
+            ),
+            "raise [times] hold, or lower [fence] timeout or delay",
+        );
+    }
+}
+
+fn check_program_is_executable(
+    command: &[String],
+    setting: &str,
+    findings: &mut ConfigFindings<'_>,
+) {
+    let Some(program) = command.first() else {
+        return;
+    };
+    if let Some(reason) = system::find_executable_problem(Path::new(program)) {
+        findings.add_error(
+            format!("the program {program} in {setting} {reason}"),
+            "install it, or correct the path",
+        );
+    }
+}
+
+fn check_directories(module: &Module, findings: &mut ConfigFindings<'_>) {
+    for replicate in &module.replicate {
+        check_directory(&replicate.directory, findings);
+    }
+}
+
+fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
+    let shown = directory.display();
+    let kind = system::find_file_system_type(directory);
+    // The FUSE mount of a running or killed replication engine hides the directory. Skip it,
+    // because the engine checks the directory when it starts.
+    if kind.as_deref() == Some("fuse.understudy") {
+        return;
+    }
+    let metadata = match std::fs::metadata(directory) {
+        Ok(metadata) if metadata.is_dir() => metadata,
+        Ok(_) => {
+            return findings
+                .add_error(format!("{shown} is not a directory"), "specify a directory");
+        }
+        Err(error) => {
+            return findings.add_error(
+                format!("{shown} cannot be used ({error})"),
+                "create it, with the owner that the application needs",
+            );
+        }
+    };
+    if let Some(kind) = kind.filter(|kind| system::is_unsupported_file_system(kind)) {
+        findings.add_error(
+            format!(
+                "{shown} is on a file system of type {kind}, which has no persistent file handles"
+            ),
+            "use a directory on a local file system such as ext4, xfs or btrfs",
+        );
+    } else if let Err(error) = probe_file_handle_support(directory) {
+        findings.add_error(
+            format!("{shown} is on a file system that does not support file handles ({error})"),
+            "use a directory on a local file system such as ext4, xfs or btrfs",
+        );
+    }
+    if system::lookup_user_name(metadata.uid()).is_none() {
+        findings.add_error(
+            format!(
+                "the owner of {shown}, UID {}, is not a user on this machine",
+                metadata.uid()
+            ),
+            "create a user with this UID, or change the owner",
+        );
+    }
+    if system::lookup_group_name(metadata.gid()).is_none() {
+        findings.add(
+            Severity::Warning,
+            format!(
+                "the group of {shown}, GID {}, is not a group on this machine",
+                metadata.gid()
+            ),
+            "create a group with this GID, or change the group",
+        );
+    }
+}
+
+fn probe_file_handle_support(directory: &Path) -> std::io::Result<()> {
+    let directory = std::fs::File::open(directory)?;
+    fsrepl::sys::name_to_handle(directory.as_fd(), c"")
+        .map(drop)
+        .map_err(std::io::Error::from)
+}
+
+fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut ConfigFindings<'_>) {
+    for ip in &module.virtual_ips {
+        if let Some(script) = &ip.script {
+            check_executable(&script.file, findings);
+            continue;
+        }
+        match &ip.interface {
+            Some(name) if !system::has_interface(name) => {
+                findings.add_error(
+                    format!("no interface {name} for the address {}", ip.address),
+                    "specify an interface that exists on every node",
+                );
+            }
+            Some(_) => {}
+            None => check_subnet_matches_one_interface(ip.address, ip.prefix, interfaces, findings),
+        }
+    }
+}
+
+fn check_executable(script: &Path, findings: &mut ConfigFindings<'_>) {
+    if let Some(reason) = system::find_executable_problem(script) {
+        findings.add_error(
+            format!("{} {reason}", script.display()),
+            format!("chmod 755 {}", script.display()),
+        );
+    }
+}
+
+fn check_subnet_matches_one_interface(
+    address: IpAddr,
+    prefix: u8,
+    interfaces: &[Interface],
+    findings: &mut ConfigFindings<'_>,
+) {
+    let mut names: Vec<&str> = interfaces
+        .iter()
+        .filter(|interface| interface.contains(address))
+        .map(|interface| interface.name.as_str())
+        .collect();
+    names.sort_unstable();
+    names.dedup();
+    match names.as_slice() {
+        [] => findings.add_error(
+            format!(
+                "no interface of this machine is in the network of the address {address}/{prefix}"
+            ),
+            "correct the address, or specify its interface",
+        ),
+        [_] => {}
+        several => findings.add(
+            Severity::Warning,
+            format!(
+                "several interfaces are in the network of the address {address}/{prefix}: {}",
+                several.join(", ")
+            ),
+            "specify the interface that clients use",
+        ),
+    }
+}
+
+fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
+    let systemd = Path::new("/run/systemd/system").is_dir();
+    let units = module.checks.iter().filter_map(|check| match &check.kind {
+        super::CheckKind::Unit { unit } => Some(unit),
+        _ => None,
+    });
+    let launched = match module
+        .application
+        .as_ref()
+        .map(|application| &application.launch)
+    {
+        Some(Launch::Unit(unit)) => Some(unit),
+        Some(Launch::Run(command)) => {
+            check_program_is_executable(command, "[application] run", findings);
+            None
+        }
+        Some(Launch::Scripts { start, stop }) => {
+            for script in [start, stop] {
+                check_executable(script, findings);
+            }
+            None
+        }
+        None => None,
+    };
+    for unit in launched.into_iter().chain(units) {
+        if !systemd {
+            findings.add_error(
+                format!("the unit {unit} needs systemd, which is not running on this machine"),
+                "use scripts or `run` instead",
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "tests/check.rs"]
+mod tests;

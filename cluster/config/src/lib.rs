@@ -1,0 +1,83 @@
+//! The configuration: `cluster.toml`, and `modules/NAME/module.toml` with the module's scripts next
+//! to it.
+//!
+//! These types hold validated values. All references are resolved and all defaults are filled in,
+//! so users of the types need no further checks.
+//!
+//! [`templates`] and [`import`] generate module files, from the built-in templates and from the
+//! configuration of other products.
+
+pub mod check;
+mod cluster;
+pub mod compare;
+pub mod create;
+pub mod edit;
+pub mod import;
+pub mod limits;
+pub mod load;
+mod module;
+mod parse;
+pub mod push;
+mod read;
+pub mod reload;
+mod system;
+pub mod templates;
+#[cfg(test)]
+mod tests;
+
+pub use cluster::{
+    Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls,
+};
+pub use load::{load_cluster, load_cluster_and_modules, load_module};
+pub use module::{
+    AddressLossPolicy, AddressScript, Affinity, Application, BalanceRule, Boot, Check, CheckKind,
+    CheckTiming, FailurePolicy, Farm, Launch, Module, ModuleKind, Protocol, ReplicateConfig,
+    VirtualIp,
+};
+pub use parse::{is_valid_name, parse_size};
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::path::PathBuf;
+
+/// An error in a configuration file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    pub file: PathBuf,
+    /// The line number, starting at 1, or 0 if the error concerns the whole file.
+    pub line: usize,
+    /// The dotted key, such as `check.timeout`, or empty if the error concerns no particular key.
+    pub key: String,
+    /// A description of the value that was found.
+    pub found: String,
+    /// A description of the expected value.
+    pub expected: String,
+}
+
+impl Problem {
+    /// Formats the first problem, followed by the number of further problems.
+    pub fn summarize(problems: &[Problem]) -> String {
+        let first = problems
+            .first()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        if problems.len() > 1 {
+            format!("{first} (and {} more)", problems.len() - 1)
+        } else {
+            first
+        }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:", self.file.display())?;
+        if self.line > 0 {
+            write!(f, "{}:", self.line)?;
+        }
+        if !self.key.is_empty() {
+            write!(f, " {}:", self.key)?;
+        }
+        write!(f, " found {}, expected {}", self.found, self.expected)
+    }
+}

@@ -1,0 +1,291 @@
+//! Parses the sections that determine how clients reach a module: `[[virtual_ip]]`, which is either
+//! added to a local interface or moved by a script, and the farm-only `[[load_balancing]]` and
+//! `[farm]`.
+
+use super::ModuleContext;
+use super::application::read_script_path;
+use crate::read::{Section, Value};
+use crate::{
+    AddressLossPolicy, AddressScript, Affinity, BalanceRule, Farm, ModuleKind, Protocol, VirtualIp,
+    limits, load, parse,
+};
+use std::net::IpAddr;
+use vip::farm::limits::{LOST_AFTER_RANGE, MAX_WEIGHT};
+
+pub(super) fn read_virtual_ips(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<VirtualIp> {
+    let mut addresses: Vec<VirtualIp> = Vec::new();
+    for section in root.read_sections("virtual_ip") {
+        if let Some(address) = read_virtual_ip(&section, context, &addresses) {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
+fn read_virtual_ip(
+    section: &Section<'_>,
+    context: &ModuleContext<'_>,
+    earlier: &[VirtualIp],
+) -> Option<VirtualIp> {
+    let name = section.get("name").map_or(Some("address".into()), |value| {
+        value.read_validated_text(parse::LABEL, parse::is_valid_label)
+    });
+    let expected = "an address with a prefix length, such as \"10.0.0.100/24\"";
+    let address = section.require("address", expected).and_then(|value| {
+        let (address, prefix) = value.parse_with(expected, parse_cidr)?;
+        let nodes = context.cluster.nodes.iter();
+        let owners = nodes.filter(|node| {
+            node.networks
+                .iter()
+                .any(|network| network.advertise == address || network.bind == address)
+        });
+        for node in owners {
+            value.report_unexpected_value(format!(
+                "an unused address: this one belongs to node {}",
+                node.name
+            ));
+        }
+        if earlier.iter().any(|other| other.address == address) {
+            value.report_unexpected_value("no duplicate addresses");
+        }
+        Some((address, prefix))
+    });
+    let script = section.get("script").map(|value| {
+        if context.kind != ModuleKind::Mirror {
+            value.report_unexpected_value(
+                "this key to be omitted: only a mirror's address can be managed by a script",
+            );
+        }
+        read_script_path(&value, context.module_dir)
+    });
+    let timeout =
+        section
+            .get("script_timeout")
+            .map_or(Some(limits::ADDRESS_SCRIPT_TIMEOUT), |value| {
+                if script.is_none() {
+                    value.report_unexpected_value(
+                        "this key to be omitted: it is valid only together with `script`",
+                    );
+                }
+                value.parse_duration(false)
+            });
+    let reject_with_script = |value: &Value<'_>| {
+        if script.is_some() {
+            value.report_unexpected_value(
+                "this key to be omitted when `script` is set: the script manages the address",
+            );
+        }
+    };
+    let interface = section
+        .get("interface")
+        .inspect(reject_with_script)
+        .map(|value| value.read_validated_text(parse::INTERFACE, parse::is_valid_interface_name));
+    let choices = [
+        ("restore", AddressLossPolicy::Restore),
+        ("failover", AddressLossPolicy::Failover),
+    ];
+    let on_loss = section.get("on_loss").inspect(reject_with_script).map_or(
+        Some(AddressLossPolicy::Restore),
+        |value| {
+            let on_loss = value.parse_keyword(&choices);
+            if on_loss == Some(AddressLossPolicy::Failover) && context.kind != ModuleKind::Mirror {
+                value.report_unexpected_value("\"restore\", because only a mirror can fail over");
+            }
+            on_loss
+        },
+    );
+    let reset_connections = section
+        .get("reset_connections")
+        .inspect(reject_with_script)
+        .map_or(Some(true), |value| value.parse_boolean());
+    section.report_unknown_keys();
+    let (address, prefix) = address?;
+    let script = match script {
+        Some(file) => Some(AddressScript {
+            file: file?,
+            timeout: timeout?,
+        }),
+        None => None,
+    };
+    Some(VirtualIp {
+        name: name?,
+        address,
+        prefix,
+        interface: interface.unwrap_or_default(),
+        on_loss: on_loss?,
+        reset_connections: reset_connections?,
+        script,
+    })
+}
+
+/// Parses `ADDRESS/PREFIX`.
+fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
+    let (address, prefix) = text.split_once('/')?;
+    let (address, prefix): (IpAddr, u8) = (address.parse().ok()?, prefix.parse().ok()?);
+    let longest = if address.is_ipv4() { 32 } else { 128 };
+    let usable = !address.is_unspecified() && !address.is_multicast();
+    (usable && (1..=longest).contains(&prefix)).then_some((address, prefix))
+}
+
+pub(super) fn read_farm(
+    root: &Section<'_>,
+    context: &ModuleContext<'_>,
+    has_addresses: bool,
+) -> Option<Farm> {
+    let sections = root.read_sections("load_balancing");
+    let mut balance: Vec<BalanceRule> = Vec::new();
+    for section in &sections {
+        if let Some(rule) = read_balance_rule(section, &balance) {
+            balance.push(rule);
+        }
+    }
+    let section = root.read_section("farm");
+    let table = section.as_ref();
+    let weights = table
+        .and_then(|farm| read_per_node_numbers(farm, "weights", context))
+        .unwrap_or_default();
+    let priorities = table.and_then(|farm| read_per_node_numbers(farm, "priorities", context));
+    let lost_after = match table.and_then(|farm| farm.get("lost_after")) {
+        Some(value) => value.parse_duration(false).filter(|time| {
+            let is_valid = *time >= context.cluster.profile.heartbeat_interval * 4;
+            if !is_valid {
+                value.report_unexpected_value(
+                    "at least four heartbeat intervals (`pulse`) of the cluster's profile: one \
+                     lost heartbeat is not a failure",
+                );
+            }
+            is_valid
+        }),
+        None => Some(context.cluster.profile.degrade.max(LOST_AFTER_RANGE[0])),
+    };
+    let priorities = priorities.map(|set| validate_priorities(table, set, context));
+    if let Some(farm) = table {
+        farm.report_unknown_keys();
+    }
+    if !sections.is_empty() && !has_addresses {
+        root.report_missing(
+            "virtual_ip",
+            "[[virtual_ip]]: load balancing needs a virtual address",
+        );
+    }
+    let weights: Vec<u32> = (0..context.nodes.len())
+        .map(|index| weights.get(index).copied().flatten().unwrap_or(1))
+        .collect();
+    if !weights.is_empty() && weights.iter().all(|weight| *weight == 0) {
+        root.report_missing(
+            "farm.weights",
+            "a weight greater than 0 for at least one node",
+        );
+    }
+    let priorities = match priorities {
+        Some(chain) => Some(chain?),
+        None => None,
+    };
+    Some(Farm {
+        balance,
+        weights,
+        priorities,
+        lost_after: lost_after?,
+    })
+}
+
+/// Parses a table that maps node names to numbers. The result is in the order of the module's
+/// nodes.
+fn read_per_node_numbers(
+    farm: &Section<'_>,
+    key: &'static str,
+    context: &ModuleContext<'_>,
+) -> Option<Vec<Option<u32>>> {
+    let section = farm.read_section(key)?;
+    let mut numbers = vec![None; context.nodes.len()];
+    for (name, value) in section.entries() {
+        let index = context
+            .cluster
+            .node(name)
+            .and_then(|node| context.nodes.iter().position(|id| *id == node.id));
+        match index {
+            Some(index) => numbers[index] = value.parse_integer(0, MAX_WEIGHT),
+            // The node list is invalid, so the names cannot be checked.
+            None if context.nodes.is_empty() => {}
+            None => value.report_error(
+                "a name that is not one of the module's nodes",
+                "the name of a node of this module",
+            ),
+        }
+    }
+    Some(numbers)
+}
+
+/// Checks that every node has a priority and that all priorities are distinct.
+fn validate_priorities(
+    farm: Option<&Section<'_>>,
+    set: Vec<Option<u32>>,
+    context: &ModuleContext<'_>,
+) -> Option<Vec<u32>> {
+    let mut seen: Vec<u32> = Vec::new();
+    for (id, priority) in context.nodes.iter().zip(&set) {
+        let Some(priority) = priority else {
+            let name = context.cluster.node_name(*id);
+            farm.inspect(|farm| {
+                farm.report_missing(
+                    &format!("priorities.{name}"),
+                    "a number for every node of the module",
+                )
+            });
+            return None;
+        };
+        if !load::check_unique(priority, &seen, || {
+            if let Some(farm) = farm {
+                farm.report_error(
+                    format!("the priority {priority} for two nodes"),
+                    "a different priority for each node",
+                );
+            }
+        }) {
+            return None;
+        }
+        seen.push(*priority);
+    }
+    Some(seen)
+}
+
+fn read_balance_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<BalanceRule> {
+    let protocol = section.require("protocol", "tcp or udp");
+    let protocol = protocol
+        .and_then(|value| value.parse_keyword(&[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]));
+    let port = section
+        .require("port", "the port whose traffic is balanced")
+        .and_then(|value| {
+            let port = value.parse_integer(1, u16::MAX)?;
+            if earlier
+                .iter()
+                .any(|rule| rule.port == port && Some(rule.protocol) == protocol)
+            {
+                value.report_unexpected_value("each port at most once per protocol");
+            }
+            Some(port)
+        });
+    let choices = [
+        ("client-ip", Affinity::ClientIp),
+        ("client-port", Affinity::ClientPort),
+    ];
+    let affinity = section
+        .get("affinity")
+        .map_or(Some(Affinity::ClientIp), |value| {
+            value.parse_keyword(&choices)
+        });
+    let name = section
+        .get("name")
+        .map(|value| value.read_validated_text(parse::LABEL, parse::is_valid_label));
+    section.report_unknown_keys();
+    let name = match name {
+        Some(given) => given?,
+        None => format!("port {}", port?),
+    };
+    Some(BalanceRule {
+        name,
+        protocol: protocol?,
+        port: port?,
+        affinity: affinity?,
+    })
+}

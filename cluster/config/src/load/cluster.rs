@@ -1,0 +1,597 @@
+//! Parses `cluster.toml`.
+
+use super::{read_command, read_host_address, read_path, transpose_optional_setting};
+use crate::load;
+use crate::read::{Section, Value};
+use crate::{
+    Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls, limits,
+    parse,
+};
+use cluster_core::NodeId;
+use cluster_core::heartbeat::Profile;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+/// The default port of a witness.
+const WITNESS_PORT: u16 = 7409;
+/// The default port of an etcd member.
+const ETCD_PORT: u16 = 2379;
+/// The default timeout of the fence agent.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default of `[fence] delay`: enough for a typical BMC to cut the power.
+const FENCE_DELAY: Duration = Duration::from_secs(5);
+
+pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
+    load::check_schema_version(root);
+    let name = root
+        .require("name", "a name")
+        .and_then(|value| value.read_validated_text(parse::NAME, parse::is_valid_name));
+    let key_file = root.require(
+        "key_file",
+        "the file created by `understudy keygen`, identical on all nodes",
+    );
+    let key_file = key_file.and_then(|value| read_path(&value, dir));
+    let profile = read_timing_profile(root);
+    let nodes = read_nodes(root);
+    let quorum = root
+        .read_section("quorum")
+        .map(|section| read_quorum(&section, dir));
+    let ports = root
+        .read_section("ports")
+        .map_or(Some(Ports::default()), |section| read_ports(&section));
+    let http = root
+        .read_section("http")
+        .map_or(Some(Http::default()), |section| {
+            read_http(&section, dir, ports)
+        });
+    let fence = root
+        .read_section("fence")
+        .map(|section| read_fence(&section, dir));
+    let notify = root
+        .read_section("notify")
+        .map_or(Some(Notify::default()), |section| {
+            read_notify(&section, dir)
+        });
+    Some(Cluster {
+        name: name?,
+        key_file: key_file?,
+        profile: profile?,
+        nodes: nodes?,
+        quorum: transpose_optional_setting(quorum)?,
+        ports: ports?,
+        http: http?,
+        fence: transpose_optional_setting(fence)?,
+        notify: notify?,
+        digest,
+    })
+}
+
+fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
+    let choices =
+        ["lan", "virtual", "wan", "fast"].map(|profile_name| (profile_name, profile_name));
+    let profile_name = root
+        .get("profile")
+        .map_or(Some("lan"), |value| value.parse_keyword(&choices));
+    let mut profile = profile_name
+        .and_then(Profile::from_name)
+        .unwrap_or(Profile::LAN);
+    let Some(times) = root.read_section("times") else {
+        return profile_name.map(|_| profile);
+    };
+    let fields: [(&'static str, &mut Duration); 10] = [
+        ("pulse", &mut profile.heartbeat_interval),
+        ("degrade", &mut profile.degrade),
+        ("promote", &mut profile.promote),
+        ("patience", &mut profile.peer_timeout),
+        ("resend", &mut profile.resend),
+        ("witness_away", &mut profile.witness_away),
+        ("witness_pulse", &mut profile.witness_poll_interval),
+        ("look", &mut profile.startup_wait),
+        ("hold", &mut profile.suspend_timeout),
+        ("settle", &mut profile.settle),
+    ];
+    let mut is_valid = true;
+    for (key, time) in fields {
+        if let Some(value) = times.get(key) {
+            match value.parse_duration(false) {
+                Some(set) => *time = set,
+                None => is_valid = false,
+            }
+        }
+    }
+    times.report_unknown_keys();
+    // After a parse error, do not check the timings against each other: the invalid value was
+    // replaced by the profile's default, which the operator did not write.
+    if is_valid && let Some(fault) = profile.validation_error() {
+        times.report_error(
+            format!("inconsistent timings ({fault})"),
+            "timings in the same proportions as in the built-in profiles",
+        );
+    }
+    profile_name.map(|_| profile)
+}
+
+fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
+    let sections = root.read_sections("node");
+    if sections.is_empty() {
+        root.report_missing(
+            "node",
+            "[[node]] with name and addresses, once for each node",
+        );
+    }
+    if sections.len() > limits::MAX_NODES {
+        root.report_error(
+            format!("{} nodes", sections.len()),
+            format!("at most {}", limits::MAX_NODES),
+        );
+        return None;
+    }
+    let mut nodes: Vec<NodeConfig> = Vec::new();
+    let mut taken: Vec<IpAddr> = Vec::new();
+    let mut all_valid = true;
+    for (index, section) in sections.iter().enumerate() {
+        let name = section
+            .require("name", "the node's name")
+            .and_then(|value| {
+                let name = value.read_validated_text(parse::NAME, parse::is_valid_name)?;
+                let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+                load::check_unique(&name, &names, || {
+                    value.report_unexpected_value("a name that no other node has")
+                })
+                .then_some(name)
+            });
+        let addresses = section.require("addresses", "the node's IP addresses, one per network");
+        let networks = addresses.and_then(|value| {
+            let networks = read_networks(&value, &mut taken)?;
+            check_networks_match_first_node(&value, &networks, nodes.first()).then_some(networks)
+        });
+        let serial = section
+            .get("serial")
+            .map_or(Some(0), |value| value.parse_integer(0, u32::MAX));
+        section.report_unknown_keys();
+        match (name, networks, serial) {
+            (Some(name), Some(networks), Some(serial)) => nodes.push(NodeConfig {
+                id: NodeId(index as u16),
+                name,
+                networks,
+                serial,
+            }),
+            _ => all_valid = false,
+        }
+    }
+    all_valid.then_some(nodes)
+}
+
+/// Parses a node's networks. `taken` contains all addresses seen so far.
+fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Network>> {
+    let list = value.read_list()?;
+    let mut networks = Vec::new();
+    for item in &list {
+        let network = if item.is_table() {
+            item.read_section()
+                .and_then(|section| read_network(&section))
+        } else {
+            read_host_address(item).map(|address| Network {
+                bind: address,
+                advertise: address,
+                heartbeat: true,
+                replication: true,
+            })
+        };
+        let Some(network) = network else { continue };
+        if load::check_unique(&network.advertise, taken, || {
+            item.report_unexpected_value(
+                "a unique address: each node needs its own on each network",
+            )
+        }) {
+            taken.push(network.advertise);
+            networks.push(network);
+        }
+    }
+    if !(1..=limits::MAX_NETWORKS).contains(&list.len()) {
+        value.report_error(
+            format!("a list of length {}", list.len()),
+            format!("1 to {} addresses", limits::MAX_NETWORKS),
+        );
+        return None;
+    }
+    (networks.len() == list.len()).then_some(networks)
+}
+
+fn read_network(section: &Section<'_>) -> Option<Network> {
+    let advertise = section
+        .get("advertise")
+        .map(|value| read_host_address(&value));
+    let bind = section.get("bind").map(|value| read_host_address(&value));
+    if advertise.is_none() && bind.is_none() {
+        section.report_missing("bind", "the address on which the node listens");
+    }
+    let (mut heartbeat, mut replication) = (true, true);
+    if let Some(value) = section.get("roles") {
+        let choices = [("heartbeat", 0), ("replication", 1)];
+        let list = value.read_list()?;
+        let roles: Vec<i32> = list
+            .iter()
+            .filter_map(|role| role.parse_keyword(&choices))
+            .collect();
+        (heartbeat, replication) = (roles.contains(&0), roles.contains(&1));
+        if list.is_empty() {
+            value.report_error("no role", "\"heartbeat\", \"replication\" or both");
+        }
+        if roles.len() < list.len() {
+            section.report_unknown_keys();
+            return None;
+        }
+    }
+    section.report_unknown_keys();
+    let bind = bind.or(advertise)??;
+    Some(Network {
+        bind,
+        advertise: advertise.unwrap_or(Some(bind))?,
+        heartbeat,
+        replication,
+    })
+}
+
+/// Checks that a node has a heartbeat network and a replication network, and that its networks
+/// match the first node's in number, address family and roles.
+fn check_networks_match_first_node(
+    value: &Value<'_>,
+    networks: &[Network],
+    first: Option<&NodeConfig>,
+) -> bool {
+    if !networks.iter().any(|network| network.heartbeat)
+        || !networks.iter().any(|network| network.replication)
+    {
+        value.report_error(
+            "no heartbeat network or no replication network",
+            "at least one network with the role \"heartbeat\" and one with \"replication\"",
+        );
+        return false;
+    }
+    let Some(first) = first else { return true };
+    if first.networks.len() != networks.len() {
+        let expected = format!(
+            "length {}, as on node {}: one address for each network, in the same order",
+            first.networks.len(),
+            first.name
+        );
+        value.report_error(format!("a list of length {}", networks.len()), expected);
+        return false;
+    }
+    for (index, (ours, theirs)) in networks.iter().zip(&first.networks).enumerate() {
+        if ours.advertise.is_ipv4() != theirs.advertise.is_ipv4() {
+            value.report_error(
+                format!("{} at position {}", ours.advertise, index + 1),
+                format!(
+                    "an address of the same family as {} (node {}): networks must be in the same \
+                     order on all nodes",
+                    theirs.advertise, first.name
+                ),
+            );
+            return false;
+        }
+        if (ours.heartbeat, ours.replication) != (theirs.heartbeat, theirs.replication) {
+            value.report_error(
+                format!("different roles for network {}", index + 1),
+                format!("the same roles as on node {}", first.name),
+            );
+            return false;
+        }
+    }
+    true
+}
+
+#[derive(Clone, Copy)]
+enum QuorumKindName {
+    Witness,
+    Tiebreaker,
+    Etcd,
+    NoQuorum,
+}
+
+fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
+    let choices = [
+        ("witness", QuorumKindName::Witness),
+        ("tiebreaker", QuorumKindName::Tiebreaker),
+        ("etcd", QuorumKindName::Etcd),
+        ("none", QuorumKindName::NoQuorum),
+    ];
+    let kind = section
+        .require("kind", "witness, etcd, tiebreaker or none")
+        .and_then(|value| value.parse_keyword(&choices));
+    let quorum = match kind {
+        None => {
+            // The quorum's kind is missing or invalid, so the other keys, which depend on it,
+            // cannot be validated.
+            for key in [
+                "address",
+                "key_file",
+                "endpoints",
+                "ca",
+                "certificate",
+                "key",
+                "user",
+                "password_file",
+            ] {
+                section.get(key);
+            }
+            None
+        }
+        Some(QuorumKindName::Etcd) => {
+            section.reject_keys_if_present(
+                &["address"],
+                "`endpoints` instead, with the addresses of all etcd members",
+            );
+            section.reject_keys_if_present(
+                &["key_file"],
+                "etcd credentials instead: ca, certificate and key, or user and password_file",
+            );
+            read_etcd(section, dir).map(Quorum::Etcd)
+        }
+        Some(QuorumKindName::NoQuorum) => {
+            section.reject_keys_if_present(
+                &["address", "key_file"],
+                "this key to be omitted with kind = \"none\"",
+            );
+            Some(Quorum::Disabled)
+        }
+        Some(QuorumKindName::Tiebreaker) => {
+            let address = section
+                .require("address", "the address to ping, usually the router's")
+                .and_then(|value| read_host_address(&value));
+            section.reject_keys_if_present(
+                &["key_file"],
+                "this key to be omitted: a tiebreaker is only pinged",
+            );
+            address.map(|address| Quorum::Tiebreaker { address })
+        }
+        Some(QuorumKindName::Witness) => {
+            let address = section
+                .require(
+                    "address",
+                    "the address on which `understudy witness` listens",
+                )
+                .and_then(|value| read_server_address(&value, WITNESS_PORT));
+            let key_file = section.require(
+                "key_file",
+                "the witness's key file, which must differ from the cluster key",
+            );
+            let key_file = key_file.and_then(|value| read_path(&value, dir));
+            address
+                .zip(key_file)
+                .map(|(address, key_file)| Quorum::Witness { address, key_file })
+        }
+    };
+    section.report_unknown_keys();
+    quorum
+}
+
+fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
+    let endpoints = section.require(
+        "endpoints",
+        "the addresses of all members, such as [\"10.0.0.7:2379\", \"10.0.0.8:2379\", \
+         \"10.0.0.9:2379\"]",
+    );
+    let endpoints = endpoints.and_then(|value| {
+        let list = value.read_list()?;
+        if !(1..=limits::MAX_ETCD_ENDPOINTS).contains(&list.len()) {
+            value.report_error(
+                format!("{} members", list.len()),
+                format!("1 to {}", limits::MAX_ETCD_ENDPOINTS),
+            );
+        }
+        let members: Vec<SocketAddr> = list
+            .iter()
+            .filter_map(|member| read_server_address(member, ETCD_PORT))
+            .collect();
+        (members.len() == list.len()).then_some(members)
+    });
+    let path = |key| section.get(key).map(|value| read_path(&value, dir));
+    let ca = path("ca");
+    let identity = require_both_or_neither(
+        section,
+        ["certificate", "key"],
+        path("certificate"),
+        path("key"),
+    );
+    let user = section.get("user").map(|value| {
+        value.read_validated_text("the name of an etcd user", |text| !text.is_empty())
+    });
+    let login = require_both_or_neither(
+        section,
+        ["user", "password_file"],
+        user,
+        path("password_file"),
+    );
+    if ca.is_none() && (matches!(identity, Some(Some(_))) || matches!(login, Some(Some(_)))) {
+        section.report_missing(
+            "ca",
+            "the CA certificate of the members: it enables TLS, and credentials are never sent \
+             without TLS",
+        );
+        return None;
+    }
+    Some(Etcd {
+        endpoints: endpoints?,
+        ca: transpose_optional_setting(ca)?,
+        identity: identity?,
+        login: login?,
+    })
+}
+
+/// Validates two keys that must be either both present or both absent.
+fn require_both_or_neither<T, U>(
+    section: &Section<'_>,
+    keys: [&str; 2],
+    one: Option<Option<T>>,
+    other: Option<Option<U>>,
+) -> Option<Option<(T, U)>> {
+    match (one, other) {
+        (None, None) => Some(None),
+        (Some(one), Some(other)) => one.zip(other).map(Some),
+        (one, _) => {
+            section.report_missing(
+                keys[usize::from(one.is_some())],
+                &format!("{} and {} together", keys[0], keys[1]),
+            );
+            None
+        }
+    }
+}
+
+/// Parses a server address, with `port` as the default port.
+fn read_server_address(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
+    let address: SocketAddr = value.parse_with(
+        &format!("an IP address and a port, such as \"10.0.0.9:{port}\""),
+        |text| {
+            text.parse().ok().or_else(|| {
+                text.parse::<IpAddr>()
+                    .ok()
+                    .map(|address| (address, port).into())
+            })
+        },
+    )?;
+    if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
+        value.report_unexpected_value("the address and port of a single host");
+        return None;
+    }
+    Some(address)
+}
+
+fn read_ports(section: &Section<'_>) -> Option<Ports> {
+    let default = Ports::default();
+    let port = |key, default| {
+        section
+            .get(key)
+            .map_or(Some(default), |value| value.parse_integer(1, u16::MAX))
+    };
+    let (heartbeat, control, http) = (
+        port("heartbeat", default.heartbeat),
+        port("control", default.control),
+        port("http", default.http),
+    );
+    let console = section
+        .get("console")
+        .map_or(Some(default.console), |value| {
+            value.parse_integer(0, u16::MAX)
+        });
+    section.report_unknown_keys();
+    let ports = Ports {
+        heartbeat: heartbeat?,
+        control: control?,
+        http: http?,
+        console: console?,
+    };
+    if ports.control == ports.http || [ports.control, ports.http].contains(&ports.console) {
+        let found = format!(
+            "control {}, http {}, console {}",
+            ports.control, ports.http, ports.console
+        );
+        section.report_error(found, "three different ports, because all use TCP");
+    }
+    Some(ports)
+}
+
+fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http> {
+    let expected = "tls_port, certificate, key and token_file together: remote access requires \
+         TLS and a token";
+    let port = section.require("tls_port", expected);
+    let port = port.and_then(|value| {
+        let port = value.parse_integer(1, u16::MAX)?;
+        if ports.is_some_and(|ports| [ports.http, ports.control, ports.console].contains(&port)) {
+            value.report_unexpected_value("a port that is not already configured");
+        }
+        Some(port)
+    });
+    let path = |key| {
+        section
+            .require(key, expected)
+            .and_then(|value| read_path(&value, dir))
+    };
+    let (certificate, key, token_file) = (path("certificate"), path("key"), path("token_file"));
+    section.report_unknown_keys();
+    Some(Http {
+        tls: Some(Tls {
+            port: port?,
+            certificate: certificate?,
+            key: key?,
+            token_file: token_file?,
+        }),
+    })
+}
+
+fn read_fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
+    let program = section.require(
+        "command",
+        "a program that powers off the node named in UNDERSTUDY_NODE",
+    );
+    let program = program.and_then(|value| read_command(&value, dir));
+    let timeout = section
+        .get("timeout")
+        .map_or(Some(FENCE_TIMEOUT), |value| value.parse_duration(false));
+    let delay = section
+        .get("delay")
+        .map_or(Some(FENCE_DELAY), |value| value.parse_duration(true));
+    section.report_unknown_keys();
+    Some(Fence {
+        command: program?,
+        timeout: timeout?,
+        delay: delay?,
+    })
+}
+
+fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
+    let program = section
+        .get("command")
+        .map(|value| read_command(&value, dir));
+    let webhook = section.get("webhook").map(|value| {
+        load::read_url(
+            &value,
+            &["https://", "http://"],
+            "a URL that begins with https:// or http://",
+        )
+    });
+    let body = section
+        .get("webhook_body")
+        .map(|value| value.read_text("a string").map(str::to_owned));
+    if let Some(value) = section.get("webhook_body").filter(|_| webhook.is_none()) {
+        value.report_error("no webhook", "`webhook`, the URL to which the body is sent");
+    }
+    let keys = ["mail_server", "mail_from", "mail_to"];
+    let mail = keys
+        .iter()
+        .any(|key| section.get(key).is_some())
+        .then(|| read_mail(section));
+    section.report_unknown_keys();
+    Some(Notify {
+        command: transpose_optional_setting(program)?,
+        webhook: transpose_optional_setting(webhook)?,
+        webhook_body: transpose_optional_setting(body)?,
+        mail: transpose_optional_setting(mail)?,
+    })
+}
+
+fn read_mail(section: &Section<'_>) -> Option<Smtp> {
+    let expected = "mail_server, mail_from and mail_to together";
+    let url = "smtps://HOST, or smtp://HOST for STARTTLS, with USER:PASSWORD@ before the host if \
+         the server requires a login";
+    let server = section
+        .require("mail_server", expected)
+        .and_then(|value| load::read_url(&value, &["smtps://", "smtp://"], url));
+    let (address, is_address) = ("a mail address", |text: &str| {
+        text.parse::<lettre::message::Mailbox>().is_ok()
+    });
+    let from = section
+        .require("mail_from", expected)
+        .and_then(|value| value.read_validated_text(address, is_address));
+    let to = section
+        .require("mail_to", expected)
+        .and_then(|value| value.read_text_list("a list of mail addresses", is_address));
+    Some(Smtp {
+        server: server?,
+        from: from?,
+        to: to?,
+    })
+}

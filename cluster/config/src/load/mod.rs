@@ -1,0 +1,415 @@
+//! Loads and validates configuration files.
+//!
+//! Each function reports all errors in the files that it reads. [`load_cluster_and_modules`] also
+//! reports conflicts between modules. Each module directory has a digest, which is equal on two
+//! nodes exactly if the directories are equivalent.
+
+mod address;
+mod application;
+mod cluster;
+mod module;
+
+use super::read::{self, Document, Section};
+use super::{Cluster, Module, ModuleKind, Problem, limits, parse};
+use crate::read::Value;
+use cluster_core::NodeId;
+use std::fs::File;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+/// The name of the cluster file in a configuration directory.
+pub const CLUSTER_FILE: &str = "cluster.toml";
+/// The subdirectory of a configuration directory that contains the module directories.
+pub const MODULES_DIR: &str = "modules";
+/// The name of the module file in a module directory.
+pub const MODULE_FILE: &str = "module.toml";
+
+/// Reads `DIR/cluster.toml`.
+///
+/// # Errors
+/// See [`load_cluster_file`].
+pub fn load_cluster(dir: &Path) -> Result<Cluster, Vec<Problem>> {
+    load_cluster_file(&dir.join(CLUSTER_FILE))
+}
+
+/// Reads a `cluster.toml`. Relative paths in it are resolved against its directory.
+///
+/// # Errors
+/// Returns every error in the file with its line, or a single error if the file cannot be read.
+pub fn load_cluster_file(file: &Path) -> Result<Cluster, Vec<Problem>> {
+    let file = make_absolute(file);
+    let text = read::read_text(&file).map_err(|problem| vec![problem])?;
+    let dir = file.parent().unwrap_or(Path::new("/"));
+    parse_document(&file, &text, |root| {
+        cluster::read_cluster(
+            root,
+            dir,
+            blake3::hash(text.as_bytes()).to_hex().to_string(),
+        )
+    })
+}
+
+/// Reads `DIR/modules/NAME/module.toml` and inspects the scripts next to it.
+///
+/// # Errors
+/// See [`load_module_file`].
+pub fn load_module(dir: &Path, name: &str, cluster: &Cluster) -> Result<Module, Vec<Problem>> {
+    load_module_file(&dir.join(MODULES_DIR).join(name).join(MODULE_FILE), cluster)
+}
+
+/// Reads a `module.toml`. The module is named after the directory that contains the file.
+///
+/// # Errors
+/// Returns every error in the file, or a single error if the file, its directory or the directory's
+/// name is unusable.
+pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Problem>> {
+    let file = make_absolute(file);
+    let module_dir = file.parent().unwrap_or(Path::new("/"));
+    let name = module_dir
+        .file_name()
+        .map(|name| name.to_string_lossy().into_owned())
+        .unwrap_or_default();
+    let file_problem = |found: String, expected: &str| Problem {
+        file: file.clone(),
+        line: 0,
+        key: String::new(),
+        found,
+        expected: expected.into(),
+    };
+    if !parse::is_valid_name(&name) {
+        return Err(vec![file_problem(
+            format!("a directory named {}", parse::quote_truncated(&name)),
+            &format!("a module's name: {}", parse::NAME),
+        )]);
+    }
+    let text = read::read_text(&file).map_err(|problem| vec![problem])?;
+    let digest = compute_module_digest(module_dir).map_err(|reason| {
+        vec![file_problem(
+            reason,
+            "a directory that contains only regular files and directories",
+        )]
+    })?;
+    parse_document(&file, &text, |root| {
+        module::read_module(root, module_dir, &name, cluster, digest)
+    })
+}
+
+/// Loads a whole configuration directory and checks the modules for conflicts. The modules are
+/// sorted by name.
+///
+/// # Errors
+/// Fails if `cluster.toml` is invalid, because modules cannot be validated without it, or if the
+/// modules cannot be listed. The errors of a module are returned next to its name.
+#[expect(
+    clippy::type_complexity,
+    reason = "the cluster and each module can fail independently"
+)]
+pub fn load_cluster_and_modules(
+    dir: &Path,
+) -> Result<(Cluster, Vec<(String, Result<Module, Vec<Problem>>)>), Vec<Problem>> {
+    let cluster = load_cluster(dir)?;
+    let names = list_module_names(dir).map_err(|problem| vec![problem])?;
+    let mut modules: Vec<_> = names
+        .into_iter()
+        .map(|name| (load_module(dir, &name, &cluster), name))
+        .map(|(m, n)| (n, m))
+        .collect();
+    for (name, problem) in module::find_cross_module_problems(&modules) {
+        let Some((_, outcome)) = modules.iter_mut().find(|(other, _)| *other == name) else {
+            continue;
+        };
+        match outcome {
+            Ok(_) => *outcome = Err(vec![problem]),
+            Err(problems) => problems.push(problem),
+        }
+    }
+    Ok((cluster, modules))
+}
+
+/// Validates a module that is stored elsewhere as if it were added to `dir`.
+///
+/// # Errors
+/// Returns the new module's errors, its conflicts with the existing modules, and the errors of
+/// those modules. No module is added while another is invalid.
+pub fn load_module_as_if_installed(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
+    let (cluster, mut modules) = load_cluster_and_modules(dir)?;
+    let new = load_module_file(file, &cluster)?;
+    modules.push((new.name.clone(), Ok(new.clone())));
+    let conflicts = module::find_cross_module_problems(&modules)
+        .into_iter()
+        .map(|(_, problem)| problem);
+    let problems: Vec<Problem> = conflicts
+        .chain(
+            modules
+                .into_iter()
+                .filter_map(|(_, module)| module.err())
+                .flatten(),
+        )
+        .collect();
+    if problems.is_empty() {
+        Ok(new)
+    } else {
+        Err(problems)
+    }
+}
+
+/// Returns the sorted names of the non-hidden directories in `DIR/modules`, or an empty list if
+/// that directory does not exist.
+pub fn list_module_names(dir: &Path) -> Result<Vec<String>, Problem> {
+    let modules_dir = make_absolute(dir).join(MODULES_DIR);
+    let problem = |found: String, expected: String| Problem {
+        file: modules_dir.clone(),
+        line: 0,
+        key: String::new(),
+        found,
+        expected,
+    };
+    let read_problem = |error: std::io::Error| {
+        problem(
+            format!("an unreadable path ({error})"),
+            "a readable directory".into(),
+        )
+    };
+    let entries = match std::fs::read_dir(&modules_dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(read_problem(error)),
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(read_problem)?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !name.starts_with('.') && entry.path().is_dir() {
+            names.push(name);
+        }
+        if names.len() > limits::MAX_MODULES {
+            let expected = format!("at most {} module directories", limits::MAX_MODULES);
+            return Err(problem("more".into(), expected));
+        }
+    }
+    names.sort();
+    Ok(names)
+}
+
+/// Parses a document and interprets it with `read`. The value is returned only if no error was
+/// reported.
+fn parse_document<T>(
+    file: &Path,
+    text: &str,
+    read: impl FnOnce(&Section<'_>) -> Option<T>,
+) -> Result<T, Vec<Problem>> {
+    let document = Document::parse(file, text)?;
+    let root = document.root();
+    let value = read(&root);
+    root.report_unknown_keys();
+    match value {
+        Some(value) if document.error_count() == 0 => Ok(value),
+        _ => Err(document.into_problems()),
+    }
+}
+
+/// Makes `path` absolute, because daemons change their working directory.
+fn make_absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.into())
+}
+
+/// Checks the version of the format.
+fn check_schema_version(root: &Section<'_>) {
+    if let Some(value) = root.require("schema", "schema = 1, the version of this format") {
+        value.parse_integer(1u32, 1);
+    }
+}
+
+/// Reads a file path and resolves it against `dir`.
+fn read_path(value: &Value<'_>, dir: &Path) -> Option<PathBuf> {
+    value.parse_with("the path of a file", |text| {
+        (!text.is_empty() && !text.ends_with('/')).then(|| dir.join(text))
+    })
+}
+
+/// Reads a program with its arguments. A relative program path is resolved against `dir`.
+fn read_command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
+    let expected =
+        "a list of a program and its arguments, such as [\"/usr/bin/thing\", \"--flag\"]";
+    let values = value.read_list()?;
+    let mut argv: Vec<String> = values
+        .iter()
+        .filter_map(|value| value.read_text(expected))
+        .map(str::to_owned)
+        .collect();
+    match argv.first_mut() {
+        Some(program) if !program.is_empty() => {
+            *program = dir.join(&*program).to_string_lossy().into_owned()
+        }
+        _ => {
+            value.report_error("no program", expected);
+            return None;
+        }
+    }
+    Some(argv)
+}
+
+/// Reads a unicast IP address.
+fn read_host_address(value: &Value<'_>) -> Option<IpAddr> {
+    let address: IpAddr = value.parse_from_str(
+        "an IP address, such as \"10.0.0.1\" or \"fd00::1\" (host names are not resolved)",
+    )?;
+    if address.is_unspecified() || address.is_multicast() {
+        value.report_unexpected_value("the address of one host");
+        return None;
+    }
+    Some(address)
+}
+
+/// Reads a URL that starts with one of `schemes`.
+fn read_url(value: &Value<'_>, schemes: &[&str], expected: &str) -> Option<String> {
+    let is_valid = |text: &str| {
+        let host = schemes
+            .iter()
+            .find_map(|scheme| text.strip_prefix(scheme))
+            .and_then(|rest| rest.split('/').next());
+        host.is_some_and(|host| !host.is_empty())
+            && !text.chars().any(|c| c.is_whitespace() || c.is_control())
+    };
+    value.read_validated_text(expected, is_valid)
+}
+
+/// Returns true if `text` is a relative path that cannot escape its base directory.
+fn is_non_escaping_relative_path(text: &str) -> bool {
+    let path = Path::new(text);
+    path.components().next().is_some()
+        && path
+            .components()
+            .all(|part| matches!(part, Component::Normal(_)))
+}
+
+/// Returns true if `text` is an absolute path other than the root, without `.` or `..` components.
+fn is_normalized_absolute(text: &str) -> bool {
+    let path = Path::new(text);
+    let mut parts = path.components();
+    let clean = !text.split('/').any(|part| part == "." || part == "..");
+    parts.next() == Some(Component::RootDir) && parts.next().is_some() && clean
+}
+
+/// Returns true if `value` is not in `earlier`. Otherwise calls `report`.
+fn check_unique<T: PartialEq>(value: &T, earlier: &[T], report: impl FnOnce()) -> bool {
+    let is_unique = !earlier.contains(value);
+    if !is_unique {
+        report();
+    }
+    is_unique
+}
+
+/// Converts the result of parsing an optional setting so that `?` returns early only for an invalid
+/// value: absent (`None`) becomes `Some(None)`, invalid (`Some(None)`) becomes `None`, and a valid
+/// value is unchanged.
+fn transpose_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
+    read.map_or(Some(None), |read| read.map(Some))
+}
+
+/// Returns the sorted relative paths of the files in a module directory, each with its owner's
+/// execute bit.
+///
+/// Hidden files and editor backups (`name~`) are skipped, because they appear and disappear on
+/// individual nodes.
+///
+/// # Errors
+/// Returns a description of an entry that is unreadable, or that is neither a regular file nor a
+/// directory and so cannot be pushed to other nodes.
+pub fn list_module_files(module_dir: &Path) -> Result<Vec<(PathBuf, bool)>, String> {
+    let mut files = Vec::new();
+    collect_module_files(module_dir, Path::new(""), 0, &mut files)?;
+    files.sort();
+    Ok(files)
+}
+
+fn collect_module_files(
+    module_dir: &Path,
+    relative: &Path,
+    depth: usize,
+    files: &mut Vec<(PathBuf, bool)>,
+) -> Result<(), String> {
+    let at = module_dir.join(relative);
+    let read_error = |error: io::Error| format!("{}, which cannot be read ({error})", at.display());
+    if depth > limits::MAX_DEPTH {
+        return Err(format!(
+            "{}, more than {} directories deep",
+            at.display(),
+            limits::MAX_DEPTH
+        ));
+    }
+    for entry in std::fs::read_dir(&at).map_err(read_error)? {
+        let entry = entry.map_err(read_error)?;
+        let name = entry.file_name();
+        let shown = name.to_string_lossy();
+        if shown.starts_with('.') || shown.ends_with('~') {
+            continue;
+        }
+        let metadata = entry.metadata().map_err(read_error)?;
+        let path = relative.join(&name);
+        if metadata.is_dir() {
+            collect_module_files(module_dir, &path, depth + 1, files)?;
+        } else if metadata.is_file() {
+            files.push((path, metadata.mode() & 0o100 != 0));
+        } else {
+            return Err(format!(
+                "{}, which is neither a regular file nor a directory",
+                entry.path().display()
+            ));
+        }
+        if files.len() > limits::MAX_MODULE_FILES {
+            return Err(format!(
+                "more than {} files in {}",
+                limits::MAX_MODULE_FILES,
+                module_dir.display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns a digest of the names, execute bits and contents of the files in a module directory.
+pub fn compute_module_digest(module_dir: &Path) -> Result<String, String> {
+    let mut all = blake3::Hasher::new();
+    for (path, executable) in list_module_files(module_dir)? {
+        let name = path.as_os_str().as_encoded_bytes();
+        let mut content = blake3::Hasher::new();
+        let file = File::open(module_dir.join(&path))
+            .and_then(|file| content.update_reader(file).map(drop));
+        file.map_err(|error| {
+            format!(
+                "{}, which cannot be read ({error})",
+                module_dir.join(&path).display()
+            )
+        })?;
+        // The length prefix separates the name from the data that follows.
+        all.update(&(name.len() as u64).to_le_bytes())
+            .update(name)
+            .update(&[u8::from(executable)]);
+        all.update(content.finalize().as_bytes());
+    }
+    Ok(all.finalize().to_hex().to_string())
+}
+
+/// The context that is available while the sections of a module are read.
+struct ModuleContext<'a> {
+    cluster: &'a Cluster,
+    module_dir: &'a Path,
+    kind: ModuleKind,
+    nodes: &'a [NodeId],
+}
+
+/// Reads the name of another module, whose directory must exist.
+fn read_other_module_name(value: &Value<'_>, name: &str, module_dir: &Path) -> Option<String> {
+    let expected = "the name of another module (its directory in modules/)";
+    let exists = |other: &str| {
+        module_dir
+            .parent()
+            .is_some_and(|modules| modules.join(other).join(MODULE_FILE).is_file())
+    };
+    value.read_validated_text(expected, |other| {
+        parse::is_valid_name(other) && other != name && exists(other)
+    })
+}

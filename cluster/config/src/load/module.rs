@@ -1,0 +1,639 @@
+//! Parses `module.toml`, and checks for conflicts and invalid dependencies between modules.
+
+use super::{MODULE_FILE, ModuleContext, address, application};
+use crate::read::{Section, Value};
+use crate::{
+    Boot, CheckKind, Cluster, Module, ModuleKind, Problem, ReplicateConfig, limits, load, parse,
+};
+use cluster_core::NodeId;
+use fsrepl::apply::Exclude;
+use fsrepl::engine::options::{Ack, Transport};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use vip::farm::Settings;
+
+const COMMON_KEYS: [&str; 10] = [
+    "schema",
+    "kind",
+    "nodes",
+    "boot",
+    "depends_on",
+    "virtual_ip",
+    "application",
+    "check",
+    "alike",
+    "variables",
+];
+
+/// The keys that are valid only for a mirror.
+const MIRROR_KEYS: [&str; 10] = [
+    "preferred_node",
+    "failback",
+    "ack",
+    "replicate",
+    "resync_max_rate",
+    "keep_budget",
+    "low_latency",
+    "transport",
+    "idmap",
+    "start_after_power_cut",
+];
+
+/// The keys that are valid only for a farm.
+const FARM_KEYS: [&str; 2] = ["load_balancing", "farm"];
+
+pub(super) fn read_module(
+    root: &Section<'_>,
+    module_dir: &Path,
+    name: &str,
+    cluster: &Cluster,
+    digest: String,
+) -> Option<Module> {
+    load::check_schema_version(root);
+    let choices = [
+        ("mirror", ModuleKind::Mirror),
+        ("farm", ModuleKind::Farm),
+        ("service", ModuleKind::Service),
+    ];
+    let Some(kind) = root
+        .require("kind", "mirror, farm or service")
+        .and_then(|value| value.parse_keyword(&choices))
+    else {
+        // The module's kind is missing or invalid, so it is unknown which keys are valid. Accept
+        // those of every kind.
+        for (key, _) in root.entries() {
+            COMMON_KEYS
+                .iter()
+                .chain(&MIRROR_KEYS)
+                .chain(&FARM_KEYS)
+                .filter(|choices| **choices == key)
+                .for_each(|choices| drop(root.get(choices)));
+        }
+        return None;
+    };
+    let nodes = read_nodes(root, kind, cluster).unwrap_or_default();
+    let context = ModuleContext {
+        cluster,
+        module_dir,
+        kind,
+        nodes: &nodes,
+    };
+    let mirror = read_mirror_settings(root, &context);
+    let boot = root.get("boot").map_or(Some(Boot::Last), |value| {
+        value.parse_keyword(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
+    });
+    let depends_on = read_depends_on(root, name, module_dir);
+    let virtual_ips = address::read_virtual_ips(root, &context);
+    let application = root
+        .read_section("application")
+        .map(|section| application::read_application(&section, &context));
+    let checks =
+        application::read_checks(root, &context, (name, &virtual_ips), application.is_some());
+    let alike = root
+        .get("alike")
+        .map(|value| application::read_script_path(&value, module_dir));
+    let variables = read_variables(root);
+    let farm = match kind {
+        ModuleKind::Farm => address::read_farm(root, &context, !virtual_ips.is_empty()),
+        _ => {
+            root.reject_keys_if_present(
+                &FARM_KEYS,
+                "this key to be omitted: it is valid only for a module of kind farm",
+            );
+            None
+        }
+    };
+    let mirror = mirror?;
+    let module = Module {
+        name: name.into(),
+        dir: module_dir.into(),
+        kind,
+        nodes: nodes.clone(),
+        preferred: mirror.preferred,
+        failback: mirror.failback,
+        boot: boot?,
+        depends_on,
+        ack: mirror.ack,
+        replicate: mirror.replicate,
+        resync_max_rate: mirror.resync_max_rate,
+        snapshot_budget: mirror.keep_budget,
+        low_latency: mirror.low_latency,
+        idmap: mirror.idmap,
+        transport: mirror.transport,
+        start_after_power_cut: mirror.start_after_power_cut,
+        virtual_ips,
+        application: load::transpose_optional_setting(application)?,
+        checks,
+        drift_check: load::transpose_optional_setting(alike)?,
+        variables,
+        farm: if kind == ModuleKind::Farm {
+            Some(farm?)
+        } else {
+            None
+        },
+        digest,
+    };
+    // If every value is valid, also run the checks that the farm performs when it starts.
+    if root.error_count() == 0
+        && let Some(Err(err)) = module.build_farm_settings(cluster).map(Settings::validate)
+    {
+        root.report_error(err.found, err.expected);
+    }
+    Some(module)
+}
+
+fn read_nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option<Vec<NodeId>> {
+    let (bounds, expected) = match kind {
+        ModuleKind::Mirror => (
+            2..=2,
+            "two nodes for a mirror, such as [\"node1\", \"node2\"]",
+        ),
+        ModuleKind::Service => (1..=1, "one node for a service, such as [\"node1\"]"),
+        ModuleKind::Farm => (limits::FARM_NODES, "2 to 32 nodes for a farm"),
+    };
+    let value = root.require("nodes", expected)?;
+    let list = value.read_list()?;
+    let mut nodes = Vec::new();
+    for item in &list {
+        let Some(id) = read_node(item, cluster) else {
+            continue;
+        };
+        if load::check_unique(&id, &nodes, || {
+            item.report_unexpected_value("no duplicate nodes")
+        }) {
+            nodes.push(id);
+        }
+    }
+    if !bounds.contains(&list.len()) {
+        value.report_error(format!("a list of length {}", list.len()), expected);
+    }
+    (nodes.len() == list.len()).then_some(nodes)
+}
+
+/// Resolves the name of a cluster node.
+pub(super) fn read_node(value: &Value<'_>, cluster: &Cluster) -> Option<NodeId> {
+    let choices: Vec<(&str, NodeId)> = cluster
+        .nodes
+        .iter()
+        .map(|node| (node.name.as_str(), node.id))
+        .collect();
+    value.parse_keyword(&choices)
+}
+
+/// The mirror-only settings. Other kinds of module get the default values.
+struct MirrorKeys {
+    preferred: Option<NodeId>,
+    failback: bool,
+    ack: Ack,
+    replicate: Vec<crate::ReplicateConfig>,
+    resync_max_rate: Option<u64>,
+    keep_budget: Option<u64>,
+    low_latency: bool,
+    idmap: bool,
+    transport: Transport,
+    start_after_power_cut: bool,
+}
+
+fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys> {
+    if context.kind != ModuleKind::Mirror {
+        root.reject_keys_if_present(
+            &MIRROR_KEYS,
+            "this key to be omitted: it is valid only for a module of kind mirror",
+        );
+        return Some(MirrorKeys {
+            preferred: None,
+            failback: false,
+            ack: Ack::default(),
+            replicate: Vec::new(),
+            resync_max_rate: None,
+            keep_budget: None,
+            low_latency: false,
+            idmap: false,
+            transport: Transport::default(),
+            start_after_power_cut: false,
+        });
+    }
+    let flag = |key| {
+        root.get(key)
+            .map_or(Some(false), |value| value.parse_boolean())
+    };
+    let preferred = read_preferred_node(root, context);
+    let failback = flag("failback");
+    if failback == Some(true) && root.get("preferred_node").is_none() {
+        root.report_missing(
+            "preferred_node",
+            "the node to fail back to, because failback = true",
+        );
+    }
+    let ack = read_ack_mode(root);
+    let transport = root
+        .get("transport")
+        .map_or(Some(Transport::default()), |value| {
+            value.parse_keyword(&Transport::CHOICES)
+        });
+    let replicate = read_replicated_dirs(root, context);
+    let resync_max_rate = root
+        .get("resync_max_rate")
+        .map(|value| value.parse_with(parse::RATE, parse::parse_rate));
+    let keep_budget = root
+        .get("keep_budget")
+        .map(|value| value.parse_with(parse::BUDGET, parse::parse_size_limit));
+    let (low_latency, idmap, start_after_power_cut) = (
+        flag("low_latency"),
+        flag("idmap"),
+        flag("start_after_power_cut"),
+    );
+    Some(MirrorKeys {
+        preferred: preferred?,
+        failback: failback?,
+        ack: ack?,
+        replicate,
+        resync_max_rate: resync_max_rate.unwrap_or_default(),
+        keep_budget: keep_budget.unwrap_or_default(),
+        low_latency: low_latency?,
+        idmap: idmap?,
+        transport: transport?,
+        start_after_power_cut: start_after_power_cut?,
+    })
+}
+
+fn read_preferred_node(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<Option<NodeId>> {
+    let Some(value) = root.get("preferred_node") else {
+        return Some(None);
+    };
+    let id = read_node(&value, context.cluster)?;
+    if !context.nodes.is_empty() && !context.nodes.contains(&id) {
+        value.report_unexpected_value("one of the module's nodes");
+        return None;
+    }
+    Some(Some(id))
+}
+
+fn read_ack_mode(root: &Section<'_>) -> Option<Ack> {
+    let Some(value) = root.get("ack") else {
+        return Some(Ack::default());
+    };
+    value.parse_keyword(&[
+        ("fsync", Ack::Fsync),
+        ("memory", Ack::Memory),
+        ("disk", Ack::Disk),
+        ("async", Ack::Async),
+    ])
+}
+
+fn read_depends_on(root: &Section<'_>, name: &str, module_dir: &Path) -> Vec<String> {
+    let Some(value) = root.get("depends_on") else {
+        return Vec::new();
+    };
+    let mut names = Vec::new();
+    for item in value.read_list().unwrap_or_default() {
+        if let Some(other) = super::read_other_module_name(&item, name, module_dir)
+            && load::check_unique(&other, &names, || {
+                item.report_unexpected_value("no duplicate modules")
+            })
+        {
+            names.push(other);
+        }
+    }
+    names
+}
+
+fn read_variables(root: &Section<'_>) -> BTreeMap<String, String> {
+    let mut variables = BTreeMap::new();
+    let Some(section) = root.read_section("variables") else {
+        return variables;
+    };
+    for (key, value) in section.entries() {
+        let is_identifier = key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+            && !key.starts_with(|c: char| c.is_ascii_digit());
+        if key.is_empty() || !is_identifier || key.starts_with("UNDERSTUDY_") {
+            value.report_error(
+                "this name",
+                "letters, digits and `_`, not beginning with a digit or UNDERSTUDY_",
+            );
+        } else if let Some(text) = value.read_text("a quoted string") {
+            variables.insert(key.to_owned(), text.to_owned());
+        }
+    }
+    variables
+}
+
+type Loaded = Result<Module, Vec<Problem>>;
+
+/// Returns the conflicts between valid modules. Each is attributed to the module whose file should
+/// change, which is the later one by name.
+pub(super) fn find_cross_module_problems(modules: &[(String, Loaded)]) -> Vec<(String, Problem)> {
+    let valid: Vec<&Module> = modules
+        .iter()
+        .filter_map(|(_, module)| module.as_ref().ok())
+        .collect();
+    let mut problems = Vec::new();
+    for (index, module) in valid.iter().enumerate() {
+        for other in &valid[..index] {
+            check_directory_overlap(module, other, &mut problems);
+            check_address_conflict(module, other, &mut problems);
+        }
+    }
+    check_dependency_cycles(&valid, &mut problems);
+    check_dependencies_run_on_same_nodes(&valid, &mut problems);
+    problems
+}
+
+fn build_module_problem(
+    module: &Module,
+    key: &str,
+    found: String,
+    expected: String,
+) -> (String, Problem) {
+    let file = module.dir.join(MODULE_FILE);
+    let line = std::fs::read_to_string(&file).map_or(0, |text| find_line_of_value(&text, &found));
+    (
+        module.name.clone(),
+        Problem {
+            file,
+            line,
+            key: key.into(),
+            found,
+            expected,
+        },
+    )
+}
+
+/// Returns the number of the first line of `text` that contains the offending value, or 0 if there
+/// is none. The value is the first quoted string in the error description `found`.
+fn find_line_of_value(text: &str, found: &str) -> usize {
+    let needle = found.split('"').nth(1).unwrap_or_default();
+    let is_match = |line: &str| {
+        !needle.is_empty() && line.contains(needle) && !line.trim_start().starts_with('#')
+    };
+    text.lines().position(is_match).map_or(0, |index| index + 1)
+}
+
+fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
+    if !module.nodes.iter().any(|node| other.nodes.contains(node)) {
+        return;
+    }
+    for replicate in &module.replicate {
+        for other_replicate in &other.replicate {
+            if replicate.directory.starts_with(&other_replicate.directory)
+                || other_replicate.directory.starts_with(&replicate.directory)
+            {
+                problems.push(build_module_problem(
+                    module,
+                    "replicate.directory",
+                    format!("\"{}\"", replicate.directory.display()),
+                    format!(
+                        "a directory neither above nor below {} of module {}",
+                        other_replicate.directory.display(),
+                        other.name
+                    ),
+                ));
+            }
+        }
+    }
+}
+
+fn check_address_conflict(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
+    for virtual_ip in &module.virtual_ips {
+        if other
+            .virtual_ips
+            .iter()
+            .any(|other_ip| other_ip.address == virtual_ip.address)
+        {
+            let found = format!("\"{}/{}\"", virtual_ip.address, virtual_ip.prefix);
+            problems.push(build_module_problem(
+                module,
+                "virtual_ip.address",
+                found,
+                format!("an address that module {} does not use", other.name),
+            ));
+        }
+    }
+}
+
+/// Reports dependency cycles, because a module that depends on itself never starts.
+fn check_dependency_cycles(valid: &[&Module], problems: &mut Vec<(String, Problem)>) {
+    let dependencies: BTreeMap<&str, &Vec<String>> = valid
+        .iter()
+        .map(|module| (module.name.as_str(), &module.depends_on))
+        .collect();
+    for module in valid {
+        for first in &module.depends_on {
+            if let Some(path) = find_dependency_path(&dependencies, first, &module.name) {
+                let found = format!("\"{first}\", which depends on {} ({path})", module.name);
+                problems.push(build_module_problem(
+                    module,
+                    "depends_on",
+                    found,
+                    "no dependency cycle".into(),
+                ));
+            }
+        }
+    }
+}
+
+/// Returns the dependency path from `from` to `to`, if there is one.
+fn find_dependency_path(
+    dependencies: &BTreeMap<&str, &Vec<String>>,
+    from: &str,
+    to: &str,
+) -> Option<String> {
+    let mut seen = vec![from.to_owned()];
+    let mut open = vec![(from.to_owned(), from.to_owned())];
+    while let Some((current, path)) = open.pop() {
+        for next in dependencies
+            .get(current.as_str())
+            .into_iter()
+            .flat_map(|names| names.iter())
+        {
+            let path = format!("{path}, {next}");
+            if next == to {
+                return Some(path);
+            }
+            if !seen.contains(next) {
+                seen.push(next.clone());
+                open.push((next.clone(), path));
+            }
+        }
+    }
+    None
+}
+
+/// Reports dependencies that cannot run on all nodes of the module that needs them.
+fn check_dependencies_run_on_same_nodes(valid: &[&Module], problems: &mut Vec<(String, Problem)>) {
+    for module in valid {
+        let checked = module.checks.iter().filter_map(|check| match &check.kind {
+            CheckKind::Module { module } => Some(("check.module", module)),
+            _ => None,
+        });
+        for (key, name) in module
+            .depends_on
+            .iter()
+            .map(|name| ("depends_on", name))
+            .chain(checked)
+        {
+            let Some(needed) = valid.iter().find(|other| other.name == *name) else {
+                continue;
+            };
+            if !module.nodes.iter().all(|node| needed.nodes.contains(node)) {
+                let found = format!("\"{name}\", which does not run on all nodes of this module");
+                problems.push(build_module_problem(
+                    module,
+                    key,
+                    found,
+                    "a module that runs on at least the same nodes".into(),
+                ));
+            }
+        }
+    }
+}
+
+// Parses the `[[replicate]]` tables.
+
+pub(super) fn read_replicated_dirs(
+    root: &Section<'_>,
+    context: &ModuleContext<'_>,
+) -> Vec<ReplicateConfig> {
+    let sections = root.read_sections("replicate");
+    if sections.is_empty() {
+        root.report_missing("replicate", "[[replicate]] with the directory to replicate");
+    }
+    if let Some(section) = sections.get(limits::MAX_DIRECTORIES) {
+        section.report_error(
+            format!("{} tables", sections.len()),
+            format!("at most {} [[replicate]]", limits::MAX_DIRECTORIES),
+        );
+    }
+    let mut taken: Vec<ReplicateConfig> = Vec::new();
+    for section in sections.iter().take(limits::MAX_DIRECTORIES) {
+        let Some(replicate) = read_replicate_table(section, context) else {
+            continue;
+        };
+        if check_directory_is_distinct(section, &replicate, &taken) {
+            taken.push(replicate);
+        }
+    }
+    taken
+}
+
+/// Checks that a directory neither overlaps another one of the module nor shares its name.
+fn check_directory_is_distinct(
+    section: &Section<'_>,
+    replicate: &ReplicateConfig,
+    taken: &[ReplicateConfig],
+) -> bool {
+    let path = &replicate.directory;
+    if let Some(other) = taken
+        .iter()
+        .find(|other| path.starts_with(&other.directory) || other.directory.starts_with(path))
+    {
+        section.report_error(
+            format!("directory = \"{}\"", path.display()),
+            format!(
+                "a directory neither above nor below {}, which is already replicated: one table \
+                 for the parent directory is enough",
+                other.directory.display()
+            ),
+        );
+        return false;
+    }
+    if taken.iter().any(|other| other.name == replicate.name) {
+        section.report_error(
+            format!("name = \"{}\"", replicate.name),
+            "a different name for each directory of the module: set `name`",
+        );
+        return false;
+    }
+    // The `--directory` option accepts a name or a path, so if a module has several directories,
+    // their names must not look like paths.
+    if !taken.is_empty()
+        && (replicate.name.contains('/') || replicate.name.len() > limits::MAX_DIRECTORY_NAME_LEN)
+    {
+        let max_len = limits::MAX_DIRECTORY_NAME_LEN;
+        section.report_error(
+            format!("name = \"{}\"", replicate.name),
+            format!("a name of at most {max_len} bytes without `/`: set `name`"),
+        );
+        return false;
+    }
+    true
+}
+
+fn read_replicate_table(
+    section: &Section<'_>,
+    context: &ModuleContext<'_>,
+) -> Option<ReplicateConfig> {
+    let directory = section
+        .require("directory", "an absolute path")
+        .and_then(|value| {
+            let absolute = value.read_validated_text(
+                "an absolute path without `.` and `..` that is not the root directory",
+                load::is_normalized_absolute,
+            )?;
+            let directory: PathBuf = Path::new(&absolute).components().collect();
+            check_outside_config_dir(&value, &directory, context);
+            Some(directory)
+        });
+    let name = section
+        .get("name")
+        .map(|value| value.read_validated_text(parse::LABEL, parse::is_valid_label));
+    let exclude = section
+        .get("exclude")
+        .map(|value| read_exclude_patterns(&value))
+        .unwrap_or_default();
+    let below = "a path relative to the directory, such as \"PG_VERSION\"";
+    let require = section
+        .get("require")
+        .and_then(|value| value.read_text_list(below, load::is_non_escaping_relative_path))
+        .unwrap_or_default();
+    section.report_unknown_keys();
+    let directory = directory?;
+    let default = || {
+        directory
+            .file_name()
+            .map(|name| name.to_string_lossy().into_owned())
+    };
+    let name = match name {
+        Some(given) => given?,
+        None => default()?,
+    };
+    Some(ReplicateConfig {
+        name,
+        directory,
+        exclude,
+        require: require.into_iter().map(PathBuf::from).collect(),
+    })
+}
+
+/// Rejects a directory that overlaps the configuration, which a node must be able to read before it
+/// mounts anything.
+fn check_outside_config_dir(value: &Value<'_>, directory: &Path, context: &ModuleContext<'_>) {
+    let Some(configuration) = context.module_dir.parent().and_then(Path::parent) else {
+        return;
+    };
+    if configuration.starts_with(directory) || directory.starts_with(configuration) {
+        value.report_unexpected_value(format!(
+            "a directory that does not overlap the configuration directory {}",
+            configuration.display()
+        ));
+    }
+}
+
+fn read_exclude_patterns(value: &Value<'_>) -> Vec<String> {
+    let mut patterns = Vec::new();
+    for item in value.read_list().unwrap_or_default() {
+        let Some(text) = item.read_text("a pattern such as \"/cache/**\"") else {
+            continue;
+        };
+        match Exclude::new(&[text.to_owned()]) {
+            Err(err) => {
+                item.report_unexpected_value(format!("a pattern such as \"/cache/**\" ({err})"))
+            }
+            Ok(_) if text == "/" => {
+                item.report_unexpected_value("a pattern that leaves something to replicate")
+            }
+            Ok(_) => patterns.push(text.to_owned()),
+        }
+    }
+    patterns
+}

@@ -1,0 +1,358 @@
+//! The settings in `modules/NAME/module.toml`. The file is identical on all nodes of the module.
+
+use super::cluster::Cluster;
+use cluster_core::NodeId;
+use fsrepl::engine::options::{Ack, DirectoryOptions};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+use vip::farm;
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Module {
+    /// The module's name, which is the name of its directory.
+    pub name: String,
+    /// The module's configuration directory, which contains its scripts.
+    pub dir: PathBuf,
+    /// The kind of module.
+    pub kind: ModuleKind,
+    /// The nodes on which it may run: two for a mirror, one for a service, 2 to 32 for a farm.
+    pub nodes: Vec<NodeId>,
+    /// The preferred primary.
+    pub preferred: Option<NodeId>,
+    /// Whether the module returns to the preferred node automatically once that node is in sync.
+    pub failback: bool,
+    /// Whether the module starts when the node boots.
+    pub boot: Boot,
+    /// The modules that must be serving on a node before this one starts there.
+    pub depends_on: Vec<String>,
+    /// The point at which a write is acknowledged (mirrors only).
+    pub ack: Ack,
+    /// The replicated directories, which form one consistency group (mirrors only).
+    pub replicate: Vec<ReplicateConfig>,
+    /// The maximum resync rate in bytes per second. `None` means unlimited.
+    pub resync_max_rate: Option<u64>,
+    /// The maximum size of the secondary's pre-resync snapshot in bytes. 0 disables the snapshot,
+    /// and `None` selects the default.
+    pub snapshot_budget: Option<u64>,
+    /// Whether to keep CPUs out of sleep states, to reduce write latency.
+    pub low_latency: bool,
+    /// The preferred transport for the replication stream.
+    pub transport: fsrepl_net::transport::Transport,
+    /// Whether idmapped mounts of the directories are allowed.
+    pub idmap: bool,
+    /// Whether a primary that lost power while in sync may start without its peer, which may hold
+    /// acknowledged writes that the primary had not flushed.
+    pub start_after_power_cut: bool,
+    /// The virtual addresses that move with the module.
+    pub virtual_ips: Vec<VirtualIp>,
+    /// The application, or `None` if the module has only data and addresses.
+    pub application: Option<Application>,
+    /// The health checks that run while the module is running.
+    pub checks: Vec<Check>,
+    /// A script that prints state that is not replicated but must be identical on both nodes. The
+    /// outputs are compared to detect configuration drift.
+    pub drift_check: Option<PathBuf>,
+    /// User-defined environment variables for the module's scripts.
+    pub variables: BTreeMap<String, String>,
+    /// The farm settings (farms only).
+    pub farm: Option<Farm>,
+    /// The digest of the module's directory, used to compare nodes.
+    pub digest: String,
+}
+
+impl Module {
+    /// Converts the replicated directories to the replication engine's options.
+    pub fn directory_options(&self) -> Vec<DirectoryOptions> {
+        let options = |replicate: &ReplicateConfig| DirectoryOptions {
+            name: replicate.name.clone(),
+            path: replicate.directory.clone(),
+            exclude: replicate.exclude.clone(),
+        };
+        self.replicate.iter().map(options).collect()
+    }
+
+    /// Returns the settings for the `vip` crate, or `None` if this is not a farm.
+    pub fn build_farm_settings(&self, cluster: &Cluster) -> Option<farm::Settings> {
+        let config = self.farm.as_ref()?;
+        let server = |(index, &id): (usize, &NodeId)| farm::Server {
+            name: cluster.node_name(id).to_owned(),
+            weight: config.weights[index],
+            priority: config.priorities.as_ref().map_or(0, |all| all[index]),
+        };
+        let rule = |balance: &BalanceRule| farm::Rule {
+            name: balance.name.clone(),
+            protocol: match balance.protocol {
+                Protocol::Tcp => farm::Protocol::Tcp,
+                Protocol::Udp => farm::Protocol::Udp,
+            },
+            port: balance.port,
+            affinity: match balance.affinity {
+                Affinity::ClientIp => farm::Affinity::ClientIp,
+                Affinity::ClientPort => farm::Affinity::ClientPort,
+            },
+        };
+        let address = |ip: &VirtualIp| farm::VirtualAddress {
+            ip: ip.address,
+            prefix: ip.prefix,
+            interface: ip.interface.clone(),
+        };
+        Some(farm::Settings {
+            servers: self.nodes.iter().enumerate().map(server).collect(),
+            mode: if config.priorities.is_some() {
+                farm::Mode::Chain
+            } else {
+                farm::Mode::Spread
+            },
+            addresses: self.virtual_ips.iter().map(address).collect(),
+            rules: config.balance.iter().map(rule).collect(),
+            lost_after: config.lost_after,
+            ..farm::Settings::new(&self.name, &[])
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ModuleKind {
+    /// Replicated directories on two nodes.
+    Mirror,
+    /// One application that runs on several nodes behind one address.
+    Farm,
+    /// An application on one node, which is only restarted in place.
+    Service,
+}
+
+/// Whether a module starts when the node boots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Boot {
+    /// Always start.
+    On,
+    /// Never start automatically.
+    Off,
+    /// Restore the state from before the reboot.
+    Last,
+}
+
+/// One replicated directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicateConfig {
+    /// The name used in messages.
+    pub name: String,
+    /// The absolute path.
+    pub directory: PathBuf,
+    /// Patterns of the paths that are not replicated, anchored at the replicated directory.
+    pub exclude: Vec<String>,
+    /// Relative paths that must exist before the module starts as primary.
+    pub require: Vec<PathBuf>,
+}
+
+/// One virtual address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VirtualIp {
+    /// The name used in messages.
+    pub name: String,
+    pub address: IpAddr,
+    /// The prefix length of the network.
+    pub prefix: u8,
+    /// The interface, or `None` to select it by subnet.
+    pub interface: Option<String>,
+    /// The policy if the address is removed from the interface.
+    pub on_loss: AddressLossPolicy,
+    /// Whether TCP connections to the address are reset when it is released.
+    pub reset_connections: bool,
+    /// A script that moves the address (such as a cloud route or an elastic IP) instead of adding
+    /// it to a local interface.
+    pub script: Option<AddressScript>,
+}
+
+/// The script that moves an address that is not on a local interface.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressScript {
+    /// The executable.
+    pub file: PathBuf,
+    /// The time after which the address script is killed.
+    pub timeout: Duration,
+}
+
+/// The policy for a lost virtual address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AddressLossPolicy {
+    /// Restore the address.
+    Restore,
+    /// Treat the loss of the address like a failed check with `on_failure = "failover"`.
+    Failover,
+}
+
+/// The module's application.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Application {
+    /// The launch method.
+    pub launch: Launch,
+    /// A script that reports the application's units and running instances (mirrors only).
+    pub probe: Option<PathBuf>,
+    /// The maximum time that starting may take.
+    pub start_timeout: Duration,
+    /// The maximum time that stopping may take before it is forced.
+    pub stop_timeout: Duration,
+    /// The number of failures within `restart_window` that are handled by a restart in place.
+    pub max_restarts: usize,
+    /// The period over which `max_restarts` is counted.
+    pub restart_window: Duration,
+}
+
+/// How an application is started and stopped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Launch {
+    /// Executables in the module's directory.
+    Scripts {
+        /// Exits once the application has started.
+        start: PathBuf,
+        /// Stops the application. It is called again with `UNDERSTUDY_FORCE=1` if the application
+        /// outlives `stop_timeout`.
+        stop: PathBuf,
+    },
+    /// A supervised program that runs in the foreground.
+    Run(Vec<String>),
+    /// A systemd unit.
+    Unit(String),
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Check {
+    /// The name used in messages.
+    pub name: String,
+    /// The kind and target of the check.
+    pub kind: CheckKind,
+    /// The schedule and thresholds.
+    pub timing: CheckTiming,
+    /// The action when the check fails.
+    pub on_failure: FailurePolicy,
+}
+
+/// The schedule and thresholds of a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckTiming {
+    /// The time between the starts of two runs.
+    pub interval: Duration,
+    /// The time after which a run counts as failed.
+    pub timeout: Duration,
+    /// The number of consecutive successes after which the check passes.
+    pub rise: u32,
+    /// The number of consecutive failures after which the check fails.
+    pub fall: u32,
+    /// The time after the application's start during which failures are ignored.
+    pub grace: Duration,
+}
+
+/// The kind and target of a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CheckKind {
+    /// Passes if a TCP connection is accepted.
+    Tcp {
+        /// The addresses, each of which must accept a connection.
+        addresses: Vec<SocketAddr>,
+    },
+    /// Passes if an address responds to a ping.
+    Ping {
+        /// The address to ping.
+        address: IpAddr,
+    },
+    /// Passes if an interface is up and has a carrier.
+    Interface {
+        /// The interface's name.
+        interface: String,
+    },
+    /// Passes if processes with a given name are running.
+    Process {
+        /// The name in `/proc/PID/comm`, or the base name of the program.
+        process: String,
+        /// The minimum number of processes.
+        count: usize,
+    },
+    /// Passes if a URL returns the expected response.
+    Http {
+        /// An `http://` URL.
+        url: String,
+        /// The expected status code. `None` accepts 200 to 399.
+        status: Option<u16>,
+        /// Text that the body must contain.
+        contains: Option<String>,
+    },
+    /// Passes if a systemd unit is active.
+    Unit {
+        /// The unit's name.
+        unit: String,
+    },
+    /// Passes if a script in the module's directory exits with 0.
+    Script {
+        /// The script's path.
+        script: PathBuf,
+    },
+    /// Passes if another module is serving on this node.
+    Module {
+        /// The other module's name.
+        module: String,
+    },
+}
+
+/// The action to take when a check fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailurePolicy {
+    /// Restart the application on the same node, up to `max_restarts` times within
+    /// `restart_window`.
+    Restart,
+    /// Fail over to the other node.
+    Failover,
+    /// Stop the module on this node.
+    Stop,
+    /// Stop serving until the check passes.
+    Wait,
+    /// Only log the failure.
+    Log,
+}
+
+/// The farm-only settings.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Farm {
+    /// The load-balancing rules.
+    pub balance: Vec<BalanceRule>,
+    /// The weight of each node, in the order of `nodes`. The default is 1, and 0 drains the node.
+    pub weights: Vec<u32>,
+    /// The priority of each node, in the order of `nodes`. If set, the live node with the highest
+    /// priority serves all traffic.
+    pub priorities: Option<Vec<u32>>,
+    /// The time without a heartbeat after which a member is considered lost.
+    pub lost_after: Duration,
+}
+
+/// One load-balancing rule of a farm.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BalanceRule {
+    /// The name used in messages.
+    pub name: String,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The destination port.
+    pub port: u16,
+    /// Whether traffic is assigned to a server per client or per connection.
+    pub affinity: Affinity,
+}
+
+/// A transport protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+/// Whether traffic is assigned to a server per client or per connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Affinity {
+    /// All connections of a client go to the same server.
+    ClientIp,
+    /// Each connection is assigned independently.
+    ClientPort,
+}

@@ -1,0 +1,902 @@
+//! The decision logic for one mirror module on one node. It maps each [`Input`] to a list of
+//! [`Effect`]s.
+//!
+//! ```text
+//! Input ─→ engine.rs  interprets the engine's reports        ─┐
+//!       ├─→ lease.rs   manages the failover lease              ├─→ failover::Machine ─→ Step ─→ Effect
+//!       └─→ mod.rs     peer requests, grants, operator commands ─┘
+//! ```
+//!
+//! This module never blocks, reads a clock, generates random numbers or accesses a disk. The driver
+//! executes the effects in order and feeds their results back as inputs before any other input. The
+//! daemon does this in `daemon/mirror/effects.rs`, and the simulator does it in virtual time, so
+//! simulated histories run the shipped code.
+
+mod engine;
+mod fence;
+mod lease;
+
+pub use engine::EngineReport;
+pub use fsrepl_types::identity::IdentityChange;
+pub use fsrepl_types::report::Cause;
+pub use lease::LeaseState;
+
+use crate::failover::{Accept, Action, Command, Event, Machine, Phase, State, Step};
+use crate::quorum::lease::{LeaseEvent, LeaseMessage};
+use crate::quorum::witness::WitnessRequest;
+use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent_to_peer_request};
+use crate::replica::{Candidate, DataState, Generation, LeaseHolder, Replica, Role};
+use crate::{Moment, NodeId};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The time after a forced `stop` at which the application is killed.
+const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Identifies a replication session (one connection between the two engines) by data generation and
+/// session number. For a module with several directories, it covers the sessions of all of them.
+pub type Session = (Generation, u64);
+
+/// The module's durable state on this node, as last read or written.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stored {
+    /// The state of the replica.
+    pub replica: Replica,
+    /// True if a replica exists. Otherwise the directory's data has never been replicated.
+    pub exists: bool,
+    /// The current replication session, or `None` without a replica.
+    pub session: Option<Session>,
+    /// The reason why a directory cannot be used, if one cannot.
+    pub unavailable: Option<String>,
+}
+
+/// An input to the controller.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Input {
+    /// A periodic timer tick.
+    Tick,
+    /// An event that is passed directly to the failover state machine.
+    Event(Event),
+    /// The replica's metadata was read from disk or written to it.
+    Stored(Stored),
+    /// A starting daemon found the engine running. The flag is true if the application is running
+    /// too.
+    FoundRunning(EngineReport, bool),
+    /// A status report from the engine.
+    Engine(EngineReport),
+    /// The engine has exited: `None` after a clean shutdown, otherwise with its last reported cause
+    /// and reason.
+    EngineExited(Option<(Cause, String)>),
+    /// [`Effect::RequestPromotion`] was granted. Holds the data generations that the peer had
+    /// requested for its own promotion and has now abandoned.
+    Granted(Vec<Generation>),
+    /// The peer requests consent to continue without this node.
+    PeerRequest(ConsentRequest),
+    /// This node's consent to the peer continuing alone ([`Effect::RecordConsent`]) is now on disk.
+    ConsentRecorded(ConsentResponse),
+    /// A failover lease message from the peer.
+    LeaseMessage(Session, LeaseMessage),
+    /// A response from the quorum, and the time since the request was sent.
+    Quorum(LeaseEvent, Duration),
+    /// The new holder of the failover lease ([`Effect::MoveLease`]) could not be written to disk.
+    LeaseMoveFailed(Session),
+    /// Adding the virtual addresses ([`Effect::AddAddresses`]) failed, for the given reason.
+    AddressesFailed(String),
+}
+
+/// The context passed to the application's scripts: the current state, the next state and the cause
+/// of the transition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScriptContext {
+    /// The current state.
+    pub state: State,
+    /// The state after the transition.
+    pub next: State,
+    /// The cause of the transition: `start`, `stop`, `restart`, `swap`, `failover`, …
+    pub action: &'static str,
+}
+
+/// The parameters for starting the engine as primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Promotion {
+    /// The generation to begin, or `None` to create a new one.
+    pub generation: Option<Generation>,
+    /// The generations that this promotion supersedes.
+    pub superseded: Vec<Generation>,
+    /// True if the operator forced the promotion with `--accept`, which overrides the quorum's
+    /// record.
+    pub accepted: bool,
+    /// True if the peer must be fenced first, provided that a fence command is configured.
+    pub fence: bool,
+}
+
+/// An action for the daemon or the simulator to perform. Effects are executed in order, before the
+/// next input.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Effect {
+    /// Reports a state transition to the operator. The flag is true if clients may still be routed
+    /// to this node.
+    PublishTransition(Step, bool),
+    /// Starts the engine as secondary (→ [`Input::Engine`]). If the flag is true, data that only
+    /// this node has is preserved as a conflict copy and then overwritten.
+    StartSecondary(bool),
+    /// Starts the engine as primary (→ [`Input::Engine`], [`Input::EngineExited`]).
+    Promote(Promotion),
+    /// Requests that the engine exit (→ [`Input::EngineExited`]).
+    RequestEngineExit,
+    /// Stops the engine and reads the durable state (→ [`Input::Stored`]).
+    StopEngine,
+    /// Shuts the engine down cleanly. A primary drains its pending writes and exits (→
+    /// [`Input::EngineExited`]). A secondary stops accepting operations and exits (→
+    /// [`Input::Stored`]).
+    Quiesce,
+    /// Kills an engine that has failed, whatever it is still doing.
+    KillEngine,
+    /// Makes the engine stop acknowledging writes and fail requests with errors.
+    FenceEngine,
+    /// Makes the engine connect immediately, because the secondary is ready.
+    ConnectNow,
+    /// Records the promotion intent and requests permission to become primary (→ [`Input::Stored`],
+    /// [`Input::Granted`], [`Event::Refused`]). The flag is true if the peer may have continued
+    /// without this node long ago.
+    RequestPromotion(Candidate, bool),
+    /// Cancels the outstanding promotion request.
+    CancelPromotionRequest,
+    /// Records that the peer continues with this generation (→ [`Input::Stored`],
+    /// [`Input::ConsentRecorded`]). No input follows if it could not be recorded.
+    RecordConsent(Generation, ConsentResponse),
+    /// Responds to the peer's request for consent to continue without this node.
+    Respond(ConsentResponse),
+    /// Durably records a change to the replica's metadata, such as its generation or data state (→
+    /// [`Input::Stored`]).
+    Record(IdentityChange),
+    /// Records a new holder of the failover lease, valid for the given replication session only.
+    /// The nested effects are executed only once that record is durable (→ [`Input::Stored`],
+    /// [`Input::LeaseMoveFailed`]).
+    MoveLease(LeaseHolder, Session, Vec<Effect>),
+    /// Informs the witness that the operator has chosen this generation.
+    OverrideWitness(Generation),
+    /// Sends a failover lease message to the peer.
+    SendLeaseMessage(Session, LeaseMessage),
+    /// Queries the current state of the quorum (→ [`Input::Quorum`]).
+    QueryQuorum,
+    /// Sends a request to the witness (→ [`Input::Quorum`]).
+    SendToWitness(WitnessRequest),
+    /// Acquires and announces the virtual addresses (→ [`Input::AddressesFailed`]).
+    AddAddresses(ScriptContext),
+    /// Releases the virtual addresses.
+    RemoveAddresses(ScriptContext),
+    /// Starts the application (→ [`Event::AppStarted`], [`Event::AppFailed`]).
+    StartApplication(ScriptContext),
+    /// Stops the application (→ [`Event::AppStopped`]).
+    StopApplication(ScriptContext),
+    /// Stops the application with force.
+    ForceStopApplication(ScriptContext),
+    /// Kills the application and every process that uses its directories.
+    KillApplication(ScriptContext),
+}
+
+/// The reason why a command was refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// The explanation for the operator.
+    pub reason: String,
+    /// The `--accept` value with which the command would be carried out, if any.
+    pub required_accept: Option<Accept>,
+}
+
+impl Refusal {
+    /// Returns the refusal that `step` represents, or `None` if it is not a refusal.
+    fn from_step(step: &Step, machine: &Machine) -> Option<Refusal> {
+        let required_accept = machine
+            .decision_inputs()
+            .accept_flag_required_for_promotion()
+            .filter(|_| step.reason_code == "word_needed");
+        step.is_refusal().then(|| Refusal {
+            reason: step.reason.clone(),
+            required_accept,
+        })
+    }
+}
+
+impl From<&str> for Refusal {
+    fn from(reason: &str) -> Refusal {
+        Refusal {
+            reason: reason.to_owned(),
+            required_accept: None,
+        }
+    }
+}
+
+/// The progress of stopping the application.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StopProgress {
+    /// No stop is in progress, or the only remaining step is to kill the application, repeatedly if
+    /// necessary.
+    Idle,
+    Requested,
+    /// A forced stop began at this time.
+    Forced(Moment),
+}
+
+/// The state of one mirror module. It changes only in [`Controller::apply_input`].
+#[derive(Clone, Debug)]
+pub struct Controller {
+    machine: Machine,
+    local_node: NodeId,
+    peer: NodeId,
+    now: Moment,
+    stored: Stored,
+    /// True if an engine was started and is not known to have exited.
+    engine_running: bool,
+    /// The engine's latest report, or the default before the first one.
+    report: EngineReport,
+    /// Set once a promotion has been permitted: the data generation to begin (`None` to create a
+    /// new one) and the generations that it supersedes.
+    granted: Option<(Option<Generation>, Vec<Generation>)>,
+    accepted: bool,
+    fence_peer_first: bool,
+    /// The last time at which the peer was known to be running; `None` until the controller has
+    /// handled its first input. See [`Controller::time_since_peer_contact`].
+    last_contact: Option<Moment>,
+    /// The replication session for which this node has already tried to take the failover lease
+    /// back after a clean stop.
+    reclaimed: Option<Session>,
+    /// Whether this node had all acknowledged writes when it became primary. `None` if unknown, for
+    /// example because an earlier daemon promoted it.
+    has_all_acked_writes: Option<bool>,
+    lease: LeaseState,
+    stopping: StopProgress,
+    wants_addresses: bool,
+    action: &'static str,
+    last_refusal: Option<Refusal>,
+    queue: VecDeque<Event>,
+    effects: Vec<Effect>,
+}
+
+impl Controller {
+    /// Creates a controller in the stopped state. `epoch` identifies this daemon process; later
+    /// processes have higher numbers.
+    pub fn new(machine: Machine, local_node: NodeId, peer: NodeId, epoch: u64) -> Controller {
+        Controller {
+            machine,
+            local_node,
+            peer,
+            now: Moment::ZERO,
+            stored: Stored::default(),
+            engine_running: false,
+            report: EngineReport::default(),
+            granted: None,
+            accepted: false,
+            fence_peer_first: false,
+            last_contact: None,
+            reclaimed: None,
+            has_all_acked_writes: None,
+            lease: LeaseState::new(epoch),
+            stopping: StopProgress::Idle,
+            wants_addresses: false,
+            action: "start",
+            last_refusal: None,
+            queue: VecDeque::new(),
+            effects: Vec::new(),
+        }
+    }
+
+    /// Processes an input that occurred at `now` and returns the effects to execute.
+    pub fn apply_input(&mut self, now: Moment, input: Input) -> Vec<Effect> {
+        self.now = now;
+        self.track_peer_contact(&input);
+        match input {
+            Input::Tick => self.advance_timers(),
+            Input::Event(event) => self.preprocess_and_dispatch_event(event),
+            Input::Stored(stored) => {
+                let previous = std::mem::replace(&mut self.stored, stored);
+                // The order of these events matters. While a directory is unavailable, the
+                // replica's state is incomplete and must not lead to a promotion. So report an
+                // unavailable directory before the new state, and its return only after the new
+                // state.
+                let (was_available, reason) = (
+                    previous.unavailable.is_none(),
+                    self.stored.unavailable.clone(),
+                );
+                if reason.is_some() && reason != previous.unavailable {
+                    self.dispatch_to_state_machine(Event::DirectoryUnavailable(reason.clone()));
+                }
+                self.dispatch_to_state_machine(Event::Replica(self.stored.replica.clone()));
+                if reason.is_none() && !was_available {
+                    self.dispatch_to_state_machine(Event::DirectoryUnavailable(None));
+                }
+            }
+            Input::FoundRunning(report, application) => {
+                self.adopt_running_engine(report, application)
+            }
+            Input::Engine(report) => self.handle_engine_report(report),
+            Input::EngineExited(reason) => self.handle_engine_exit(reason),
+            Input::Granted(superseded) => {
+                // Ignore the permission if this node has withdrawn its recorded intent to become
+                // primary in the meantime.
+                if let Some(next) = self.stored.replica.intent {
+                    self.granted = Some((Some(next), superseded));
+                    self.dispatch_to_state_machine(Event::Granted);
+                }
+            }
+            Input::PeerRequest(request) => self.decide_peer_consent_request(&request),
+            Input::ConsentRecorded(answer) => {
+                // The old replication session must end before this node sends its consent for the
+                // peer to continue alone.
+                self.dispatch_to_state_machine(Event::Consented);
+                self.effects.push(Effect::Respond(answer));
+            }
+            Input::LeaseMessage(session, message) => self.on_lease_message(session, message),
+            Input::Quorum(response, age) => {
+                self.step_lease_state_machine(now.saturating_sub(age), &response)
+            }
+            Input::LeaseMoveFailed(session) => {
+                self.lease.on_lease_transfer_write_failed(session, now)
+            }
+            Input::AddressesFailed(reason) => {
+                if std::mem::take(&mut self.wants_addresses) {
+                    self.dispatch_to_state_machine(Event::AppFailed(reason));
+                }
+            }
+        }
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Returns the state machine transitions that `command` would cause, without executing it.
+    ///
+    /// # Errors
+    /// The reason why the command would be refused.
+    pub fn dry_run(&self, now: Moment, command: Command) -> Result<Vec<Step>, Refusal> {
+        let mut machine = self.machine.clone();
+        let steps = machine.handle_event(now, Event::Command(command));
+        steps
+            .iter()
+            .find_map(|step| Refusal::from_step(step, &machine))
+            .map_or(Ok(steps), Err)
+    }
+
+    /// Returns and clears the reason why the latest command was refused.
+    pub fn take_refusal(&mut self) -> Option<Refusal> {
+        self.last_refusal.take()
+    }
+
+    /// Returns the failover state machine.
+    pub fn failover_state_machine(&self) -> &Machine {
+        &self.machine
+    }
+
+    /// Returns the state of the failover lease, which determines whether the pair can survive the
+    /// failure of either node.
+    pub fn failover_lease_state(&self) -> &LeaseState {
+        &self.lease
+    }
+
+    /// Returns true if the virtual addresses should be on this node.
+    pub fn should_hold_virtual_ips(&self) -> bool {
+        self.wants_addresses
+    }
+
+    /// Returns whether this node had all previously acknowledged writes when it became primary, or
+    /// `None` if that is unknown.
+    pub fn has_all_acked_writes(&self) -> Option<bool> {
+        self.has_all_acked_writes
+    }
+
+    /// Returns true if no timer is pending.
+    pub fn has_no_pending_timer(&self) -> bool {
+        matches!(
+            self.machine.phase(),
+            Phase::Stopped | Phase::Second | Phase::Prim
+        ) && self.lease.has_no_pending_timer()
+    }
+
+    /// Returns the state information that is passed to the application's scripts when they run
+    /// outside of a state transition.
+    pub fn script_context(&self) -> ScriptContext {
+        ScriptContext {
+            state: self.machine.phase().state(false),
+            next: State::Wait,
+            action: self.action,
+        }
+    }
+
+    fn advance_timers(&mut self) {
+        self.reclaim_failover_lease();
+        self.dispatch_to_state_machine(Event::Tick);
+        self.step_lease_state_machine(self.now, &LeaseEvent::Tick);
+        self.notify_witness_while_degraded();
+        if let StopProgress::Forced(since) = self.stopping
+            && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
+        {
+            self.kill_application_now();
+        }
+    }
+
+    fn preprocess_and_dispatch_event(&mut self, event: Event) {
+        match &event {
+            Event::Peer(facts) => {
+                let previous_state = self
+                    .machine
+                    .decision_inputs()
+                    .peer
+                    .as_ref()
+                    .map(|facts| facts.state);
+                if self.report.primary
+                    && !self.report.session
+                    && facts.state == State::Second
+                    && previous_state != Some(State::Second)
+                {
+                    self.effects.push(Effect::ConnectNow);
+                }
+            }
+            Event::AppStopped => self.stopping = StopProgress::Idle,
+            Event::Command(_) => self.last_refusal = None,
+            _ => {}
+        }
+        let replaced = matches!(event, Event::Replaced(_));
+        self.dispatch_to_state_machine(event);
+        // A server that has been replaced must record that its data is superseded. If no engine is
+        // running, record that here. Otherwise it is recorded while the engine shuts down.
+        let is_idle =
+            matches!(self.machine.phase(), Phase::Waiting | Phase::Stopped) && !self.engine_running;
+        if replaced
+            && is_idle
+            && self.stored.exists
+            && self.stored.replica.data == DataState::Uptodate
+        {
+            self.effects
+                .push(Effect::Record(IdentityChange::Superseded));
+        }
+    }
+
+    /// Passes `event` to the state machine, followed by all events that result from it.
+    fn dispatch_to_state_machine(&mut self, event: Event) {
+        self.queue.push_back(event);
+        while let Some(event) = self.queue.pop_front() {
+            for step in self.machine.handle_event(self.now, event) {
+                self.apply_state_machine_step(step);
+            }
+        }
+    }
+
+    fn apply_state_machine_step(&mut self, step: Step) {
+        if let Some(refusal) = Refusal::from_step(&step, &self.machine) {
+            self.last_refusal = Some(refusal);
+            return;
+        }
+        self.action = script_action_name(step.from, step.reason_code);
+        let is_serving = matches!(self.machine.phase(), Phase::Alone | Phase::Prim);
+        self.effects
+            .push(Effect::PublishTransition(step.clone(), is_serving));
+        for &action in &step.actions {
+            self.apply_action(action, &step);
+        }
+    }
+
+    fn apply_action(&mut self, action: Action, step: &Step) {
+        let effect = match action {
+            Action::StartSecondary | Action::StartSecondaryWithConflictCopy => {
+                (self.engine_running, self.report) = (true, EngineReport::default());
+                Effect::StartSecondary(action == Action::StartSecondaryWithConflictCopy)
+            }
+            Action::CloseSession if self.engine_running => Effect::RequestEngineExit,
+            Action::CloseSession => {
+                return self.queue.push_back(Event::EngineDied(
+                    "the replication engine is not running".into(),
+                ));
+            }
+            Action::StopEngine => {
+                self.clear_engine_state();
+                Effect::StopEngine
+            }
+            Action::Quiesce => return self.quiesce_engine(),
+            Action::RequestPromotion => Effect::RequestPromotion(
+                self.machine.decision_inputs().to_primary_candidate(),
+                self.machine.decision_inputs().is_long_after_peer_loss(),
+            ),
+            Action::CancelPromotionRequest => Effect::CancelPromotionRequest,
+            Action::FencePeer => {
+                // Only an unresponsive peer needs fencing. A peer that has consented or has no data
+                // is not a danger.
+                self.fence_peer_first = self.must_fence_before_promotion(step);
+                return;
+            }
+            Action::PromoteEngine => return self.promote_engine(),
+            Action::CreateSet => return self.granted = Some((None, Vec::new())),
+            Action::OverrideQuorum => return self.apply_forced_promotion(step),
+            Action::RecordOutdated => Effect::Record(IdentityChange::Superseded),
+            Action::AddAddresses => {
+                self.wants_addresses = true;
+                Effect::AddAddresses(self.address_script_context())
+            }
+            Action::RemoveAddresses => {
+                self.wants_addresses = false;
+                Effect::RemoveAddresses(self.address_script_context())
+            }
+            Action::StartApplication => return self.start_application(step),
+            Action::StopApplication => {
+                self.stopping = StopProgress::Requested;
+                let stays_stopped =
+                    self.machine.decision_inputs().stop_requested || step.to == Phase::StopApp;
+                Effect::StopApplication(self.transition_script_context(
+                    step,
+                    if stays_stopped {
+                        State::Stop
+                    } else {
+                        State::Wait
+                    },
+                ))
+            }
+            Action::KillApplication => return self.escalate_application_stop(step),
+            Action::StopAcknowledging | Action::FailRequests => Effect::FenceEngine,
+            // These actions need no `Effect`: the peer learns of them from the state that this node
+            // advertises, or the state machine has already performed them.
+            Action::Offer
+            | Action::Refuse
+            | Action::RecordFailure
+            | Action::Backoff
+            | Action::ThenStop
+            | Action::StartTimer(_) => return,
+        };
+        self.effects.push(effect);
+    }
+
+    fn clear_engine_state(&mut self) {
+        (self.engine_running, self.report) = (false, EngineReport::default());
+    }
+
+    fn quiesce_engine(&mut self) {
+        if self.engine_running {
+            self.effects.push(Effect::Quiesce);
+            if !self.report.primary {
+                self.clear_engine_state();
+            }
+        } else if self.machine.phase() != Phase::Asking {
+            self.queue.push_back(Event::Quiesced);
+        }
+    }
+
+    fn promote_engine(&mut self) {
+        let fence_peer_first = std::mem::take(&mut self.fence_peer_first);
+        let Some((generation, superseded)) = self.granted.take() else {
+            return self.queue.push_back(Event::EngineDied(
+                "neither the peer nor the quorum has permitted the promotion".into(),
+            ));
+        };
+        let accepted = std::mem::take(&mut self.accepted);
+        let view = self.machine.decision_inputs();
+        // With `ack = "async"`, a promoted secondary may lack acknowledged writes, unless the old
+        // primary handed over cleanly.
+        let may_lack_writes = view.policy.is_async && view.was_in_sync && !view.was_handed_over;
+        let local = &self.stored.replica;
+        // With `ack = "async"`, a primary still has its flushed writes after a power cut, but
+        // whether it lost unflushed ones is unknown.
+        let unknown = view.policy.is_async
+            && local.role == Role::Primary
+            && !local.has_all_acked_writes
+            && !accepted;
+        self.has_all_acked_writes =
+            (!unknown).then_some(!accepted && !may_lack_writes && local.has_all_acked_writes);
+        (self.engine_running, self.report) = (true, EngineReport::default());
+        self.effects.push(Effect::Promote(Promotion {
+            generation,
+            superseded,
+            accepted,
+            fence: fence_peer_first,
+        }));
+    }
+
+    /// Applies a forced promotion (`--accept`): all data generations that only the peer has are
+    /// superseded by this node's data.
+    fn apply_forced_promotion(&mut self, step: &Step) {
+        let local = &self.stored.replica;
+        let peer_replica = self
+            .machine
+            .decision_inputs()
+            .peer
+            .as_ref()
+            .map(|facts| &facts.candidate.replica);
+        let mut superseded: Vec<Generation> = peer_replica.map_or_else(Vec::new, |replica| {
+            [
+                replica.ungranted_requested_generations(),
+                replica.current_and_past_generations(),
+            ]
+            .concat()
+        });
+        superseded.retain(|generation| !local.has_generation(*generation));
+        // On a node that is already primary, `--accept` only declares that its data wins over the
+        // peer's. On any other node, it also permits the promotion.
+        if !matches!(step.to, Phase::Alone | Phase::Prim) {
+            self.accepted = true;
+            self.granted = Some((local.intent, superseded));
+            return;
+        }
+        self.effects
+            .extend(local.current.map(Effect::OverrideWitness));
+        self.effects
+            .push(Effect::Record(IdentityChange::SupersedeGenerations(
+                superseded,
+            )));
+    }
+
+    fn transition_script_context(&self, step: &Step, next: State) -> ScriptContext {
+        ScriptContext {
+            state: step.state,
+            next,
+            action: self.action,
+        }
+    }
+
+    fn address_script_context(&self) -> ScriptContext {
+        let phase = self.machine.phase();
+        let next = if phase.is_primary() {
+            State::Alone
+        } else {
+            State::Wait
+        };
+        ScriptContext {
+            state: phase.state(self.machine.decision_inputs().in_sync),
+            next,
+            action: self.action,
+        }
+    }
+
+    fn start_application(&mut self, step: &Step) {
+        // Add the virtual addresses again if they were removed temporarily.
+        if !std::mem::replace(&mut self.wants_addresses, true) {
+            self.effects
+                .push(Effect::AddAddresses(self.address_script_context()));
+        }
+        self.stopping = StopProgress::Idle;
+        let next = if self.machine.decision_inputs().in_sync {
+            State::Prim
+        } else {
+            State::Alone
+        };
+        self.effects.push(Effect::StartApplication(
+            self.transition_script_context(step, next),
+        ));
+    }
+
+    /// Escalates the stop. After a failed normal stop, a forced stop is tried once. If no stop was
+    /// requested or the forced stop has failed, the application is killed immediately.
+    fn escalate_application_stop(&mut self, step: &Step) {
+        // This module has never run here, so a process that uses the directory is the
+        // administrator's own instance of the application, which the module is meant to take over.
+        // It is not killed; the administrator is asked to stop it.
+        if !self.stored.exists {
+            return self.queue.push_back(Event::AppStopped);
+        }
+        if self.stopping == StopProgress::Requested {
+            self.stopping = StopProgress::Forced(self.now);
+            self.effects.push(Effect::ForceStopApplication(
+                self.transition_script_context(step, State::Wait),
+            ));
+        } else {
+            self.kill_application_now();
+        }
+    }
+
+    fn kill_application_now(&mut self) {
+        self.stopping = StopProgress::Idle;
+        self.effects
+            .push(Effect::KillApplication(self.script_context()));
+    }
+
+    /// Handles the peer's request to continue without this node. Before consent is sent, it is
+    /// durable on this node and the old session has ended.
+    fn decide_peer_consent_request(&mut self, request: &ConsentRequest) {
+        let mut party = self.machine.decision_inputs().to_primary_candidate();
+        party.replica = self
+            .machine
+            .decision_inputs()
+            .policy
+            .adjust_replica_state_for_ack_mode(self.stored.replica.clone());
+        let response = decide_consent_to_peer_request(
+            &party,
+            request,
+            self.machine
+                .decision_inputs()
+                .policy
+                .auto_resolves_split_brain(),
+        );
+        match response {
+            ConsentResponse::No(_) => self.effects.push(Effect::Respond(response)),
+            // Record the consent even if it was given before, because recording it withdraws any
+            // promotion request that this node has begun since. Also try if the directory is
+            // unavailable, because its disk may hold a replica.
+            _ if self.stored.exists || self.stored.unavailable.is_some() => self
+                .effects
+                .push(Effect::RecordConsent(request.next, response)),
+            _ => {
+                self.dispatch_to_state_machine(Event::Consented);
+                self.effects.push(Effect::Respond(response));
+            }
+        }
+    }
+}
+
+/// Returns the name of the action that is passed to scripts.
+fn script_action_name(from: Phase, code: &str) -> &'static str {
+    match code {
+        "swap" => "swap",
+        "failback" => "failback",
+        "starting_application" if from == Phase::Promoting => "start",
+        "restart" | "starting_application" => "restart",
+        "fenced" | "superseded" | "split_lost" | "held_too_long" => "fence",
+        "application_failed" | "check_failover" | "start_failed" | "engine_died" => "failover",
+        "stopping" | "stopped" | "exhausted" | "check_stop" | "check_waits" => "stop",
+        _ => "start",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failover::Policy;
+    use crate::heartbeat::{Presence, Profile};
+    use crate::quorum::QuorumKind;
+    use uuid::Uuid;
+
+    /// Regression test: the command line used to parse the required `--accept` value out of the
+    /// refusal's text.
+    #[test]
+    fn refused_promotion_reports_which_accept_option_forces_it() {
+        let machine = Machine::new(
+            NodeId(0),
+            "b",
+            Policy::new(QuorumKind::Witness, Profile::LAN),
+            Moment::ZERO,
+        );
+        let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 1);
+        let mut replica = Replica::first_primary(Uuid::from_u128(1));
+        replica.mark_superseded();
+        controller.apply_input(
+            Moment::ZERO,
+            Input::Stored(Stored {
+                unavailable: None,
+                replica,
+                exists: true,
+                session: None,
+            }),
+        );
+        for event in [
+            Event::Command(Command::Start),
+            Event::Presence(Presence::Lost),
+            Event::Command(Command::Promote(None)),
+        ] {
+            controller.apply_input(Moment::ZERO, Input::Event(event));
+        }
+        let refused = controller
+            .take_refusal()
+            .expect("outdated data is not promoted without --accept");
+        assert_eq!(refused.required_accept, Some(Accept::Outdated));
+    }
+
+    const GENERATION: Generation = Uuid::from_u128(1);
+
+    fn replica_state_input_for_session(session: u64) -> Input {
+        let replica = Replica {
+            lease_holder: LeaseHolder::Peer,
+            ..Replica::first_primary(GENERATION)
+        };
+        Input::Stored(Stored {
+            unavailable: None,
+            replica,
+            exists: true,
+            session: Some((GENERATION, session)),
+        })
+    }
+
+    fn create_in_sync_controller(primary: bool) -> (Controller, EngineReport) {
+        let machine = Machine::new(
+            NodeId(0),
+            "b",
+            Policy::new(QuorumKind::None, Profile::LAN),
+            Moment::ZERO,
+        );
+        let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 0);
+        let report = EngineReport {
+            primary,
+            serving: primary,
+            session: true,
+            in_sync: true,
+            ..EngineReport::default()
+        };
+        controller.apply_input(Moment::ZERO, replica_state_input_for_session(1));
+        controller.apply_input(Moment::ZERO, Input::FoundRunning(report.clone(), primary));
+        (controller, report)
+    }
+
+    /// Regression test: the primary's failover lease referred to a replication session that had
+    /// ended, so the secondary ignored the lease messages and the pair could never fail over.
+    #[test]
+    fn failover_lease_restarts_when_replication_session_changes() {
+        let (mut controller, report) = create_in_sync_controller(true);
+        controller.apply_input(Moment::ZERO, replica_state_input_for_session(2));
+        controller.apply_input(Moment::ZERO, Input::Engine(report));
+        assert!(controller.apply_input(Moment::ZERO, Input::Tick).contains(
+            &Effect::SendLeaseMessage((GENERATION, 2), LeaseMessage::Give(1))
+        ));
+    }
+
+    /// Regression test: after one failed write of the replica's metadata file, the transfer of the
+    /// failover lease was abandoned. The secondary could never take over, although the status
+    /// showed that it could.
+    #[test]
+    fn failed_lease_transfer_write_is_retried() {
+        let (mut controller, _) = create_in_sync_controller(true);
+        let session = (GENERATION, 1);
+        for input in [
+            Input::Tick,
+            Input::LeaseMessage(session, LeaseMessage::Given(1)),
+            Input::LeaseMoveFailed(session),
+        ] {
+            controller.apply_input(Moment::ZERO, input);
+        }
+        assert_eq!(
+            controller
+                .failover_lease_state()
+                .can_survive_either_node_failure(),
+            Some(false)
+        );
+        assert!(
+            controller
+                .apply_input(Profile::LAN.resend, Input::Tick)
+                .contains(&Effect::SendLeaseMessage(session, LeaseMessage::Give(2)))
+        );
+    }
+
+    /// Regression test: each repeated lease message caused a disk flush, during which more
+    /// repetitions arrived.
+    #[test]
+    fn repeated_lease_message_is_recorded_once() {
+        let (mut controller, _) = create_in_sync_controller(false);
+        let session = (GENERATION, 1);
+        let (give, given) = (
+            Input::LeaseMessage(session, LeaseMessage::Give(1)),
+            vec![Effect::SendLeaseMessage(session, LeaseMessage::Given(1))],
+        );
+        let records = [Effect::MoveLease(LeaseHolder::Peer, session, given.clone())];
+        assert_eq!(controller.apply_input(Moment::ZERO, give.clone()), records);
+        assert_eq!(controller.apply_input(Moment::ZERO, give.clone()), given);
+        controller.apply_input(Moment::ZERO, Input::LeaseMoveFailed(session));
+        assert_eq!(controller.apply_input(Moment::ZERO, give), records);
+    }
+
+    /// Regression test: scripts received the action `restart` at the first start and after a
+    /// takeover.
+    #[test]
+    fn scripts_get_action_start_not_restart_on_promotion() {
+        let machine = Machine::new(
+            NodeId(0),
+            "b",
+            Policy::new(QuorumKind::None, Profile::LAN),
+            Moment::ZERO,
+        );
+        let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 0);
+        let report = EngineReport {
+            primary: true,
+            ..EngineReport::default()
+        };
+        controller.apply_input(Moment::ZERO, Input::FoundRunning(report.clone(), false));
+        let effects = controller.apply_input(
+            Moment::ZERO,
+            Input::Engine(EngineReport {
+                serving: true,
+                ..report
+            }),
+        );
+        assert!(
+            effects.iter().any(|effect| matches!(
+                effect,
+                Effect::StartApplication(ScriptContext {
+                    action: "start",
+                    ..
+                })
+            )),
+            "{effects:?}"
+        );
+    }
+}

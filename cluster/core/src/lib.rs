@@ -1,0 +1,28 @@
+//! The failover decisions of the cluster.
+//!
+//! All decisions are pure functions of state and event, with time and new generations passed in.
+//! This crate performs no I/O and reads no clock, so the simulator and the daemon run the same code.
+//!
+//! - [`replica`]: the state of a node's data, and which of two nodes becomes primary;
+//! - [`heartbeat`]: whether a node is reachable;
+//! - [`quorum`]: which node may continue without its peer;
+//! - [`failover`]: the state machine of one module on one node, as a table;
+//! - [`controller`]: combines the above for one module.
+
+pub mod controller;
+pub mod failover;
+pub mod heartbeat;
+pub mod quorum;
+pub mod replica;
+
+use serde::{Deserialize, Serialize};
+
+/// Identifies a node by its position in `cluster.toml`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct NodeId(pub u16);
+
+/// A point on this process's monotonic clock, as the time since an arbitrary start. It never
+/// decreases, may stand still while the process is not running, and is never compared with another
+/// process's clock.
+pub type Moment = std::time::Duration;

@@ -1,0 +1,157 @@
+//! The summary of a replica that failover decisions use and that daemons exchange.
+//!
+//! A [`Replica`] is derived from the replica's durable metadata ([`Identity`]) and never modified
+//! directly.
+
+mod elect;
+#[cfg(test)]
+mod fixture;
+
+#[cfg(test)]
+mod tests;
+
+pub use elect::{
+    Candidate, Election, NoWinnerReason, Relation, compare_generation_histories, elect_primary,
+};
+pub use fsrepl_types::identity::{Identity, LeaseHolder, Role, Side};
+pub use fsrepl_types::report::DataState;
+
+use fsrepl_types::identity::Activity;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The ID of one period in the history of the data. A new generation starts whenever a node
+/// continues without its peer.
+pub type Generation = Uuid;
+
+/// The number of previous generations that are retained.
+pub const MAX_HISTORY: usize = 64;
+/// The maximum number of requested and then abandoned generations that are retained until the next
+/// generation starts. Each one requires a loss of the peer, so there are few.
+pub const MAX_ABANDONED_INTENTS: usize = 16;
+
+/// A previous generation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastGeneration {
+    /// The ID of the generation.
+    pub generation: Generation,
+    /// True if this node was its primary.
+    #[serde(rename = "led")]
+    pub was_primary: bool,
+}
+
+/// The state of a node's copy of the data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    /// The current generation, or `None` until the initial sync has completed.
+    pub current: Option<Generation>,
+    /// The previous generations, newest first. Generations that were requested and then abandoned
+    /// are included, so that they are not mistaken for a diverged history.
+    pub history: Vec<PastGeneration>,
+    /// The state of the data.
+    pub data: DataState,
+    /// The node's last role in the current generation.
+    pub role: Role,
+    /// True if this node has continued degraded, so that no other node has the writes that it
+    /// acknowledged since.
+    pub alone: bool,
+    /// True after a clean shutdown, when all data is on both disks.
+    pub clean: bool,
+    /// True if this copy cannot have lost an acknowledged write that was only in the page cache.
+    #[serde(rename = "whole")]
+    pub has_all_acked_writes: bool,
+    /// True if the host has rebooted since it entered the current generation, so the disk may have
+    /// been rolled back.
+    pub rebooted: bool,
+    /// A generation that has been requested and not yet granted or refused.
+    pub intent: Option<Generation>,
+    /// Generations that were requested and then abandoned.
+    #[serde(rename = "tried")]
+    pub abandoned_intents: Vec<Generation>,
+    /// The generation that this node allowed the peer to start without it, which made this copy
+    /// outdated.
+    pub yielded_to: Option<Generation>,
+    /// The holder of the failover lease, which may start the next generation.
+    #[serde(rename = "right")]
+    pub lease_holder: LeaseHolder,
+}
+
+impl Default for Replica {
+    fn default() -> Replica {
+        Replica {
+            current: None,
+            history: Vec::new(),
+            data: DataState::Inconsistent,
+            role: Role::None,
+            alone: false,
+            clean: false,
+            has_all_acked_writes: true,
+            rebooted: false,
+            intent: None,
+            abandoned_intents: Vec::new(),
+            yielded_to: None,
+            lease_holder: LeaseHolder::Peer,
+        }
+    }
+}
+
+impl Replica {
+    /// Returns true if `generation` is the current generation or is in the history.
+    pub fn has_generation(&self, generation: Generation) -> bool {
+        self.current == Some(generation)
+            || self
+                .history
+                .iter()
+                .any(|past| past.generation == generation)
+    }
+
+    /// Returns the current generation and the previous ones, newest first.
+    pub fn current_and_past_generations(&self) -> Vec<Generation> {
+        self.current
+            .into_iter()
+            .chain(self.history.iter().map(|past| past.generation))
+            .collect()
+    }
+
+    /// Returns every generation that this node has requested, and not obtained, since the current
+    /// one started.
+    pub fn ungranted_requested_generations(&self) -> Vec<Generation> {
+        self.abandoned_intents
+            .iter()
+            .copied()
+            .chain(self.intent)
+            .collect()
+    }
+
+    /// Derives the summary from the replica's durable metadata, `identity`. `boot` is the current
+    /// boot ID, which reveals a reboot. `durable` is true if acknowledged writes are on disk (`ack
+    /// = "disk"`).
+    pub fn from_identity(identity: &Identity, boot: &str, durable: bool) -> Replica {
+        let current = Some(identity.current).filter(|generation| !generation.is_nil());
+        let past = |&generation: &Generation| PastGeneration {
+            generation,
+            was_primary: identity.primary_generations.contains(&generation),
+        };
+        Replica {
+            current,
+            history: identity.history.iter().map(past).collect(),
+            data: if current.is_none() {
+                DataState::Inconsistent
+            } else {
+                identity.data_state()
+            },
+            role: identity.state.role(),
+            alone: identity.state.has_run_degraded(),
+            clean: matches!(identity.state.last_activity(), Some(Activity::Clean(_))),
+            // A primary records the `ack` mode (acknowledge from memory or from disk) in which it
+            // ran, so that changing the configuration later cannot hide that writes were lost.
+            has_all_acked_writes: !identity.has_lost_page_cache(boot)
+                || durable && identity.state.role() != Role::Primary,
+            rebooted: identity.boot_id != boot,
+            intent: identity.intent,
+            abandoned_intents: identity.abandoned_intents.clone(),
+            yielded_to: identity.yielded_to,
+            lease_holder: identity.lease_holder,
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! Authenticated, encrypted connections between nodes. Both the replication engine and the cluster
+//! daemon use them.
+//!
+//! - [`wire`]: keys, the handshake and encrypted frames;
+//! - [`transport`]: socket I/O, with or without io_uring;
+//! - [`connection_limiter`]: bounds on connections that have not been authenticated yet.
+
+pub mod connection_limiter;
+pub mod limits;
+pub mod transport;
+pub mod wire;

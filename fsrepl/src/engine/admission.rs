@@ -1,0 +1,1167 @@
+//! Decides whether a receiver may accept a sender's data, and how much must then be compared. The
+//! decision is a table over the generations of both nodes and never depends on clocks. See
+//! `docs/generations.md`.
+
+use crate::replica::Compare;
+use fsrepl_types::identity::{ConflictScope, Identity, Origin, Role};
+use fsrepl_types::report::DataState;
+
+/// The state that the sender reports in the handshake.
+#[derive(Clone, Debug)]
+pub struct Sender<'a> {
+    pub identity: &'a Identity,
+    /// True if the sender's machine crashed while the pair was in sync.
+    pub lost_power: bool,
+}
+
+/// The state of the receiver.
+#[derive(Clone, Debug, Default)]
+pub struct Local {
+    /// The identity, or `None` if the directory is not a replica.
+    pub identity: Option<Identity>,
+    /// True if the directory contains application data ([`contains_application_data`]).
+    pub has_data: bool,
+    /// True if the receiver's machine crashed while the pair was in sync.
+    pub lost_power: bool,
+}
+
+/// The local data that a receiver must save as a conflict copy before it accepts the sender's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preserve {
+    /// The receiver has no unique data.
+    Nothing,
+    /// Data of the same replicated data set that the sender may lack. It needs a conflict copy.
+    Conflict(ConflictScope),
+    /// The whole content of the directory, which is unrelated to the sender's data.
+    Everything,
+}
+
+/// The admission decision, with a reason for the operator and a stable code.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// Accept the sender's data.
+    Accept {
+        /// The explanation for the operator.
+        reason: String,
+        /// The stable reason code.
+        reason_code: &'static str,
+        /// The extent of the comparison.
+        compare: Compare,
+        /// The data to save as a conflict copy first.
+        preserve: Preserve,
+    },
+    /// Refuse, and leave the local data unchanged.
+    Refuse {
+        /// The explanation for the operator.
+        reason: String,
+        /// The stable reason code.
+        reason_code: &'static str,
+        /// The suggested next step.
+        hint: String,
+    },
+}
+
+/// Returns true if these top-level names of a directory include application data. `lost+found`
+/// belongs to the file system, and `.understudy` to the replica. Before overwriting a directory,
+/// also check [`crate::conflict_copy::has_files_in_lost_and_found`].
+pub fn contains_application_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
+    names
+        .into_iter()
+        .any(|name| !matches!(name, b"." | b".." | b"lost+found" | b".understudy"))
+}
+
+/// The relation of the local generation to the sender's. The variants are the rows of the decision
+/// table; the first match wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Relation {
+    Replaced,
+    SenderReplaced,
+    SenderIncomplete,
+    Empty,
+    Foreign,
+    Unmarked,
+    Unfinished,
+    Same,
+    Older,
+    Newer,
+    Diverged,
+}
+
+fn classify_generations(sender: &Identity, local: &Local) -> Relation {
+    let local_identity = local.identity.as_ref();
+    if local_identity.is_some_and(|local_identity| sender.replaced.contains(&local_identity.node)) {
+        return Relation::Replaced;
+    }
+    if local_identity.is_some_and(|local_identity| local_identity.replaced.contains(&sender.node)) {
+        return Relation::SenderReplaced;
+    }
+    if sender.current.is_nil() {
+        return Relation::SenderIncomplete;
+    }
+    let same_set = local
+        .identity
+        .as_ref()
+        .filter(|identity| identity.set == sender.set);
+    let Some(local_identity) = same_set else {
+        return match (local.has_data, &local.identity) {
+            (false, _) => Relation::Empty,
+            (true, Some(_)) => Relation::Foreign,
+            (true, None) => Relation::Unmarked,
+        };
+    };
+    let local_in_sender_history = sender.history.contains(&local_identity.current);
+    let sender_in_local_history = local_identity.history.contains(&sender.current);
+    match (
+        local_identity.current == sender.current,
+        local_in_sender_history,
+        sender_in_local_history,
+    ) {
+        _ if local_identity.current.is_nil() => Relation::Unfinished,
+        (true, _, _) => Relation::Same,
+        (_, true, false) => Relation::Older,
+        (_, false, true) => Relation::Newer,
+        // Two generations cannot each precede the other. Treat this contradiction like diverged
+        // histories.
+        (_, true, true) | (_, false, false) => Relation::Diverged,
+    }
+}
+
+/// Decides whether a receiver in state `local` accepts the data of `sender`. The decision depends
+/// on generations, never on timestamps.
+///
+/// `discard_local` is the operator's permission to overwrite local data. It does not cover data
+/// that is *newer* than the sender's, because the option may stay in a service file for years.
+pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admission {
+    let compare_mode = local
+        .identity
+        .as_ref()
+        .map_or(Compare::Content, |local_identity| {
+            required_comparison(sender.identity, local_identity)
+        });
+    let relation = classify_generations(sender.identity, local);
+    let preserving = |admission| {
+        let scope = required_conflict_copy_scope(
+            sender.identity,
+            local,
+            relation == Relation::Diverged,
+            compare_mode,
+        );
+        with_conflict_copy_requirement(
+            scope.map_or(Preserve::Nothing, Preserve::Conflict),
+            admission,
+        )
+    };
+    match (relation, discard_local) {
+        (Relation::Replaced, _) => refuse(
+            "replaced",
+            "the secondary's disk was replaced: the primary now replicates to another disk",
+            "to rejoin with a full copy, move .understudy (which holds any conflict copies) out \
+             of the secondary's directory and remove its record from the state directory there; \
+             the directory's content is then saved as a conflict copy",
+        ),
+        (Relation::SenderReplaced, _) => refuse(
+            "sender_replaced",
+            "the primary is using an old disk that has been replaced by another one",
+            "make that node the secondary: move .understudy out of its directory and remove its \
+             record from the state directory on that node",
+        ),
+        (Relation::SenderIncomplete, _) => refuse(
+            "sender_incomplete",
+            "the primary's data is incomplete, because its initial sync never finished",
+            "start the node that has the complete data as the primary",
+        ),
+        (Relation::Empty, _) => accept(
+            "local_empty",
+            "the secondary's directory is empty: everything is copied",
+            Compare::Attributes,
+        ),
+        // A file can have the correct size and time but not the content: after a crash, or if the
+        // session ended between two writes within one clock tick.
+        (Relation::Unfinished, _) => accept(
+            "copy_unfinished",
+            "resuming the initial sync: the data copied so far is compared",
+            Compare::Content,
+        ),
+        (Relation::Same, _) if sender.lost_power && has_all_acked_writes(local) => refuse(
+            "sender_lost_power",
+            "the primary lost unflushed writes (crash or disk error) while both nodes were in \
+             sync: some acknowledged writes may exist only on the secondary",
+            "reverse the roles: run `understudy mount` on the current secondary and `understudy \
+             receive` on the current primary",
+        ),
+        (Relation::Same, _) => preserving(accept(
+            "same_generation",
+            append_resync_scope_to_reason("both nodes have the same data generation", compare_mode),
+            compare_mode,
+        )),
+        (Relation::Older, _) => preserving(accept(
+            "local_outdated",
+            append_resync_scope_to_reason(
+                "the primary continued without the secondary",
+                compare_mode,
+            ),
+            compare_mode,
+        )),
+        (Relation::Newer, _) => refuse(
+            "local_newer",
+            "the secondary's data is newer than the primary's, because it served alone after \
+             they were last in sync",
+            "reverse the roles: run `understudy mount` on the current secondary and `understudy \
+             receive` on the current primary; to discard the changes that only the secondary \
+             has, move .understudy out of its directory and start it with --discard-local",
+        ),
+        (Relation::Diverged, true) => {
+            let reason = append_resync_scope_to_reason(
+                "the secondary's diverged changes are discarded because of --discard-local",
+                compare_mode,
+            );
+            preserving(accept("local_discarded", reason, compare_mode))
+        }
+        (Relation::Foreign | Relation::Unmarked, true) => {
+            let reason = "the secondary's data is saved as a conflict copy and replaced because of \
+                 --discard-local";
+            with_conflict_copy_requirement(
+                Preserve::Everything,
+                accept("local_discarded", reason, Compare::Attributes),
+            )
+        }
+        (Relation::Diverged, false) => refuse(
+            "diverged",
+            "split brain: both nodes continued independently, and each has changes that the \
+             other lacks",
+            "choose the node whose data to keep, and start `understudy receive` on the other one \
+             with --discard-local",
+        ),
+        (Relation::Foreign, false) => refuse(
+            "other_set",
+            "the secondary's directory is a replica of a different data set",
+            "specify the correct directory, or discard its data with --discard-local",
+        ),
+        (Relation::Unmarked, false) => refuse(
+            "unrelated_data",
+            "the secondary's directory contains data that is not a replica of the primary's",
+            "empty it, specify another directory, or discard its data with --discard-local",
+        ),
+    }
+}
+
+fn append_resync_scope_to_reason(reason: &str, compare: Compare) -> String {
+    match compare {
+        Compare::Changed => format!("{reason}: only the changed data is compared"),
+        Compare::Attributes | Compare::Content => {
+            format!(
+                "{reason}, but the activity log does not cover all differences: everything is \
+                 compared"
+            )
+        }
+    }
+}
+
+/// Returns true if the receiver has completed a session or checkpoints that the sender has no
+/// record of. The sender's disk is then an older image, regardless of its generation.
+fn is_sender_restored_from_image(sender: &Identity, receiver: &Identity) -> bool {
+    // The receiver records the session and checkpoint numbers before the sender does, so a crash
+    // can leave it one checkpoint ahead. It can also have a higher session number from sessions
+    // that never got in sync, but its data is then inconsistent, which the caller has ruled out.
+    receiver.session > sender.session || receiver.checkpoint.saturating_sub(sender.checkpoint) > 1
+}
+
+/// Returns true if the receiver is known to have every write acknowledged in its generation.
+fn has_all_acked_writes(local: &Local) -> bool {
+    local.identity.as_ref().is_some_and(|local_identity| {
+        local_identity.state.has_all_mirrored_writes()
+            && local_identity.data_state() == DataState::Uptodate
+    }) && !local.lost_power
+}
+
+/// Returns the data that the receiver must save as a conflict copy because the sender may lack it.
+///
+/// `has_diverged` is true if neither history continues the other. A receiver that is merely behind
+/// needs no copy, because the sender's history contains all of its writes.
+fn required_conflict_copy_scope(
+    sender: &Identity,
+    local: &Local,
+    has_diverged: bool,
+    compare: Compare,
+) -> Option<ConflictScope> {
+    let local_identity = local.identity.as_ref()?;
+    // An inconsistent replica already made any required conflict copy before its resync began.
+    if local_identity.set != sender.set || local_identity.data_state() == DataState::Inconsistent {
+        return None;
+    }
+    let has_all_writes = local_identity.state.has_all_mirrored_writes() && !local.lost_power;
+    let origin = sender.state.origin();
+    // A forced promotion needs a conflict copy if the receiver has all mirrored writes, and also if
+    // the activity logs do not cover the differences: the operator may have promoted a disk that
+    // was restored from an old image.
+    let is_overruled = origin == Origin::Forced && (has_all_writes || compare != Compare::Changed);
+    let may_differ_anywhere = has_diverged
+        || is_overruled
+        || is_sender_restored_from_image(sender, local_identity)
+        || local_identity.state.has_unreplicated_writes();
+    // If the sender may lack acknowledged writes, a conflict copy is needed even if the receiver
+    // has lost its page cache too: the two kernels may have written back different pages.
+    if !may_differ_anywhere && !origin.may_lack_writes() {
+        return None;
+    }
+    Some(match (compare, local_identity.state.role()) {
+        (Compare::Changed, Role::Primary) => ConflictScope::Changes,
+        // A secondary's activity log does not record the writes that it received.
+        (Compare::Changed, _) if !may_differ_anywhere => ConflictScope::ChangesOfBoth,
+        _ => ConflictScope::Everything,
+    })
+}
+
+/// Determines how much the resync must compare.
+///
+/// The activity logs of both nodes together cover every difference if both have been recording
+/// since the last point at which the replicas were equal, or since an earlier one. The secondary
+/// records that point first; a primary that crashed before doing the same is still recording since
+/// the previous one.
+fn required_comparison(sender: &Identity, local_identity: &Identity) -> Compare {
+    let both_have_base = !sender.base.is_nil() && !local_identity.base.is_nil();
+    let has_common_base = local_identity.base == sender.base
+        || local_identity.base == sender.current
+        || sender.base == local_identity.current;
+    let has_common_base = both_have_base && has_common_base;
+    // A disk that was restored from an old image lacks the last session or some of its checkpoints.
+    // The secondary records a checkpoint first, so a difference of one only means a crash between
+    // the two writes.
+    let rolled_back = local_identity.session != sender.session
+        || local_identity.checkpoint.abs_diff(sender.checkpoint) > 1;
+    if has_common_base && !rolled_back {
+        Compare::Changed
+    } else {
+        Compare::Content
+    }
+}
+
+fn accept(reason_code: &'static str, reason: impl Into<String>, compare: Compare) -> Admission {
+    Admission::Accept {
+        reason: reason.into(),
+        reason_code,
+        compare,
+        preserve: Preserve::Nothing,
+    }
+}
+
+fn with_conflict_copy_requirement(preserve: Preserve, admission: Admission) -> Admission {
+    match admission {
+        Admission::Accept {
+            reason,
+            reason_code,
+            compare,
+            ..
+        } => Admission::Accept {
+            reason,
+            reason_code,
+            compare,
+            preserve,
+        },
+        refused => refused,
+    }
+}
+
+fn refuse(reason_code: &'static str, reason: &str, hint: &str) -> Admission {
+    Admission::Refuse {
+        reason: reason.to_owned(),
+        reason_code,
+        hint: hint.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fsrepl_types::identity::Side;
+    use uuid::Uuid;
+
+    const BOOT: &str = "this boot";
+
+    fn build_receiver_state(identity: &Identity) -> Local {
+        let lost_power = identity.has_lost_page_cache(BOOT);
+        Local {
+            identity: Some(identity.clone()),
+            has_data: true,
+            lost_power,
+        }
+    }
+
+    /// Returns an in-sync pair as `(sender, receiver)`.
+    fn create_in_sync_pair() -> (Identity, Identity) {
+        let mut sender = Identity::for_new_replica_set("s");
+        let mut receiver = Identity::for_joining_replica(&sender, "r", BOOT);
+        receiver.adopt_history(&sender);
+        receiver.record_in_sync(Side::Secondary, BOOT.into());
+        sender.record_in_sync(Side::Primary, BOOT.into());
+        (sender, receiver)
+    }
+
+    /// Makes one node continue degraded.
+    fn continue_degraded(identity: &mut Identity) {
+        identity.begin_generation(Uuid::new_v4(), &[], identity.boot_id.clone());
+    }
+
+    fn decide_test_admission(sender: &Identity, local: &Local, discard: bool) -> Admission {
+        decide_admission(
+            &Sender {
+                identity: sender,
+                lost_power: sender.has_lost_page_cache(BOOT),
+            },
+            local,
+            discard,
+        )
+    }
+
+    #[track_caller]
+    fn assert_accepts(
+        sender: &Identity,
+        local: Local,
+        discard: bool,
+        code: &str,
+        expected_compare: Compare,
+    ) -> Preserve {
+        match decide_test_admission(sender, &local, discard) {
+            Admission::Accept {
+                reason_code,
+                compare,
+                preserve,
+                ..
+            } => {
+                assert_eq!((reason_code, compare), (code, expected_compare));
+                preserve
+            }
+            refused => panic!("{refused:?}"),
+        }
+    }
+
+    #[track_caller]
+    fn assert_refuses(sender: &Identity, local: Local, discard: bool, code: &str) {
+        match decide_test_admission(sender, &local, discard) {
+            Admission::Refuse {
+                reason_code, hint, ..
+            } => {
+                assert_eq!(reason_code, code);
+                assert!(!hint.is_empty());
+            }
+            accepted => panic!("{accepted:?}"),
+        }
+    }
+
+    /// Returns the conflict copy that `receiver` must make for `sender`.
+    fn conflict_copy_scope_on_admission(
+        sender: &Identity,
+        receiver: &Identity,
+    ) -> Option<ConflictScope> {
+        match decide_test_admission(sender, &build_receiver_state(receiver), false) {
+            Admission::Accept {
+                preserve: Preserve::Conflict(scope),
+                ..
+            } => Some(scope),
+            Admission::Accept { .. } => None,
+            refused => panic!("{refused:?}"),
+        }
+    }
+
+    #[test]
+    fn outdated_copy_needs_no_conflict_copy() {
+        let (mut primary, mut secondary) = create_in_sync_pair();
+        let crashed = primary.clone();
+        continue_degraded(&mut primary);
+        assert_eq!(conflict_copy_scope_on_admission(&primary, &secondary), None);
+        continue_degraded(&mut secondary);
+        assert_eq!(conflict_copy_scope_on_admission(&secondary, &crashed), None);
+    }
+
+    #[test]
+    fn degraded_writes_get_conflict_copy_even_without_activity_log() {
+        let (mut primary, mut secondary) = create_in_sync_pair();
+        continue_degraded(&mut primary);
+        secondary.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
+        let scope = conflict_copy_scope_on_admission(&secondary, &primary);
+        assert_eq!(scope, Some(ConflictScope::Changes));
+        primary.require_full_resync();
+        let scope = conflict_copy_scope_on_admission(&secondary, &primary);
+        assert_eq!(scope, Some(ConflictScope::Everything));
+    }
+
+    #[test]
+    fn primary_that_lost_unflushed_writes_triggers_conflict_copy() {
+        for side in [Side::Primary, Side::AsyncPrimary] {
+            let (mut primary, mut secondary) = create_in_sync_pair();
+            primary.record_in_sync(side, BOOT.into());
+            primary.state = primary.state.mark_page_cache_lost();
+            continue_degraded(&mut primary);
+            let expected = Some(ConflictScope::ChangesOfBoth);
+            assert_eq!(
+                conflict_copy_scope_on_admission(&primary, &secondary),
+                expected
+            );
+            secondary.state = secondary.state.mark_page_cache_lost();
+            assert_eq!(
+                conflict_copy_scope_on_admission(&primary, &secondary),
+                expected
+            );
+            primary.mark_force_promoted();
+            assert_eq!(
+                conflict_copy_scope_on_admission(&primary, &secondary),
+                expected
+            );
+            secondary.require_full_resync();
+            let scope = conflict_copy_scope_on_admission(&primary, &secondary);
+            assert_eq!(scope, Some(ConflictScope::Everything));
+        }
+    }
+
+    #[test]
+    fn force_promoting_old_disk_image_triggers_conflict_copy() {
+        let (mut primary, mut secondary) = create_in_sync_pair();
+        let mut image = secondary.clone();
+        continue_degraded(&mut primary);
+        secondary.adopt_history(&primary);
+        primary.record_in_sync(Side::Primary, BOOT.into());
+        primary.record_clean_close();
+        image.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
+        image.mark_force_promoted();
+        let scope = conflict_copy_scope_on_admission(&image, &primary);
+        assert_eq!(scope, Some(ConflictScope::Everything));
+    }
+
+    #[test]
+    fn clean_secondary_refuses_sender_with_lost_cache() {
+        let (mut primary, mut secondary) = create_in_sync_pair();
+        primary.state = primary.state.mark_page_cache_lost();
+        secondary.record_clean_close();
+        assert_refuses(
+            &primary,
+            build_receiver_state(&secondary),
+            false,
+            "sender_lost_power",
+        );
+    }
+
+    #[test]
+    fn empty_directory_accepts_any_sender() {
+        let (sender, _) = create_in_sync_pair();
+        assert_accepts(
+            &sender,
+            Local::default(),
+            false,
+            "local_empty",
+            Compare::Attributes,
+        );
+        let other = Local {
+            identity: Some(Identity::for_new_replica_set("x")),
+            ..Local::default()
+        };
+        assert_accepts(&sender, other, false, "local_empty", Compare::Attributes);
+    }
+
+    #[test]
+    fn replaced_disk_is_refused_in_either_role() {
+        let (mut sender, receiver) = create_in_sync_pair();
+        sender.peer = receiver.node;
+        sender.record_peer_disk_replaced();
+        for discard in [false, true] {
+            assert_refuses(
+                &sender,
+                build_receiver_state(&receiver),
+                discard,
+                "replaced",
+            );
+            assert_refuses(
+                &receiver,
+                build_receiver_state(&sender),
+                discard,
+                "sender_replaced",
+            );
+        }
+        continue_degraded(&mut sender);
+        assert_refuses(&sender, build_receiver_state(&receiver), false, "replaced");
+        // The replacement disk is accepted, and its later generations still refuse the old disk.
+        assert_accepts(
+            &sender,
+            Local::default(),
+            false,
+            "local_empty",
+            Compare::Attributes,
+        );
+        let mut new = Identity::for_joining_replica(&sender, "r", BOOT);
+        new.adopt_history(&sender);
+        new.record_in_sync(Side::Secondary, BOOT.into());
+        sender.record_in_sync(Side::Primary, BOOT.into());
+        assert_accepts(
+            &sender,
+            build_receiver_state(&new),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+        continue_degraded(&mut new);
+        assert_refuses(&new, build_receiver_state(&receiver), true, "replaced");
+    }
+
+    #[test]
+    fn replacing_peer_disk_with_unknown_id_forces_full_comparison() {
+        let (mut sender, receiver) = create_in_sync_pair();
+        sender.record_peer_disk_replaced();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
+    }
+
+    #[test]
+    fn same_generation_compares_only_changes() {
+        let (sender, receiver) = create_in_sync_pair();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+        // With the roles swapped, the previous primary's in-flight writes are covered by its own
+        // activity log.
+        assert_accepts(
+            &receiver,
+            build_receiver_state(&sender),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+    }
+
+    #[test]
+    fn crashed_secondary_compares_only_changes() {
+        let (sender, mut receiver) = create_in_sync_pair();
+        receiver.boot_id = "an earlier boot".into();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+    }
+
+    #[test]
+    fn crashed_sender_is_refused_by_intact_receiver() {
+        let (mut sender, receiver) = create_in_sync_pair();
+        sender.boot_id = "an earlier boot".into();
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "sender_lost_power",
+        );
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            true,
+            "sender_lost_power",
+        );
+        assert_accepts(
+            &receiver,
+            build_receiver_state(&sender),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+    }
+
+    #[test]
+    fn sender_is_accepted_if_both_nodes_crashed() {
+        let (mut sender, mut receiver) = create_in_sync_pair();
+        sender.boot_id = "an earlier boot".into();
+        receiver.boot_id = "an earlier boot".into();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+    }
+
+    #[test]
+    fn reboot_after_clean_shutdown_is_harmless() {
+        let (mut sender, receiver) = create_in_sync_pair();
+        sender.record_clean_close();
+        sender.boot_id = "an earlier boot".into();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+    }
+
+    #[test]
+    fn restored_disk_is_compared_in_full() {
+        let (mut sender, receiver) = create_in_sync_pair();
+        sender.checkpoint = receiver.checkpoint + 2;
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
+        assert_accepts(
+            &receiver,
+            build_receiver_state(&sender),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
+        sender.checkpoint = receiver.checkpoint + 1;
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+        continue_degraded(&mut sender);
+        sender.checkpoint = receiver.checkpoint + 7;
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "local_outdated",
+            Compare::Content,
+        );
+    }
+
+    /// Regression test: a primary's disk was restored from an image, which its session number
+    /// revealed. The full comparison was interrupted after both nodes had recorded the new number,
+    /// and the next session compared only the changes.
+    #[test]
+    fn interrupted_full_comparison_is_repeated() {
+        let (sender, mut receiver) = create_in_sync_pair();
+        receiver.session = sender.session + 1;
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
+        receiver.begin_receiving(BOOT.into());
+        receiver.require_full_resync();
+        receiver.session = sender.session;
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
+        // Once the pair has been in sync, the full comparison is no longer required.
+        receiver.adopt_history(&sender);
+        receiver.record_in_sync(Side::Secondary, BOOT.into());
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+    }
+
+    #[test]
+    fn outdated_copy_with_common_base_compares_only_changes() {
+        let (mut sender, mut receiver) = create_in_sync_pair();
+        continue_degraded(&mut sender);
+        continue_degraded(&mut sender);
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "local_outdated",
+            Compare::Changed,
+        );
+        // An unfinished resync does not change the common base, the last point at which the
+        // replicas were equal.
+        receiver.state = receiver.state.begin_receiving();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "local_outdated",
+            Compare::Changed,
+        );
+        // The sender has been in sync with another replica in the meantime.
+        sender.record_in_sync(Side::Primary, BOOT.into());
+        continue_degraded(&mut sender);
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "local_outdated",
+            Compare::Content,
+        );
+    }
+
+    #[test]
+    fn primary_crash_at_end_of_resync_still_allows_partial_resync() {
+        let (mut sender, mut receiver) = create_in_sync_pair();
+        continue_degraded(&mut sender);
+        receiver.adopt_history(&sender);
+        receiver.record_in_sync(Side::Secondary, BOOT.into());
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Changed,
+        );
+        // The secondary is promoted, and the previous primary returns.
+        continue_degraded(&mut receiver);
+        assert_accepts(
+            &receiver,
+            build_receiver_state(&sender),
+            false,
+            "local_outdated",
+            Compare::Changed,
+        );
+    }
+
+    #[test]
+    fn rolled_back_copy_is_outdated_and_fully_compared() {
+        let (mut sender, mut receiver) = create_in_sync_pair();
+        continue_degraded(&mut sender);
+        let before = receiver.current;
+        receiver.begin_receiving(BOOT.into());
+        receiver.record_rollback(sender.current);
+        assert_eq!(
+            (receiver.data_state(), receiver.current, receiver.yielded_to),
+            (DataState::Outdated, before, Some(sender.current))
+        );
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "local_outdated",
+            Compare::Content,
+        );
+        // The copy that was restored from an old image is promoted. The previous primary then
+        // returns with data that this copy lacks.
+        continue_degraded(&mut receiver);
+        assert_refuses(&receiver, build_receiver_state(&sender), false, "diverged");
+        assert_eq!(
+            assert_accepts(
+                &receiver,
+                build_receiver_state(&sender),
+                true,
+                "local_discarded",
+                Compare::Content
+            ),
+            Preserve::Conflict(ConflictScope::Everything)
+        );
+    }
+
+    #[test]
+    fn sender_restored_from_disk_image_triggers_conflict_copy() {
+        for (sessions, checkpoints, data, expected) in [
+            (
+                1,
+                0,
+                DataState::Uptodate,
+                Preserve::Conflict(ConflictScope::Everything),
+            ),
+            (
+                0,
+                2,
+                DataState::Outdated,
+                Preserve::Conflict(ConflictScope::Everything),
+            ),
+            (1, 0, DataState::Inconsistent, Preserve::Nothing),
+        ] {
+            let (mut sender, mut receiver) = create_in_sync_pair();
+            receiver.session = sender.session + sessions;
+            receiver.checkpoint = sender.checkpoint + checkpoints;
+            receiver.state = match data {
+                DataState::Uptodate => receiver.state,
+                DataState::Outdated => receiver.state.mark_outdated(),
+                DataState::Inconsistent => receiver.state.begin_receiving(),
+            };
+            for code in ["same_generation", "local_outdated"] {
+                let preserve = assert_accepts(
+                    &sender,
+                    build_receiver_state(&receiver),
+                    false,
+                    code,
+                    Compare::Content,
+                );
+                assert_eq!(preserve, expected);
+                continue_degraded(&mut sender);
+            }
+        }
+    }
+
+    #[test]
+    fn replica_without_common_base_generation_is_compared_in_full() {
+        let (mut sender, receiver) = create_in_sync_pair();
+        sender.base = Uuid::nil();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "same_generation",
+            Compare::Content,
+        );
+    }
+
+    #[test]
+    fn newer_receiver_refuses_despite_discard_local() {
+        let (sender, mut receiver) = create_in_sync_pair();
+        continue_degraded(&mut receiver);
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "local_newer",
+        );
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            true,
+            "local_newer",
+        );
+        assert_refuses(
+            &sender,
+            Local {
+                has_data: false,
+                ..build_receiver_state(&receiver)
+            },
+            false,
+            "local_newer",
+        );
+    }
+
+    #[test]
+    fn split_brain_requires_discard_local_and_conflict_copy() {
+        let (mut sender, mut receiver) = create_in_sync_pair();
+        continue_degraded(&mut sender);
+        continue_degraded(&mut receiver);
+        assert_refuses(&sender, build_receiver_state(&receiver), false, "diverged");
+        assert_eq!(
+            assert_accepts(
+                &sender,
+                build_receiver_state(&receiver),
+                true,
+                "local_discarded",
+                Compare::Changed
+            ),
+            Preserve::Conflict(ConflictScope::Changes)
+        );
+    }
+
+    #[test]
+    fn contradicting_histories_count_as_diverged() {
+        let (mut sender, mut receiver) = create_in_sync_pair();
+        continue_degraded(&mut sender);
+        continue_degraded(&mut receiver);
+        sender.history.push(receiver.current);
+        receiver.history.push(sender.current);
+        assert_refuses(&sender, build_receiver_state(&receiver), false, "diverged");
+    }
+
+    #[test]
+    fn unfinished_first_copy_is_resumed() {
+        let (mut sender, _) = create_in_sync_pair();
+        let mut joined = Identity::for_joining_replica(&sender, "r", BOOT);
+        continue_degraded(&mut sender);
+        assert_accepts(
+            &sender,
+            build_receiver_state(&joined),
+            false,
+            "copy_unfinished",
+            Compare::Content,
+        );
+        joined.boot_id = "an earlier boot".into();
+        assert_accepts(
+            &sender,
+            build_receiver_state(&joined),
+            false,
+            "copy_unfinished",
+            Compare::Content,
+        );
+    }
+
+    #[test]
+    fn unrelated_data_requires_discard_local() {
+        let (sender, _) = create_in_sync_pair();
+        let foreign = build_receiver_state(&Identity::for_new_replica_set("x"));
+        assert_refuses(&sender, foreign.clone(), false, "other_set");
+        assert_eq!(
+            assert_accepts(
+                &sender,
+                foreign,
+                true,
+                "local_discarded",
+                Compare::Attributes
+            ),
+            Preserve::Everything
+        );
+        let unmarked = Local {
+            has_data: true,
+            ..Local::default()
+        };
+        assert_refuses(&sender, unmarked.clone(), false, "unrelated_data");
+        assert_eq!(
+            assert_accepts(
+                &sender,
+                unmarked,
+                true,
+                "local_discarded",
+                Compare::Attributes
+            ),
+            Preserve::Everything
+        );
+    }
+
+    #[test]
+    fn incomplete_sender_is_always_refused() {
+        let (mut sender, receiver) = create_in_sync_pair();
+        sender.current = Uuid::nil();
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            true,
+            "sender_incomplete",
+        );
+        assert_refuses(&sender, Local::default(), true, "sender_incomplete");
+    }
+
+    /// Applies random short histories to two disks. Comparing only the changes must be chosen only
+    /// if both activity logs reach back to a point at which the disks were equal.
+    #[test]
+    fn partial_resync_requires_complete_activity_logs() {
+        /// A simulated disk: its replica metadata, and the time since which its activity log has
+        /// actually recorded changes.
+        #[derive(Clone)]
+        struct Disk {
+            identity: Identity,
+            log_begins_at: u64,
+        }
+        for seed in 0..20_000u64 {
+            let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+            let mut below = |limit: u64| {
+                state ^= state << 13;
+                state ^= state >> 7;
+                state ^= state << 17;
+                (state >> 11) % limit
+            };
+            let (sender, receiver) = create_in_sync_pair();
+            let mut disks = [
+                Disk {
+                    identity: sender,
+                    log_begins_at: 0,
+                },
+                Disk {
+                    identity: receiver,
+                    log_begins_at: 0,
+                },
+            ];
+            let mut equal_at = 0;
+            let mut snapshot = disks.clone();
+            let (mut taken_at, mut rolled_back) = (0, false);
+            for now in 1..2 + below(12) {
+                let index = below(2) as usize;
+                match below(7) {
+                    0 | 1 => continue_degraded(&mut disks[index].identity),
+                    // The pair reaches sync. The secondary records that first, and the primary may
+                    // crash before it does.
+                    2 | 3 if !rolled_back => {
+                        let session = disks[0].identity.session.max(disks[1].identity.session) + 1;
+                        disks[1 - index].identity.session = session;
+                        if below(10) == 0 {
+                            continue;
+                        }
+                        disks[index].identity.session = session;
+                        let sender = disks[index].identity.clone();
+                        let other = &mut disks[1 - index];
+                        other.identity.adopt_history(&sender);
+                        other.identity.checkpoint = sender.checkpoint + 1;
+                        other.identity.record_in_sync(Side::Secondary, BOOT.into());
+                        other.log_begins_at = now;
+                        equal_at = now;
+                        if below(5) > 0 {
+                            disks[index].identity.checkpoint += 1;
+                            disks[index]
+                                .identity
+                                .record_in_sync(Side::Primary, BOOT.into());
+                            disks[index].log_begins_at = now;
+                        }
+                    }
+                    4 => (snapshot, taken_at) = (disks.clone(), now),
+                    // Restoring an old disk image matters only if something was replicated after it
+                    // was taken.
+                    5 if !rolled_back && equal_at > taken_at => {
+                        disks[index] = snapshot[index].clone();
+                        rolled_back = true;
+                    }
+                    // A session is interrupted after both nodes have recorded its number.
+                    6 => {
+                        let sender = disks[index].identity.clone();
+                        let Admission::Accept { compare, .. } = decide_test_admission(
+                            &sender,
+                            &build_receiver_state(&disks[1 - index].identity),
+                            true,
+                        ) else {
+                            continue;
+                        };
+                        let session = disks[0].identity.session.max(disks[1].identity.session) + 1;
+                        let other = &mut disks[1 - index].identity;
+                        other.begin_receiving(BOOT.into());
+                        if compare != Compare::Changed {
+                            other.require_full_resync();
+                        }
+                        disks
+                            .iter_mut()
+                            .for_each(|disk| disk.identity.session = session);
+                    }
+                    _ => {}
+                }
+            }
+            let admission = decide_test_admission(
+                &disks[0].identity,
+                &build_receiver_state(&disks[1].identity),
+                true,
+            );
+            if let Admission::Accept {
+                compare: Compare::Changed,
+                ..
+            } = admission
+            {
+                let logs_reach_back = disks.iter().all(|disk| disk.log_begins_at <= equal_at);
+                assert!(
+                    logs_reach_back && !rolled_back,
+                    "seed {seed}: {admission:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn system_directories_do_not_count_as_data() {
+        assert!(!contains_application_data([
+            b".".as_slice(),
+            b"..",
+            b"lost+found",
+            b".understudy"
+        ]));
+        assert!(contains_application_data([
+            b"lost+found".as_slice(),
+            b"file"
+        ]));
+        assert!(!contains_application_data([]));
+    }
+}

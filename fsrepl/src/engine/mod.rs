@@ -1,0 +1,48 @@
+//! The engine process of a replica: startup, protection of the directory, status reporting and
+//! shutdown.
+//!
+//! - [`primary`], [`secondary`]: the two roles, each with its entry point `run`;
+//! - [`mount`]: the mounts on a replicated directory, and the processes that use it;
+//! - [`control`]: the control socket and its requests;
+//! - [`out_of_band`]: changes that were made while no engine was running;
+//! - [`records`]: small durable files that describe a replica.
+//!
+//! The main threads of an engine:
+//!
+//! ```text
+//! primary    FUSE threads   apply and send requests
+//!            flush-N        run fsync when half of the FUSE threads are already flushing
+//!            link-N         send a large O_TMPFILE file at its first link
+//!            invalidate-N   invalidate stale pages in the kernel's cache
+//!            writeback      wait for a writeback helper process; never joined
+//!            supervisor     connect, resync, and handle the loss of the secondary
+//!            housekeeping   write deferred mtimes and the object table; take checkpoints
+//!            acks           the only reader of the ordered connection
+//!            send           finish short sends and flush deferred writes
+//!            verify         run an online verification
+//! secondary  accept         accept connections
+//!            session        one per connection: apply operations or respond to queries
+//!            disk-N         flush; a full queue blocks the session, and so the primary
+//!            times          write deferred mtimes and the object table
+//! both       pulse          send keepalives and detect timeouts
+//!            mounts         watch the mount table
+//!            ctime-scan     scan for out-of-band changes
+//!            control        serve the control socket, with one more thread per client
+//! ```
+//!
+//! The primary's `pulse` thread only tries locks, so it detects a timeout even if another thread
+//! hangs.
+
+pub mod admission;
+pub mod control;
+pub mod mount;
+pub mod offline;
+pub mod options;
+pub mod out_of_band;
+pub mod primary;
+pub mod privilege;
+pub mod records;
+mod rollback;
+pub mod secondary;
+mod status;
+pub mod stop;

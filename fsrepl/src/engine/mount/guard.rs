@@ -1,0 +1,829 @@
+//! Keeps an engine's mounts on the replicated directory in place.
+//!
+//! An administrator, a container runtime or a cleanup tool may unmount them or mount something else
+//! on top. Open files keep working, but new path lookups would then reach other storage, where
+//! writes succeed without being replicated. [`MountGuard`] detects this and restores the mounts.
+//!
+//! From the bottom, the stack consists of the directory, two read-only covers (so that one `umount`
+//! does not expose it), and on the primary the replica.
+
+use super::holders::{Holder, find_processes_using_dir};
+
+use super::mountinfo::{self, Mount};
+use super::private::{clone_mount, clone_mount_at};
+use crate::limits::{
+    LOG_RATE_LIMIT_INTERVAL, LOST_MOUNTS, MAX_RELOCATED_MOUNTS, REMOUNT_BACKOFF, SPARE_MOUNTS,
+    STALE_MOUNTS,
+};
+use crate::sys::{MountAttributes, set_mount_attributes};
+use fsrepl_types::report::{Failure, FailureKind};
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, CWD, StatVfsMountFlags, StatxFlags, statvfs, statx};
+use rustix::io::retry_on_intr;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, unmount};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The number of read-only bind mounts (covers) stacked on the directory.
+const COVERS: usize = 2;
+
+/// Maintains the mounts that an engine has placed on its directory.
+#[derive(Debug)]
+pub struct MountGuard {
+    dir: PathBuf,
+    /// The device of the backing directory, and its path within that file system.
+    backing_location: (String, PathBuf),
+    /// The mounts that existed before the engine started.
+    preexisting: Vec<u64>,
+    /// Foreign mounts are moved to this path, with a number appended.
+    relocation_path: PathBuf,
+    /// `None` once the engine is shutting down and nothing is restored any more.
+    state: Mutex<Option<GuardState>>,
+}
+
+#[derive(Debug, Default)]
+struct GuardState {
+    replica: Option<Replica>,
+    /// The result of looking up the directory when the mounts were last correct.
+    last_good: Option<LookupResult>,
+    /// The most recent mounts of the replica that were removed. Open files keep working through
+    /// them.
+    detached: Vec<u64>,
+}
+
+/// The FUSE file system of a primary.
+#[derive(Debug)]
+struct Replica {
+    fs_device: String,
+    /// Detached clones of the FUSE mount, for restoring it after it was unmounted. They are created
+    /// in advance, because an unmounted mount can be neither reattached nor cloned.
+    spares: Vec<OwnedFd>,
+}
+
+/// The result of a path lookup: mount ID, device and inode.
+type LookupResult = (u64, (u32, u32), u64);
+
+/// The problems that were found and repaired.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MountRepair {
+    /// The replica had been unmounted.
+    replica_remounted: bool,
+    /// One of the two read-only bind mounts had been unmounted, but the other one still protected
+    /// the directory.
+    cover_restored: bool,
+    /// The backing directory was briefly writable.
+    pub was_exposed: bool,
+    /// A different directory was briefly visible and writable at the path.
+    other_dir_exposed: bool,
+    /// The type and new location of each foreign file system that had been mounted over the
+    /// directory.
+    relocated: Vec<(String, PathBuf)>,
+}
+
+/// The next step towards the correct mount stack.
+#[derive(Debug, PartialEq, Eq)]
+enum MountStep {
+    Nothing,
+    Cover {
+        is_exposed: bool,
+    },
+    Replica,
+    /// Unmount this mount, which is merely another view of the backing directory.
+    Unmount(u64),
+    /// Move this foreign mount elsewhere.
+    Relocate(u64),
+}
+
+impl MountGuard {
+    /// Protects `dir` from writes with read-only bind mounts of `dir` over itself. Foreign mounts
+    /// that appear on it later are moved to `relocation_path`, which need not exist.
+    pub fn install(dir: &Path, relocation_path: PathBuf) -> Result<MountGuard, Failure> {
+        let attempt = || {
+            let table = mountinfo::list_mounts()?;
+            let preexisting = mountinfo::mounts_stacked_on(&table, dir)?
+                .iter()
+                .map(|mount| mount.id)
+                .collect();
+            let guard = MountGuard {
+                dir: dir.to_owned(),
+                backing_location: mountinfo::resolve_device_and_path(&table, dir)?,
+                preexisting,
+                relocation_path,
+                state: Mutex::default(),
+            };
+            let mut state = GuardState::default();
+            guard.repair_mounts(&mut state, &mut MountRepair::default())?;
+            *guard.state.lock() = Some(state);
+            Ok(guard)
+        };
+        attempt().map_err(|err: io::Error| build_mount_restore_error(dir, &err))
+    }
+
+    /// Registers the FUSE file system `device`, which has just been mounted on the directory, so
+    /// that it is mounted again if another process unmounts it.
+    pub fn keep_replica_mounted(&self, device: &str) -> Result<(), Failure> {
+        let attempt = || {
+            let mut replica = Replica {
+                fs_device: device.to_owned(),
+                spares: Vec::new(),
+            };
+            let table = mountinfo::list_mounts()?;
+            let top = mountinfo::mounts_stacked_on(&table, &self.dir)?
+                .last()
+                .filter(|top| top.device == device)
+                .map(|top| top.id);
+            let mount = top.map_or(Ok(None), |top| mountinfo::open_if_on_top(&self.dir, top))?;
+            replica.refill_spare_mount_clones(
+                &mount.ok_or_else(|| io::Error::other("it was unmounted right after mounting"))?,
+            )?;
+            let mut state = GuardState {
+                replica: Some(replica),
+                ..GuardState::default()
+            };
+            self.repair_mounts(&mut state, &mut MountRepair::default())?;
+            *self.state.lock() = Some(state);
+            Ok(())
+        };
+        attempt().map_err(|err: io::Error| build_mount_restore_error(&self.dir, &err))
+    }
+
+    /// Starts a thread that restores the mounts whenever they change and calls `notify` with each
+    /// repair. After reporting an error, the thread exits.
+    pub fn spawn_watcher(
+        self: &Arc<MountGuard>,
+        notify: impl Fn(Result<MountRepair, Failure>) + Send + 'static,
+    ) -> io::Result<()> {
+        // The new thread shares this thread's mount namespace.
+        let table = File::open("/proc/thread-self/mountinfo")?;
+        let guard = self.clone();
+        std::thread::Builder::new()
+            .name("mounts".into())
+            .spawn(move || {
+                while let Some(found) = guard.check_and_repair() {
+                    match found {
+                        Ok(found) if found == MountRepair::default() => {}
+                        Ok(found) => notify(Ok(found)),
+                        Err(err) => {
+                            return notify(Err(build_mount_restore_error(&guard.dir, &err)));
+                        }
+                    }
+                    // This returns immediately if the table has changed since the last poll.
+                    if retry_on_intr(|| poll(&mut [PollFd::new(&table, PollFlags::PRI)], None))
+                        .is_err()
+                    {
+                        std::thread::sleep(LOG_RATE_LIMIT_INTERVAL);
+                    }
+                }
+            })?;
+        Ok(())
+    }
+
+    /// Stops restoring the mounts, so that the engine can remove its mounts. Returns the mounts of
+    /// the replica that other processes removed.
+    pub fn stop_guarding(&self) -> Vec<u64> {
+        self.state
+            .lock()
+            .take()
+            .map_or_else(Vec::new, |state| state.detached)
+    }
+
+    /// Repairs the mounts if necessary. Returns `None` after `stop_guarding`.
+    fn check_and_repair(&self) -> Option<io::Result<MountRepair>> {
+        let mut found = MountRepair::default();
+        let mut tries = REMOUNT_BACKOFF.into_iter();
+        loop {
+            let failure = {
+                let mut state = self.state.lock();
+                let state = state.as_mut()?;
+                // Skip reading the mount table if the directory still resolves as before. Every
+                // mount change on this host wakes all of its engines, possibly hundreds.
+                if self
+                    .look_up_directory()
+                    .is_ok_and(|lookup_result| state.last_good == Some(lookup_result))
+                    && (state.replica.is_some() || self.is_read_only())
+                {
+                    return Some(Ok(found));
+                }
+                match self.repair_mounts(state, &mut found) {
+                    Ok(()) => return Some(Ok(found)),
+                    Err(err) => err,
+                }
+            };
+            let Some(pause) = tries.next() else {
+                return Some(Err(failure));
+            };
+            std::thread::sleep(pause);
+        }
+    }
+
+    /// Looks up the directory without sending a request to any engine.
+    fn look_up_directory(&self) -> io::Result<LookupResult> {
+        let at = statx(
+            CWD,
+            &self.dir,
+            AtFlags::STATX_DONT_SYNC,
+            StatxFlags::MNT_ID | StatxFlags::INO,
+        )?;
+        Ok((
+            at.stx_mnt_id,
+            (at.stx_dev_major, at.stx_dev_minor),
+            at.stx_ino,
+        ))
+    }
+
+    fn is_read_only(&self) -> bool {
+        statvfs(&self.dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
+    }
+
+    fn repair_mounts(&self, state: &mut GuardState, found: &mut MountRepair) -> io::Result<()> {
+        for _ in 0..STALE_MOUNTS {
+            // Look up the directory before reading the mount table, so that a change in between
+            // triggers another check.
+            let lookup_result = self.look_up_directory()?;
+            let table = mountinfo::list_mounts()?;
+            let stack = mountinfo::mounts_stacked_on(&table, &self.dir)?;
+            match self.plan_next_repair_step(
+                &table,
+                &stack,
+                state
+                    .replica
+                    .as_ref()
+                    .map(|replica| replica.fs_device.as_str()),
+            ) {
+                MountStep::Nothing => {
+                    state.last_good = Some(lookup_result);
+                    return Ok(());
+                }
+                MountStep::Cover { is_exposed } => {
+                    let is_backing_dir = mountinfo::resolve_device_and_path(&table, &self.dir)?
+                        == self.backing_location;
+                    found.cover_restored |= !is_exposed;
+                    found.was_exposed |= is_exposed && is_backing_dir;
+                    found.other_dir_exposed |= is_exposed && !is_backing_dir;
+                    ReadOnlyCover::attach(&self.dir)
+                        .map_err(|failure| io::Error::other(failure.reason))?;
+                }
+                MountStep::Replica => {
+                    found.replica_remounted = true;
+                    if state.detached.len() == LOST_MOUNTS {
+                        state.detached.remove(0);
+                    }
+                    state
+                        .detached
+                        .extend(state.last_good.take().map(|(mount, ..)| mount));
+                    state.replica.as_mut().map_or(Ok(()), |replica| {
+                        replica.remount_from_spare_clone(&self.dir)
+                    })?;
+                }
+                MountStep::Unmount(mount) => {
+                    found.was_exposed = true;
+                    mountinfo::detach_if_on_top(&self.dir, mount)?;
+                }
+                MountStep::Relocate(mount) => {
+                    let kind = stack
+                        .last()
+                        .map(|top| top.fs_type.clone())
+                        .unwrap_or_default();
+                    if let Some(target) = self.relocate_foreign_mount(mount)? {
+                        found.relocated.push((kind, target));
+                    }
+                }
+            }
+        }
+        Err(io::Error::other(
+            "another process keeps changing its mounts",
+        ))
+    }
+
+    fn plan_next_repair_step(
+        &self,
+        table: &[Mount],
+        stack: &[&Mount],
+        replica: Option<&str>,
+    ) -> MountStep {
+        let later: Vec<&Mount> = stack
+            .iter()
+            .copied()
+            .skip_while(|mount| self.preexisting.contains(&mount.id))
+            .collect();
+        let Some((top, lower)) = later.split_last() else {
+            return MountStep::Cover { is_exposed: true };
+        };
+        let is_self_bind = |mount: &Mount| {
+            table.iter().any(|below| {
+                below.id == mount.parent
+                    && mountinfo::is_bind_mount_onto_itself(mount, below, &self.dir)
+            })
+        };
+        let is_cover = |mount: &Mount| mount.read_only && is_self_bind(mount);
+        let is_replica = |mount: &Mount| replica == Some(&mount.device);
+        if is_replica(top) {
+            return MountStep::Nothing;
+        }
+        match later
+            .iter()
+            .rev()
+            .take_while(|mount| is_cover(mount))
+            .count()
+        {
+            0 => {}
+            COVERS.. if replica.is_some() => return MountStep::Replica,
+            COVERS.. => return MountStep::Nothing,
+            _ => return MountStep::Cover { is_exposed: false },
+        }
+        let is_backing_dir =
+            (&top.device, &top.root) == (&self.backing_location.0, &self.backing_location.1);
+        match lower
+            .iter()
+            .any(|mount| is_cover(mount) || is_replica(mount))
+        {
+            _ if is_self_bind(top) => MountStep::Unmount(top.id),
+            true if is_backing_dir => MountStep::Unmount(top.id),
+            false if is_backing_dir => MountStep::Cover { is_exposed: true },
+            _ => MountStep::Relocate(top.id),
+        }
+    }
+
+    /// Moves a mount and its submounts elsewhere, because it may contain needed data. Returns the
+    /// new location, or `None` if the mount is gone.
+    fn relocate_foreign_mount(&self, mount: u64) -> io::Result<Option<PathBuf>> {
+        let Some(top) = mountinfo::open_if_on_top(&self.dir, mount)? else {
+            return Ok(None);
+        };
+        let tree = clone_mount_at(
+            &top,
+            Path::new(""),
+            OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE,
+        )?;
+        drop(top);
+        let candidates = (1..=MAX_RELOCATED_MOUNTS)
+            .map(|number| PathBuf::from(format!("{}.{number}", self.relocation_path.display())));
+        let free = |target: &PathBuf| {
+            // Reuse a location on which nothing is mounted any more.
+            let _ = fs::remove_dir(target);
+            fs::create_dir(target).is_ok()
+        };
+        let target = candidates.into_iter().find(free).ok_or_else(|| {
+            let near = self
+                .relocation_path
+                .parent()
+                .unwrap_or(&self.relocation_path)
+                .display();
+            io::Error::other(format!(
+                "another file system is mounted over it, and there is no free location to move \
+                 it to in {near}"
+            ))
+        })?;
+        move_mount(
+            &tree,
+            "",
+            CWD,
+            &target,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+        )?;
+        mountinfo::detach_if_on_top(&self.dir, mount)?;
+        Ok(Some(target))
+    }
+}
+
+impl Replica {
+    fn refill_spare_mount_clones(&mut self, mount: &OwnedFd) -> io::Result<()> {
+        while self.spares.len() < SPARE_MOUNTS {
+            self.spares.push(clone_mount_at(
+                mount,
+                Path::new(""),
+                OpenTreeFlags::AT_EMPTY_PATH,
+            )?);
+        }
+        Ok(())
+    }
+
+    fn remount_from_spare_clone(&mut self, dir: &Path) -> io::Result<()> {
+        let spare = self
+            .spares
+            .pop()
+            .ok_or_else(|| io::Error::other("it was unmounted too often in quick succession"))?;
+        if let Err(err) = move_mount(
+            &spare,
+            "",
+            CWD,
+            dir,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+        ) {
+            self.spares.push(spare);
+            return Err(err.into());
+        }
+        // Cloning fails if the replica has been unmounted again already, in which case the next
+        // repair uses another spare clone.
+        let _ = self.refill_spare_mount_clones(&spare);
+        Ok(())
+    }
+}
+
+impl MountRepair {
+    /// Describes what happened, whether data is affected, and what was done.
+    pub fn describe(&self, dir: &Path, primary: bool) -> String {
+        let (dir, mut sentences) = (dir.display(), Vec::new());
+        for (kind, target) in &self.relocated {
+            let target = target.display();
+            sentences.push(format!(
+                "Another file system ({kind}) was mounted over {dir} and has been moved to \
+                 {target}. Anything written to it in the meantime is there, and was not \
+                 replicated."
+            ));
+        }
+        if self.replica_remounted {
+            sentences.push(format!(
+                "{dir} was unmounted while it was being replicated, and has been mounted again."
+            ));
+        } else if self.cover_restored || self.was_exposed && !primary {
+            sentences.push(format!(
+                "The read-only mount on {dir} was unmounted and has been restored. It ensures \
+                 that only the primary changes the directory."
+            ));
+        }
+        if self.other_dir_exposed {
+            sentences.push(
+                "A different directory was briefly visible there. Anything written to it is now \
+                 below the mount, and was not replicated."
+                    .into(),
+            );
+        }
+        sentences.push(match (self.was_exposed, primary) {
+            (true, true) => {
+                "Files could briefly be modified without replication. Any such changes are being \
+                 located and sent to the other node."
+                    .into()
+            }
+            (true, false) => "Files could briefly be modified. Any such changes are being \
+                 located and overwritten from the other node."
+                .into(),
+            _ if self.other_dir_exposed || !self.relocated.is_empty() => {
+                "Data written before that is intact.".into()
+            }
+            _ if primary => {
+                "No data was lost: attempts to write in the meantime failed with an error.".into()
+            }
+            _ => "No files were changed.".into(),
+        });
+        sentences.join(" ")
+    }
+}
+
+fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
+    let operation = format!("cannot keep {} mounted", dir.display());
+    let hint = format!(
+        "inspect it with `findmnt {}`; Linux 5.12 or newer and CAP_SYS_ADMIN are required",
+        dir.display()
+    );
+    Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
+}
+
+// The read-only cover. While this node is secondary, other processes can read the directory but not
+// modify it. The engine writes through its private tree.
+//
+// The cover is a mount, so it outlives the engine. The directory of a killed secondary stays
+// covered until the next start removes the cover.
+
+/// A read-only bind mount of a directory over itself.
+#[derive(Debug)]
+pub struct ReadOnlyCover {
+    dir: PathBuf,
+    id: u64,
+}
+
+impl ReadOnlyCover {
+    /// Bind-mounts `dir` read-only over itself. The mount is never writable, because it is made
+    /// read-only before it is attached.
+    ///
+    /// # Errors
+    /// Fails if `dir` is missing, the kernel is older than 5.12, or the process lacks
+    /// `CAP_SYS_ADMIN`.
+    pub fn attach(dir: &Path) -> Result<ReadOnlyCover, Failure> {
+        let attempt = || -> io::Result<ReadOnlyCover> {
+            let dir = std::fs::canonicalize(dir)?;
+            let cover = clone_mount(&dir)?;
+            set_mount_attributes(
+                cover.as_fd(),
+                MountAttributes {
+                    read_only: true,
+                    private: true,
+                },
+            )?;
+            move_mount(
+                &cover,
+                "",
+                CWD,
+                &dir,
+                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+            )?;
+            let id = mountinfo::mount_id_of(&dir)?;
+            Ok(ReadOnlyCover { dir, id })
+        };
+        attempt().map_err(|error| {
+            let operation = format!("cannot protect {} with a read-only mount", dir.display());
+            let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
+            Failure::new(FailureKind::Failed, operation, error.to_string(), hint)
+        })
+    }
+
+    /// Removes all read-only covers (bind mounts of `dir` over itself) from `dir`, and no other
+    /// mounts. Returns the processes that still read through them.
+    pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
+        let mut readers = Vec::new();
+        while let Some(id) = super::find_protective_read_only_mount_id(dir)? {
+            readers.extend(
+                ReadOnlyCover {
+                    dir: dir.to_owned(),
+                    id,
+                }
+                .remove()?,
+            );
+        }
+        Ok(readers)
+    }
+
+    /// Removes the read-only mount and returns the processes that still read through it. They keep
+    /// their open files, and new lookups reach the directory itself.
+    pub fn remove(self) -> Result<Vec<Holder>, Failure> {
+        if mountinfo::mount_id_of(&self.dir).ok() != Some(self.id) {
+            return Err(
+                self.removal_failure("another file system is mounted over it, or it is gone")
+            );
+        }
+        match unmount(&self.dir, UnmountFlags::NOFOLLOW) {
+            Ok(()) => Ok(Vec::new()),
+            Err(rustix::io::Errno::BUSY) => {
+                let readers = find_processes_using_dir(&self.dir);
+                // Finding the readers takes time, so another process may have removed the read-only
+                // mount by now.
+                mountinfo::detach_if_on_top(&self.dir, self.id)
+                    .map_err(|error| self.removal_failure(&error.to_string()))?;
+                Ok(readers)
+            }
+            Err(error) => Err(self.removal_failure(&error.to_string())),
+        }
+    }
+
+    fn removal_failure(&self, reason: &str) -> Failure {
+        let operation = format!(
+            "cannot remove the read-only mount from {}",
+            self.dir.display()
+        );
+        Failure::new(
+            FailureKind::Failed,
+            operation,
+            reason,
+            format!("inspect it with `findmnt {}`", self.dir.display()),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::mount::holders::HeldBy;
+    use crate::engine::mount::private::PrivateTree;
+    use crate::sys::{mount_unresponsive_engine, run_in_private_mount_namespace};
+    use rustix::fs::{Mode, OFlags, openat};
+    use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
+    use std::fs;
+    use std::process::Command;
+    use std::sync::mpsc;
+
+    fn lazy_unmount(dir: &Path) {
+        unmount(dir, UnmountFlags::DETACH).unwrap();
+    }
+
+    fn is_write_refused(dir: &Path) -> bool {
+        fs::write(dir.join("new"), "x")
+            .is_err_and(|err| err.kind() == io::ErrorKind::ReadOnlyFilesystem)
+    }
+
+    /// Runs `test` in a private mount namespace, on a directory that contains one file and is
+    /// protected by read-only mounts.
+    fn with_write_protected_dir(test: impl Fn(&Path, &MountGuard) + Send + Sync) {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let dir = fs::canonicalize(temp.path()).unwrap().join("data");
+            fs::create_dir(&dir).unwrap();
+            fs::write(dir.join("file"), "ours").unwrap();
+            let guard = MountGuard::install(&dir, temp.path().join("run.aside")).unwrap();
+            assert!(is_write_refused(&dir));
+            test(&dir, &guard);
+        });
+    }
+
+    /// Regression test: the removal of the read-only mount went unnoticed, which left the secondary
+    /// writable.
+    #[test]
+    fn write_protection_survives_external_unmount() {
+        with_write_protected_dir(|dir, guard| {
+            for _ in 0..3 {
+                lazy_unmount(dir);
+                assert!(is_write_refused(dir));
+                assert_eq!(
+                    guard.check_and_repair().unwrap().unwrap(),
+                    MountRepair {
+                        cover_restored: true,
+                        ..MountRepair::default()
+                    }
+                );
+            }
+            lazy_unmount(dir);
+            lazy_unmount(dir);
+            assert!(!is_write_refused(dir));
+            let found = guard.check_and_repair().unwrap().unwrap();
+            assert!(found.was_exposed && is_write_refused(dir), "{found:?}");
+            assert_eq!(
+                guard.check_and_repair().unwrap().unwrap(),
+                MountRepair::default()
+            );
+            guard.stop_guarding();
+            assert!(guard.check_and_repair().is_none());
+            assert_eq!(ReadOnlyCover::remove_all(dir).unwrap(), []);
+            assert!(!is_write_refused(dir));
+        });
+    }
+
+    /// Regression test: after `umount -l`, files opened by path were written to the backing
+    /// directory and not replicated.
+    #[test]
+    fn replica_is_remounted_after_every_unmount() {
+        with_write_protected_dir(|dir, guard| {
+            let engine = mount_unresponsive_engine(dir);
+            let device = mountinfo::fuse_device_mounted_on(dir).unwrap();
+            guard.keep_replica_mounted(&device).unwrap();
+            for _ in 0..5 {
+                lazy_unmount(dir);
+                assert!(is_write_refused(dir));
+                assert_eq!(
+                    guard.check_and_repair().unwrap().unwrap(),
+                    MountRepair {
+                        replica_remounted: true,
+                        ..MountRepair::default()
+                    }
+                );
+                assert_eq!(
+                    mountinfo::fuse_device_mounted_on(dir).as_ref(),
+                    Some(&device)
+                );
+            }
+            // Once stopped, the `MountGuard` no longer keeps the engine's last mount busy.
+            assert_eq!(guard.stop_guarding().len(), 5);
+            unmount(dir, UnmountFlags::empty()).unwrap();
+            drop(engine);
+            ReadOnlyCover::remove_all(dir).unwrap();
+            assert!(!is_write_refused(dir));
+        });
+    }
+
+    #[test]
+    fn foreign_mount_is_relocated() {
+        with_write_protected_dir(|dir, guard| {
+            mount("none", dir, "tmpfs", MountFlags::empty(), None).unwrap();
+            fs::write(dir.join("theirs"), "x").unwrap();
+            let found = guard.check_and_repair().unwrap().unwrap();
+            let [(kind, target)] = &found.relocated[..] else {
+                panic!("{found:?}")
+            };
+            assert_eq!(
+                (kind.as_str(), fs::read(target.join("theirs")).unwrap()),
+                ("tmpfs", b"x".to_vec())
+            );
+            assert!(is_write_refused(dir) && dir.join("file").exists());
+            assert!(
+                found
+                    .describe(dir, false)
+                    .contains("in the meantime is there, and was not replicated")
+            );
+        });
+    }
+
+    #[test]
+    fn protective_mount_is_replaced_if_made_writable() {
+        with_write_protected_dir(|dir, guard| {
+            rustix::mount::mount_remount(dir, MountFlags::BIND, "").unwrap();
+            assert!(!is_write_refused(dir));
+            assert!(
+                guard.check_and_repair().unwrap().unwrap().was_exposed && is_write_refused(dir)
+            );
+        });
+    }
+
+    #[test]
+    fn preexisting_mounts_are_preserved() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let dir = fs::canonicalize(temp.path()).unwrap();
+            mount("none", &dir, "tmpfs", MountFlags::empty(), None).unwrap();
+            mount_bind(&dir, &dir).unwrap();
+            fs::write(dir.join("file"), "ours").unwrap();
+            let guard = MountGuard::install(&dir, dir.join("aside")).unwrap();
+            let (sender, receiver) = mpsc::channel();
+            let guard = Arc::new(guard);
+            guard
+                .spawn_watcher(move |found| sender.send(found.unwrap()).unwrap())
+                .unwrap();
+            lazy_unmount(&dir);
+            assert!(receiver.recv().unwrap().cover_restored);
+            guard.stop_guarding();
+            ReadOnlyCover::remove_all(&dir).unwrap();
+            assert_eq!(fs::read(dir.join("file")).unwrap(), b"ours");
+            fs::write(dir.join("new"), "x").unwrap();
+        });
+    }
+
+    #[test]
+    fn only_engine_can_write_below_read_only_mount() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            fs::write(temp.path().join("old"), "x").unwrap();
+            let tree = PrivateTree::open(temp.path()).unwrap();
+            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            let refused = fs::write(temp.path().join("new"), "").unwrap_err();
+            assert_eq!(refused.kind(), io::ErrorKind::ReadOnlyFilesystem);
+            openat(
+                &tree,
+                "mine",
+                OFlags::CREATE | OFlags::WRONLY,
+                Mode::from_raw_mode(0o600),
+            )
+            .unwrap();
+            assert!(temp.path().join("mine").exists());
+            assert_eq!(fs::read(temp.path().join("old")).unwrap(), b"x");
+            assert_eq!(cover.remove().unwrap(), []);
+            fs::write(temp.path().join("new"), "").unwrap();
+        });
+    }
+
+    #[test]
+    fn readers_are_reported_and_do_not_block_removal() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            let mut reader = Command::new("cat")
+                .current_dir(temp.path())
+                .stdin(std::process::Stdio::piped())
+                .spawn()
+                .unwrap();
+            let readers = cover.remove();
+            reader.kill().unwrap();
+            reader.wait().unwrap();
+            let readers = readers.unwrap();
+            assert_eq!(readers.len(), 1);
+            assert_eq!(
+                readers[0].how,
+                HeldBy::WorkingDirectory(fs::canonicalize(temp.path()).unwrap())
+            );
+            fs::write(temp.path().join("new"), "").unwrap();
+        });
+    }
+
+    /// Regression test: two processes removed the same read-only mount, so the second unmounted the
+    /// data disk and the replica went missing.
+    #[test]
+    fn removing_read_only_mount_twice_does_not_unmount_data_disk() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            rustix::mount::mount(
+                "none",
+                temp.path(),
+                "tmpfs",
+                rustix::mount::MountFlags::empty(),
+                None,
+            )
+            .unwrap();
+            fs::write(temp.path().join("data"), "x").unwrap();
+            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            for _ in 0..2 {
+                mountinfo::detach_if_on_top(&cover.dir, cover.id).unwrap();
+                assert_eq!(fs::read(temp.path().join("data")).unwrap(), b"x");
+            }
+            fs::write(temp.path().join("data"), "open").unwrap();
+        });
+    }
+
+    #[test]
+    fn removing_read_only_mount_leaves_foreign_mounts_alone() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            rustix::mount::mount(
+                "none",
+                temp.path(),
+                "tmpfs",
+                rustix::mount::MountFlags::empty(),
+                None,
+            )
+            .unwrap();
+            assert!(cover.remove().is_err());
+            fs::write(temp.path().join("theirs"), "").unwrap();
+        });
+    }
+}

@@ -1,0 +1,552 @@
+//! Finds the processes that use a directory and must be stopped before it can be mounted over or
+//! unmounted.
+//!
+//! The information is read from `/proc`. Processes that exit during the scan are ignored.
+
+use super::mountinfo::{self, Mount, is_within};
+use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, MAX_LISTED_HOLDERS};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::fmt;
+use std::fs;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// The way in which a process uses a directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HeldBy {
+    /// The process's working directory is inside the directory.
+    WorkingDirectory(PathBuf),
+    /// The process's root (chroot) is inside the directory.
+    Root(PathBuf),
+    /// The process's executable is inside the directory.
+    Program(PathBuf),
+    /// The process has a file open inside the directory.
+    Open(PathBuf),
+    /// The process has memory-mapped a file inside the directory.
+    Mapped(PathBuf),
+}
+
+/// A process that uses a directory, with the first use that was found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Holder {
+    /// The process ID, in this process's PID namespace.
+    pub pid: u32,
+    /// The command name.
+    pub command: String,
+    /// The name of its user, or the UID if the name is unknown.
+    pub user: String,
+    /// How it uses the directory.
+    pub how: HeldBy,
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (usage, path) = match &self.how {
+            HeldBy::WorkingDirectory(path) => ("working directory", path),
+            HeldBy::Root(path) => ("root directory", path),
+            HeldBy::Program(path) => ("program", path),
+            HeldBy::Open(path) => ("open file", path),
+            HeldBy::Mapped(path) => ("mapped file", path),
+        };
+        write!(
+            f,
+            "{} (pid {}: {usage} {}, user {})",
+            self.command,
+            self.pid,
+            path.display(),
+            self.user
+        )
+    }
+}
+
+impl Holder {
+    /// Reads the current name and user of process `pid`.
+    pub fn from_pid(pid: u32, how: HeldBy) -> Holder {
+        let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
+        let command = String::from_utf8_lossy(read("comm").trim_ascii_end()).into_owned();
+        let status = String::from_utf8_lossy(&read("status")).into_owned();
+        let user = status
+            .lines()
+            .find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next())
+            .unwrap_or("unknown");
+        let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
+        let name = accounts.lines().find_map(|line| {
+            let mut fields = line.split(':');
+            let name = fields.next()?;
+            (fields.nth(1)? == user).then_some(name)
+        });
+        Holder {
+            pid,
+            command,
+            user: name.unwrap_or(user).to_owned(),
+            how,
+        }
+    }
+}
+
+/// Formats a list of processes as one line.
+pub fn describe_processes(holders: &[Holder]) -> String {
+    let descriptions: Vec<String> = holders.iter().map(Holder::to_string).collect();
+    match holders.len() {
+        0 => "no process could be identified".to_owned(),
+        MAX_LISTED_HOLDERS.. => format!("{}, and possibly more", descriptions.join(", ")),
+        _ => descriptions.join(", "),
+    }
+}
+
+/// Returns up to [`MAX_LISTED_HOLDERS`] other processes that use `dir` or anything below it.
+///
+/// Processes in this mount namespace are matched by path. In other namespaces, the same directory
+/// may have another path (a container's volume), and the same path may be another directory. Their
+/// own mount tables are therefore used to find where our file systems appear.
+pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
+    let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let mut scan = Scan::new(dir);
+    list_other_pids()
+        .filter_map(|pid| scan.inspect_process(pid))
+        .take(MAX_LISTED_HOLDERS)
+        .collect()
+}
+
+/// Returns the other processes that use the file system `device` (`major:minor`) itself, either at
+/// `dir` in this mount namespace or anywhere in other namespaces, where it may still be mounted
+/// after it was unmounted here. Processes in the directory under the mount, or in a nested mount,
+/// are not included.
+pub fn find_processes_using_device(device: &str, dir: &Path) -> Vec<Holder> {
+    let directories = vec![(device.to_owned(), PathBuf::from("/"))];
+    let mut scan = Scan {
+        directories,
+        prefixes: HashMap::new(),
+        program: current_executable(),
+        device: Some(device.to_owned()),
+    };
+    if let Ok(namespace_link) = fs::read_link("/proc/thread-self/ns/mnt") {
+        scan.prefixes
+            .insert(namespace_link.into_os_string(), vec![dir.to_path_buf()]);
+    }
+    list_other_pids()
+        .filter_map(|pid| scan.inspect_process(pid))
+        .take(MAX_LISTED_HOLDERS)
+        .collect()
+}
+
+/// Returns the other processes that have files open through the mounts `ids` of the file system
+/// `device`. These mounts were detached while in use and no longer appear in any mount table or
+/// path.
+pub fn find_processes_using_detached_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
+    if ids.is_empty() {
+        return Vec::new();
+    }
+    let uses = |pid: u32| {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let descriptors = fs::read_dir(process.join("fd"))
+            .ok()?
+            .flatten()
+            .take(HOLDER_DESCRIPTORS);
+        let mount_id_of = |number: OsString| {
+            let fdinfo = fs::read_to_string(process.join("fdinfo").join(number)).ok()?;
+            fdinfo
+                .lines()
+                .find_map(|line| line.strip_prefix("mnt_id:"))?
+                .trim()
+                .parse()
+                .ok()
+        };
+        let mut open = descriptors.filter(|entry| {
+            mount_id_of(entry.file_name()).is_some_and(|mount| ids.contains(&mount))
+        });
+        // Mount IDs are reused, so check the device too.
+        let open =
+            open.find(|entry| device_of_link_target(&entry.path()).as_deref() == Some(device))?;
+        Some(Holder::from_pid(
+            pid,
+            HeldBy::Open(fs::read_link(open.path()).ok()?),
+        ))
+    };
+    list_other_pids()
+        .filter_map(uses)
+        .take(MAX_LISTED_HOLDERS)
+        .collect()
+}
+
+fn list_other_pids() -> impl Iterator<Item = u32> {
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .filter(|pid| *pid != std::process::id())
+}
+
+/// A directory identified by its file system: `(device, path within the file system)`.
+type DevicePath = (String, PathBuf);
+
+struct Scan {
+    /// The directory visible at `dir`, and those hidden under mounts on it.
+    directories: Vec<DevicePath>,
+    /// For each mount namespace, the paths at which these directories appear.
+    prefixes: HashMap<OsString, Vec<PathBuf>>,
+    program: Option<PathBuf>,
+    /// If set, only files on this file system count.
+    device: Option<String>,
+}
+
+fn current_executable() -> Option<PathBuf> {
+    fs::read_link("/proc/self/exe").ok()
+}
+
+impl Scan {
+    fn new(dir: PathBuf) -> Self {
+        let mut prefixes = HashMap::new();
+        if let Ok(namespace_link) = fs::read_link("/proc/thread-self/ns/mnt") {
+            prefixes.insert(namespace_link.into_os_string(), vec![dir.clone()]);
+        }
+        Scan {
+            directories: resolve_device_paths(&dir).unwrap_or_default(),
+            prefixes,
+            program: current_executable(),
+            device: None,
+        }
+    }
+
+    fn inspect_process(&mut self, pid: u32) -> Option<Holder> {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let (program, device) = (self.program.clone(), self.device.clone());
+        let how = find_directory_use(
+            &process,
+            self.path_prefixes_for_process(&process)?,
+            program.as_deref(),
+            device.as_deref(),
+        )?;
+        Some(Holder::from_pid(pid, how))
+    }
+
+    fn path_prefixes_for_process(&mut self, process: &Path) -> Option<&[PathBuf]> {
+        let namespace = fs::read_link(process.join("ns/mnt")).ok()?.into_os_string();
+        let seen = self.prefixes.entry(namespace).or_insert_with(|| {
+            let mounts = mountinfo::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
+            self.directories
+                .iter()
+                .flat_map(|directory| find_visible_paths(directory, &mounts))
+                .collect()
+        });
+        Some(seen)
+    }
+}
+
+/// Returns the directories that `dir` refers to: the one in the file system that contains it, and
+/// the root of every mount stacked on it.
+fn resolve_device_paths(dir: &Path) -> io::Result<Vec<DevicePath>> {
+    let mounts = mountinfo::list_mounts()?;
+    let mut directories: Vec<DevicePath> = mountinfo::mounts_stacked_on(&mounts, dir)?
+        .into_iter()
+        .map(|m| (m.device.clone(), m.root.clone()))
+        .collect();
+    if let Some(parent) = dir.parent() {
+        let below = mountinfo::mount_id_of(parent)?;
+        let base = mounts.iter().find(|m| m.id == below);
+        directories
+            .extend(base.and_then(|m| Some((m.device.clone(), mountinfo::path_in_fs(m, dir)?))));
+    }
+    Ok(directories)
+}
+
+/// Returns every path at which the given directory, or a part of it, is visible in a mount table.
+fn find_visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
+    let of_device = mounts.iter().filter(|m| m.device == *device);
+    of_device
+        .filter_map(|mount| {
+            let path = match root.strip_prefix(&mount.root) {
+                // Joining an empty path would add a trailing slash.
+                Ok(below) if below.as_os_str().is_empty() => mount.mount_point.clone(),
+                Ok(below) => mount.mount_point.join(below),
+                Err(_) => mount
+                    .root
+                    .starts_with(root)
+                    .then(|| mount.mount_point.clone())?,
+            };
+            let hidden = mounts
+                .iter()
+                .any(|m| m.parent == mount.id && path.starts_with(&m.mount_point));
+            (!hidden).then_some(path)
+        })
+        .collect()
+}
+
+fn find_directory_use(
+    process: &Path,
+    prefixes: &[PathBuf],
+    program: Option<&Path>,
+    device: Option<&str>,
+) -> Option<HeldBy> {
+    // Do not read the memory mappings of other engines: engines map nothing from any replicated
+    // directory, and there may be hundreds of engines.
+    let is_engine =
+        || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
+    // Match the path first, so that unrelated files, which may be on an unresponsive server, are
+    // never accessed.
+    let is_on_device = |link: &Path| {
+        device.is_none_or(|device| device_of_link_target(link).as_deref() == Some(device))
+    };
+    let matching_target = |link: PathBuf| {
+        let path = fs::read_link(&link)
+            .ok()
+            .filter(|path| is_under_any(path.as_os_str().as_bytes(), prefixes));
+        path.filter(|_| is_on_device(&link))
+    };
+    let check_link = |name: &str| matching_target(process.join(name));
+    check_link("cwd")
+        .map(HeldBy::WorkingDirectory)
+        .or_else(|| check_link("root").map(HeldBy::Root))
+        .or_else(|| check_link("exe").map(HeldBy::Program))
+        .or_else(|| {
+            let descriptors = fs::read_dir(process.join("fd"))
+                .ok()?
+                .flatten()
+                .take(HOLDER_DESCRIPTORS);
+            descriptors
+                .map(|entry| entry.path())
+                .find_map(matching_target)
+                .map(HeldBy::Open)
+        })
+        .or_else(|| {
+            if is_engine() {
+                None
+            } else {
+                find_memory_mapped_file(&process.join("maps"), prefixes, device).map(HeldBy::Mapped)
+            }
+        })
+}
+
+/// Returns the device of the target of a `/proc` link, from cached attributes. No FUSE request is
+/// sent, because the engine may be gone.
+fn device_of_link_target(link: &Path) -> Option<String> {
+    let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
+    Some(format!("{}:{}", found.stx_dev_major, found.stx_dev_minor))
+}
+
+fn is_under_any(path: &[u8], prefixes: &[PathBuf]) -> bool {
+    // The kernel marks deleted files with a suffix. The directory itself counts even if it has been
+    // deleted.
+    let path = path.strip_suffix(b" (deleted)").unwrap_or(path);
+    prefixes.iter().any(|dir| is_within(path, dir))
+}
+
+fn find_memory_mapped_file(
+    maps: &Path,
+    prefixes: &[PathBuf],
+    device: Option<&str>,
+) -> Option<PathBuf> {
+    let mut table = Vec::new();
+    // A read error means that the process has exited. The lines read so far are still used.
+    let _ = fs::File::open(maps)
+        .ok()?
+        .take(HOLDER_MAPPINGS)
+        .read_to_end(&mut table);
+    let paths = table.split(|&byte| byte == b'\n').filter_map(|line| {
+        let start = line.iter().position(|&byte| byte == b'/')?;
+        device
+            .is_none_or(|device| parse_maps_device(&line[..start]).as_deref() == Some(device))
+            .then_some(())?;
+        Some(mountinfo::unescape_path(&line[start..]))
+    });
+    paths
+        .into_iter()
+        .find(|path| is_under_any(path.as_os_str().as_bytes(), prefixes))
+}
+
+/// Parses the device from the fourth field of a `maps` line (hexadecimal, such as `fd:01`).
+fn parse_maps_device(head: &[u8]) -> Option<String> {
+    let (major, minor) = std::str::from_utf8(head)
+        .ok()?
+        .split_whitespace()
+        .nth(3)?
+        .split_once(':')?;
+    let number = |digits| u32::from_str_radix(digits, 16).ok();
+    Some(format!("{}:{}", number(major)?, number(minor)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::run_in_private_mount_namespace;
+    use rustix::mount::{MountFlags, mount, mount_bind};
+    use std::io::Write;
+    use std::process::{Child, Command, Stdio};
+
+    /// A child process that has completed its setup. It is killed on drop.
+    struct TestProcess(Child);
+
+    impl TestProcess {
+        fn spawn_shell(script: &str, at: &Path) -> TestProcess {
+            let script = format!("{script}; echo set; read wait");
+            let mut shell = Command::new("sh");
+            shell
+                .args(["-c", &script])
+                .current_dir(at)
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
+            let mut child = shell.spawn().unwrap();
+            let mut ready = [0; 4];
+            child
+                .stdout
+                .as_mut()
+                .unwrap()
+                .read_exact(&mut ready)
+                .unwrap();
+            TestProcess(child)
+        }
+    }
+
+    impl Drop for TestProcess {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
+
+    fn expect_single_process_using(dir: &Path) -> Holder {
+        let found = find_processes_using_dir(dir);
+        assert_eq!(found.len(), 1, "{}", describe_processes(&found));
+        found.into_iter().next().unwrap()
+    }
+
+    #[test]
+    fn finds_working_directory_and_open_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = fs::canonicalize(temp.path()).unwrap();
+        assert_eq!(find_processes_using_dir(&dir), []);
+        fs::create_dir(dir.join("sub")).unwrap();
+        {
+            let other = TestProcess::spawn_shell("true", &dir.join("sub"));
+            let holder = expect_single_process_using(&dir);
+            assert_eq!((holder.pid, holder.command.as_str()), (other.0.id(), "sh"));
+            assert_eq!(holder.how, HeldBy::WorkingDirectory(dir.join("sub")));
+        }
+        let _other = TestProcess::spawn_shell(
+            &format!("exec 5>{0}/file; rm {0}/file", dir.display()),
+            Path::new("/"),
+        );
+        assert_eq!(
+            expect_single_process_using(&dir).how,
+            HeldBy::Open(PathBuf::from(format!("{}/file (deleted)", dir.display())))
+        );
+        assert_eq!(find_processes_using_dir(&dir.join("sub")), []);
+    }
+
+    #[test]
+    fn finds_executable_and_its_mapping() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = fs::canonicalize(temp.path()).unwrap();
+        fs::copy("/bin/cat", dir.join("cat")).unwrap();
+        let child = Command::new(dir.join("cat"))
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let other = TestProcess(child);
+        assert_eq!(
+            expect_single_process_using(&dir).how,
+            HeldBy::Program(dir.join("cat"))
+        );
+        let maps = PathBuf::from(format!("/proc/{}/maps", other.0.id()));
+        assert_eq!(
+            find_memory_mapped_file(&maps, std::slice::from_ref(&dir), None),
+            Some(dir.join("cat"))
+        );
+    }
+
+    #[test]
+    fn finds_bind_mount_in_another_namespace() {
+        let temp = tempfile::tempdir().unwrap();
+        let base = fs::canonicalize(temp.path()).unwrap();
+        let (dir, volume) = (base.join("data"), base.join("volume"));
+        fs::create_dir(&dir).unwrap();
+        fs::create_dir(&volume).unwrap();
+        let _inside = run_in_private_mount_namespace(|| {
+            mount_bind(&dir, &volume).unwrap();
+            TestProcess::spawn_shell("true", &volume)
+        });
+        assert_eq!(
+            expect_single_process_using(&dir).how,
+            HeldBy::WorkingDirectory(volume)
+        );
+    }
+
+    /// A process in the directory under a mount, or in a nested mount, does not use the mounted
+    /// file system itself.
+    #[test]
+    fn mount_users_exclude_processes_in_hidden_or_nested_mounts() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = fs::canonicalize(temp.path()).unwrap();
+        let under_mount = TestProcess::spawn_shell("true", &dir);
+        run_in_private_mount_namespace(|| {
+            let tmpfs = |at: &Path| mount("none", at, "tmpfs", MountFlags::empty(), None).unwrap();
+            tmpfs(&dir);
+            fs::create_dir_all(dir.join("sub")).unwrap();
+            tmpfs(&dir.join("sub"));
+            let device = device_of_link_target(&dir).unwrap();
+            let _inside = TestProcess::spawn_shell("true", &dir.join("sub"));
+            assert_eq!(find_processes_using_device(&device, &dir), []);
+            let shell = TestProcess::spawn_shell("true", &dir);
+            let found = find_processes_using_device(&device, &dir);
+            assert_eq!(
+                found.iter().map(|holder| holder.pid).collect::<Vec<_>>(),
+                [shell.0.id()],
+                "process {} under the mount must not be listed",
+                under_mount.0.id()
+            );
+            let program = dir.join("cat");
+            fs::copy("/bin/cat", &program).unwrap();
+            let mut running = TestProcess(
+                Command::new(&program)
+                    .stdin(Stdio::piped())
+                    .stdout(Stdio::piped())
+                    .spawn()
+                    .unwrap(),
+            );
+            // `spawn` returns before the executable is mapped, so wait for it to echo a byte.
+            running.0.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+            running
+                .0
+                .stdout
+                .as_mut()
+                .unwrap()
+                .read_exact(&mut [0])
+                .unwrap();
+            let maps = PathBuf::from(format!("/proc/{}/maps", running.0.id()));
+            let mapped =
+                |device| find_memory_mapped_file(&maps, std::slice::from_ref(&dir), Some(device));
+            assert_eq!(
+                (mapped(&device), mapped("0:0")),
+                (Some(program.clone()), None)
+            );
+        });
+    }
+
+    #[test]
+    fn same_path_in_another_namespace_does_not_match() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = fs::canonicalize(temp.path()).unwrap();
+        let _inside = run_in_private_mount_namespace(|| {
+            mount("none", &dir, "tmpfs", MountFlags::empty(), None).unwrap();
+            TestProcess::spawn_shell("true", &dir)
+        });
+        assert_eq!(find_processes_using_dir(&dir), []);
+    }
+
+    #[test]
+    fn process_using_directory_is_described_in_one_line() {
+        let holder = Holder {
+            pid: 812,
+            command: "bash".into(),
+            user: "alice".into(),
+            how: HeldBy::WorkingDirectory("/data/x".into()),
+        };
+        assert_eq!(
+            describe_processes(&[holder]),
+            "bash (pid 812: working directory /data/x, user alice)"
+        );
+        assert_eq!(Holder::from_pid(1, HeldBy::Root("/".into())).user, "root");
+    }
+}

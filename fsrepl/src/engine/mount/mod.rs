@@ -1,0 +1,552 @@
+//! Prepares a directory for replication, which includes removing the mounts that a killed engine
+//! left on it, and unmounts it at shutdown, by force if necessary.
+
+pub mod guard;
+pub mod holders;
+pub mod mountinfo;
+pub mod private;
+pub mod writeback;
+
+use super::options::{DirectoryOptions, EngineResult};
+use super::privilege;
+use super::records::registry::Registry;
+use super::stop::StopSignal;
+use crate::apply::{Exclude, ReplicatedDir};
+use crate::fuse::FuseMount;
+use crate::identity::{IdentityStore, Location, create_meta_dir};
+use crate::limits::{
+    FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT, LEAVE_TIMEOUT, MAX_DIRECTORIES,
+    STALE_MOUNTS, STALE_PROBE, UNMOUNT_BACKOFF,
+};
+use crate::objects::Objects;
+use fsrepl_types::identity::Identity;
+use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
+use mountinfo::{FUSE_FS_TYPE, Mount};
+use private::PrivateTree;
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::io::Errno;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use writeback::Writeback;
+
+/// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
+/// ensures that no process uses the directories, and opens each through a private mount that later
+/// mounts cannot hide.
+pub(super) fn open_backing_dirs(
+    directories: &[DirectoryOptions],
+    report: &Reporter,
+) -> Result<Vec<PrivateTree>, Failure> {
+    if !(1..=MAX_DIRECTORIES).contains(&directories.len()) {
+        return Err(Failure::new(
+            FailureKind::Usage,
+            "cannot start",
+            format!("{} directories are configured", directories.len()),
+            format!("configure 1 to {MAX_DIRECTORIES} directories"),
+        ));
+    }
+    privilege::check_prerequisites(true)?;
+    let open = |directory: &DirectoryOptions| {
+        for removed in remove_stale_mounts(&directory.path)? {
+            report(EngineEvent::Notice(removed));
+        }
+        ensure_not_in_use(&directory.path)?;
+        PrivateTree::open(&directory.path)
+    };
+    let trees = directories.iter().map(open).collect::<Result<_, _>>()?;
+    privilege::apply_oom_and_limit_settings();
+    Ok(trees)
+}
+
+/// Reads the replica's identity file from all directories. Nothing is written, so a missing disk
+/// leaves the others as they are.
+///
+/// # Errors
+/// See [`read_replica_metadata_in_directory`] and [`IdentityStore::open`].
+pub(super) fn load_replica_metadata(
+    directories: &[DirectoryOptions],
+    trees: &[PrivateTree],
+    registry: &Registry,
+) -> Result<(IdentityStore, Option<Identity>), Failure> {
+    let read = |(directory, tree): (&DirectoryOptions, &PrivateTree)| {
+        let root = tree
+            .duplicate_root_fd()
+            .map_err(|err| replication_failure(tree.path(), err))?;
+        read_replica_metadata_in_directory(&directory.name, tree.path(), root, registry)
+    };
+    IdentityStore::open(
+        directories
+            .iter()
+            .zip(trees)
+            .map(read)
+            .collect::<Result<_, _>>()?,
+    )
+}
+
+/// Reads the copy of the identity in the directory `root`, whose canonical path is `path`.
+///
+/// # Errors
+/// The copy is unreadable, or it is missing although the directory is registered as a replica.
+pub(super) fn read_replica_metadata_in_directory(
+    name: &str,
+    path: &Path,
+    root: OwnedFd,
+    registry: &Registry,
+) -> Result<Location, Failure> {
+    let location = Location::read(name, path.to_owned(), root)?;
+    registry.ensure_registered_replica_has_metadata(
+        path,
+        location.record.as_ref().map(|record| record.identity.set),
+    )?;
+    Ok(location)
+}
+
+pub(super) fn replication_failure(dir: &Path, err: impl std::fmt::Display) -> Failure {
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot replicate {}", dir.display()),
+        err.to_string(),
+        "see the log for earlier errors",
+    )
+}
+
+fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
+    let holders = holders::find_processes_using_dir(dir);
+    if holders.is_empty() {
+        return Ok(());
+    }
+    let reason = format!("it is in use by {}", holders::describe_processes(&holders));
+    let hint = "stop these processes first, because files that they have open would not be \
+        replicated (for a service, run `systemctl disable --now` on both servers)";
+    Err(Failure::new(
+        FailureKind::Refused,
+        format!("cannot start replicating {}", dir.display()),
+        reason,
+        hint,
+    ))
+}
+
+/// Opens one of `count` replicated directories. With `meta_dir`, object IDs are persisted there
+/// across restarts.
+pub(super) fn open_replicated_dir(
+    options: &DirectoryOptions,
+    count: usize,
+    tree: &PrivateTree,
+    meta_dir: Option<&OwnedFd>,
+) -> Result<ReplicatedDir, Failure> {
+    let exclude = Exclude::new(&options.exclude).map_err(|err| {
+        Failure::new(
+            FailureKind::Usage,
+            "cannot use --exclude",
+            err,
+            "use a pattern such as --exclude '/tmp/**'",
+        )
+    })?;
+    let root = tree
+        .duplicate_root_fd()
+        .map_err(|err| replication_failure(&options.path, err))?;
+    let objects = match meta_dir {
+        Some(meta_dir) => {
+            Objects::open(root, meta_dir).map_err(|err| replication_failure(&options.path, err))?
+        }
+        None => Objects::new(root).map_err(|err| replication_failure(&options.path, err))?,
+    };
+    Ok(ReplicatedDir::new(
+        objects.with_share_of_open_file_limit(count),
+        exclude,
+    ))
+}
+
+/// Unmounts the directory once it is no longer in use. All requests have completed when this
+/// returns.
+///
+/// While it is busy, the processes that use it are reported. A second termination signal forces the
+/// unmount: the mount is detached and all further requests fail, so that no write is acknowledged
+/// without being replicated.
+///
+/// Returns `Some` if the unmount succeeded but cut off processes. `detached_mounts` are the IDs of
+/// mounts of this file system that other programs have detached.
+pub(super) fn unmount(
+    fuse_mount: &mut FuseMount,
+    writeback: &Writeback,
+    dir: &Path,
+    detached_mounts: &[u64],
+    stop: &StopSignal,
+    report: &Reporter,
+) -> Result<Option<Failure>, Failure> {
+    let mut reported = String::new();
+    let device = fuse_mount.device().to_owned();
+    // Unmount only our own mount, not the one under it or one that was mounted over it.
+    let is_mounted = || mountinfo::fuse_device_mounted_on(dir).as_ref() == Some(&device);
+    let mut pause = UNMOUNT_BACKOFF.0;
+    let users = loop {
+        if !is_mounted() {
+            break disconnect_fuse_in_other_namespaces(
+                fuse_mount,
+                writeback,
+                dir,
+                detached_mounts,
+                stop,
+                report,
+            )?;
+        }
+        match fuse_mount.unmount(false) {
+            Ok(()) => continue,
+            // `EINVAL` means that it has just been unmounted manually.
+            Err(Errno::BUSY | Errno::INVAL) => {}
+            Err(err) => return Err(replication_failure(dir, err)),
+        }
+        // A reference to the mount that belongs to no process, such as a request in flight, is
+        // usually gone at the next attempt, so do not search for processes at first.
+        let users = if pause < UNMOUNT_BACKOFF.1 {
+            Vec::new()
+        } else {
+            holders::find_processes_using_dir(dir)
+        };
+        let description = holders::describe_processes(&users);
+        if !users.is_empty() && description != reported {
+            report(EngineEvent::Notice(format!(
+                "{} is still in use by {description}: stop these processes, or send the signal \
+                 again to force the unmount",
+                dir.display()
+            )));
+            reported = description;
+        }
+        if stop.wait_for_force(pause) {
+            let users = holders::find_processes_using_dir(dir);
+            if is_mounted() {
+                fuse_mount
+                    .unmount(true)
+                    .map_err(|err| replication_failure(dir, err))?;
+            }
+            force_disconnect(fuse_mount, writeback, dir, report)?;
+            break Some(users);
+        }
+        pause = (pause * 2).min(UNMOUNT_BACKOFF.1);
+    };
+    writeback.stop();
+    fuse_mount
+        .join()
+        .map_err(|err| replication_failure(dir, err))?;
+    Ok(users.map(|users| {
+        let err = format!("it was in use by {}", holders::describe_processes(&users));
+        Failure::new(
+            FailureKind::Failed,
+            format!("{} was forcibly unmounted", dir.display()),
+            err,
+            "restart the processes that were using it",
+        )
+    }))
+}
+
+/// Ends the FUSE connection after the mount is gone from this namespace.
+///
+/// Other mount namespaces (containers, services with private mounts) may have inherited copies of
+/// the mount. Unused copies must not keep the engine from exiting. Returns the processes that were
+/// cut off, or `None` after a clean end.
+fn disconnect_fuse_in_other_namespaces(
+    fuse_mount: &mut FuseMount,
+    writeback: &Writeback,
+    dir: &Path,
+    detached_mounts: &[u64],
+    stop: &StopSignal,
+    report: &Reporter,
+) -> Result<Option<Vec<holders::Holder>>, Failure> {
+    let mut reported = false;
+    while !fuse_mount.has_exited() {
+        let mut users = holders::find_processes_using_device(fuse_mount.device(), dir);
+        users.extend(holders::find_processes_using_detached_mounts(
+            fuse_mount.device(),
+            detached_mounts,
+        ));
+        if users.is_empty() {
+            // Before Linux 6.16, unmapping a file only queues its dirty pages, and the end of the
+            // connection discards the queue. `writeback` has kept the connection open until now.
+            let drained = fuse_mount
+                .wait_for_pending_requests(LEAVE_TIMEOUT)
+                .unwrap_or_else(|err| {
+                    tracing::warn!(%err, "cannot check for pending writes of memory-mapped files");
+                    true
+                });
+            if !drained {
+                force_disconnect(fuse_mount, writeback, dir, report)?;
+                return Ok(Some(users));
+            }
+            writeback.stop();
+            if !fuse_mount.wait_for_exit(FUSE_SESSION_END_TIMEOUT) {
+                tracing::info!(
+                    "disconnecting unused copies of the mount in other mount namespaces"
+                );
+                fuse_mount
+                    .abort()
+                    .map_err(|error| replication_failure(dir, error))?;
+            }
+            return Ok(None);
+        }
+        if !reported {
+            let users = holders::describe_processes(&users);
+            let hint = "stop these processes, or send the signal again to force the unmount";
+            report(EngineEvent::Notice(format!(
+                "{} is still in use through a detached mount or another mount namespace by \
+                 {users}: {hint}",
+                dir.display()
+            )));
+            reported = true;
+        }
+        if stop.wait_for_force(FUSE_SESSION_END_TIMEOUT) {
+            force_disconnect(fuse_mount, writeback, dir, report)?;
+            return Ok(Some(users));
+        }
+    }
+    Ok(None)
+}
+
+/// Aborts a connection that is still in use, after a bounded attempt to save its dirty pages.
+fn force_disconnect(
+    fuse_mount: &FuseMount,
+    writeback: &Writeback,
+    dir: &Path,
+    report: &Reporter,
+) -> EngineResult {
+    if let Err(failure) = writeback.flush_mapped_pages(FORCED_WRITEBACK_TIMEOUT) {
+        report(EngineEvent::Notice(failure.to_string()));
+    }
+    writeback.stop();
+    fuse_mount
+        .abort()
+        .map_err(|err| replication_failure(dir, err))
+}
+
+pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
+    create_meta_dir(tree).map_err(|err| replication_failure(tree.path(), err))
+}
+
+// Removal, at the next start, of the mounts that a killed engine left on its directory.
+//
+// Only two kinds of mount are ever removed: FUSE mounts of our type whose engine is dead, and
+// covers (read-only mounts that protect the directory). A cover is recognised from the mount table
+// rather than from a file, which could be lost: it is a read-only bind mount of the very directory
+// that it covers.
+
+/// Removes the mounts that killed engines left on `dir`, topmost first, and returns a message for
+/// each. Stops at the first mount that is not ours.
+///
+/// # Errors
+/// An engine is still alive, a mount cannot be removed, or there are more than [`STALE_MOUNTS`].
+pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
+    // A path that does not resolve has no stale mounts. `PrivateTree::open` reports the problem.
+    let Some(dir) = mountinfo::canonicalize_mount_point(dir)
+        .ok()
+        .filter(|_| mountinfo::find_untrusted_symlink(dir).is_none())
+    else {
+        return Ok(Vec::new());
+    };
+    let mut removed = Vec::new();
+    while removed.len() < STALE_MOUNTS {
+        let Some((leftover, mount)) = find_topmost_stale_mount(&dir)? else {
+            return Ok(removed);
+        };
+        if leftover == StaleMountKind::Engine {
+            ensure_engine_is_dead(&dir)?;
+        }
+        mountinfo::detach_if_on_top(&dir, mount).map_err(|error| {
+            cleanup_failure(
+                &dir,
+                format!("failed to unmount {} ({error})", leftover.description()),
+            )
+        })?;
+        removed.push(format!(
+            "removed {} from {}",
+            leftover.description(),
+            dir.display()
+        ));
+    }
+    Err(cleanup_failure(
+        &dir,
+        format!("it has more than {STALE_MOUNTS} stale mounts"),
+    ))
+}
+
+/// Returns true if a read-only cover (a read-only bind mount of the directory over itself) is
+/// mounted on `dir`.
+pub fn has_protective_read_only_mount(dir: &Path) -> bool {
+    mountinfo::canonicalize_mount_point(dir)
+        .is_ok_and(|dir| matches!(find_protective_read_only_mount_id(&dir), Ok(Some(_))))
+}
+
+/// Returns the ID of the topmost mount on `dir` if it is a read-only bind mount of `dir` over
+/// itself.
+pub(super) fn find_protective_read_only_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
+    Ok(find_topmost_stale_mount(dir)?
+        .and_then(|(leftover, mount)| (leftover == StaleMountKind::Cover).then_some(mount)))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StaleMountKind {
+    Engine,
+    Cover,
+}
+
+impl StaleMountKind {
+    fn description(self) -> &'static str {
+        match self {
+            StaleMountKind::Engine => "the stale mount of a killed replication engine",
+            StaleMountKind::Cover => "the read-only mount of a killed replication engine",
+        }
+    }
+}
+
+/// Returns the kind and ID of the topmost mount on `dir`, or `None` if it is not ours.
+fn find_topmost_stale_mount(dir: &Path) -> Result<Option<(StaleMountKind, u64)>, Failure> {
+    let mounts = mountinfo::list_mounts_or_fail()?;
+    let stack = mountinfo::mounts_stacked_on(&mounts, dir)
+        .map_err(|error| cleanup_failure(dir, error.to_string()))?;
+    let Some(top) = stack.last() else {
+        return Ok(None);
+    };
+    if top.fs_type == FUSE_FS_TYPE {
+        return Ok(Some((StaleMountKind::Engine, top.id)));
+    }
+    let parent_mount = mounts.iter().find(|m| m.id == top.parent);
+    let is_cover = |parent_mount: &&Mount| {
+        top.read_only && mountinfo::is_bind_mount_onto_itself(top, parent_mount, dir)
+    };
+    Ok(parent_mount
+        .filter(is_cover)
+        .map(|_| (StaleMountKind::Cover, top.id)))
+}
+
+/// Fails if the engine behind the FUSE mount on `dir` is still alive. The probe runs in its own
+/// thread, because a stopped engine never replies and the request cannot be cancelled.
+fn ensure_engine_is_dead(dir: &Path) -> Result<(), Failure> {
+    let (sender, receiver) = mpsc::channel();
+    let path: PathBuf = dir.to_path_buf();
+    std::thread::Builder::new()
+        .name("stale-probe".to_owned())
+        .spawn(move || {
+            // Bypass the kernel's cached attributes, which may still be valid after the engine has
+            // died.
+            let result = statx(
+                CWD,
+                &path,
+                AtFlags::STATX_FORCE_SYNC,
+                StatxFlags::BASIC_STATS,
+            );
+            let _ = sender.send(result.map(drop));
+        })
+        .map_err(|error| cleanup_failure(dir, error.to_string()))?;
+    let operation = format!("cannot use {}", dir.display());
+    match receiver.recv_timeout(STALE_PROBE) {
+        Ok(Err(rustix::io::Errno::NOTCONN | rustix::io::Errno::CONNABORTED)) => Ok(()),
+        Ok(_) => Err(Failure::new(
+            FailureKind::Refused,
+            operation,
+            "another replication engine has it mounted and is running",
+            "see `understudy status`, and stop that engine first",
+        )),
+        Err(_) => Err(Failure::new(
+            FailureKind::Refused,
+            operation,
+            format!(
+                "another replication engine has it mounted and did not respond within {} s",
+                STALE_PROBE.as_secs()
+            ),
+            "terminate that engine (kill -9 if it is stopped), then start again",
+        )),
+    }
+}
+
+fn cleanup_failure(dir: &Path, reason: impl Into<String>) -> Failure {
+    let operation = format!("cannot remove stale mounts from {}", dir.display());
+    Failure::new(
+        FailureKind::Failed,
+        operation,
+        reason,
+        format!("unmount it manually: umount -l {}", dir.display()),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::mount::guard::ReadOnlyCover;
+    use crate::sys::{mount_unresponsive_engine as fuse, run_in_private_mount_namespace};
+    use rustix::mount::{MountFlags, mount, mount_bind};
+    use std::fs;
+
+    #[test]
+    fn cleanup_without_mounts_does_nothing() {
+        let temp = tempfile::tempdir().unwrap();
+        assert!(remove_stale_mounts(temp.path()).unwrap().is_empty());
+        assert!(
+            remove_stale_mounts(&temp.path().join("none"))
+                .unwrap()
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn stacked_dead_fuse_and_read_only_mounts_are_removed() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            fs::write(temp.path().join("data"), "").unwrap();
+            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            drop(fuse(temp.path()));
+            let removed = remove_stale_mounts(temp.path()).unwrap();
+            assert_eq!(removed.len(), 3, "{removed:?}");
+            assert!(
+                removed[0].contains("stale mount of a killed"),
+                "{removed:?}"
+            );
+            fs::write(temp.path().join("data"), "again").unwrap();
+        });
+    }
+
+    #[test]
+    fn removing_read_only_mount_leaves_underlying_mount() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            mount("none", temp.path(), "tmpfs", MountFlags::empty(), None).unwrap();
+            fs::write(temp.path().join("data"), "").unwrap();
+            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            assert_eq!(remove_stale_mounts(temp.path()).unwrap().len(), 1);
+            fs::write(temp.path().join("data"), "again").unwrap();
+        });
+    }
+
+    #[test]
+    fn mount_of_stopped_engine_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let engine = fuse(temp.path());
+            let failure = remove_stale_mounts(temp.path()).unwrap_err();
+            assert_eq!(failure.kind, FailureKind::Refused);
+            assert!(failure.reason.contains("did not respond"), "{failure}");
+            drop(engine);
+            assert_eq!(remove_stale_mounts(temp.path()).unwrap().len(), 1);
+        });
+    }
+
+    #[test]
+    fn foreign_mounts_are_not_removed() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let other = temp.path().join("other");
+            let dir = temp.path().join("dir");
+            fs::create_dir(&other).unwrap();
+            fs::create_dir(&dir).unwrap();
+            mount_bind(&other, &dir).unwrap();
+            rustix::mount::mount_remount(&dir, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
+            assert!(
+                remove_stale_mounts(&dir).unwrap().is_empty(),
+                "a read-only bind mount of another directory must stay"
+            );
+            mount("none", &dir, "tmpfs", MountFlags::RDONLY, None).unwrap();
+            assert!(
+                remove_stale_mounts(&dir).unwrap().is_empty(),
+                "a read-only file system must stay"
+            );
+        });
+    }
+}

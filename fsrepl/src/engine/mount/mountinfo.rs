@@ -1,0 +1,337 @@
+//! The mount table of the calling thread, and the stack of mounts on a directory.
+
+use fsrepl_types::report::{Failure, FailureKind};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
+use rustix::mount::UnmountFlags;
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+/// The file system type of an engine's mount in the mount table.
+pub const FUSE_FS_TYPE: &str = "fuse.understudy";
+
+/// One line of `mountinfo`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mount {
+    /// The mount ID.
+    pub id: u64,
+    /// The ID of the parent mount.
+    pub parent: u64,
+    /// The file system's device number, as `major:minor`.
+    pub device: String,
+    /// The directory within the file system that is the root of this mount.
+    pub root: PathBuf,
+    /// The mount point.
+    pub mount_point: PathBuf,
+    /// True if the per-mount options contain `ro`.
+    pub read_only: bool,
+    /// The file system type, including the subtype (`fuse.understudy`).
+    pub fs_type: String,
+}
+
+/// Returns the mounts in the calling thread's namespace. `/proc/self` would show the main thread's
+/// instead.
+///
+/// # Errors
+/// Fails if `/proc` cannot be read.
+pub fn list_mounts() -> io::Result<Vec<Mount>> {
+    read_mountinfo(Path::new("/proc/thread-self/mountinfo"))
+}
+
+/// Parses a `mountinfo` file.
+pub fn read_mountinfo(file: &Path) -> io::Result<Vec<Mount>> {
+    let text = std::fs::read(file)?;
+    Ok(text
+        .split(|&byte| byte == b'\n')
+        .filter_map(parse_line)
+        .collect())
+}
+
+/// Like [`list_mounts`], with the error converted for the operator.
+pub fn list_mounts_or_fail() -> Result<Vec<Mount>, Failure> {
+    list_mounts().map_err(|error| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot read the mount table",
+            error.to_string(),
+            "mount /proc",
+        )
+    })
+}
+
+fn parse_line(line: &[u8]) -> Option<Mount> {
+    let mut fields = line.split(|&byte| byte == b' ');
+    let id = parse_number(fields.next()?)?;
+    let parent = parse_number(fields.next()?)?;
+    let device = String::from_utf8_lossy(fields.next()?).into_owned();
+    let root = unescape_path(fields.next()?);
+    let mount_point = unescape_path(fields.next()?);
+    let read_only = fields
+        .next()?
+        .split(|&byte| byte == b',')
+        .any(|option| option == b"ro");
+    // The optional propagation fields end with a single dash, which is followed by the type.
+    fields.by_ref().find(|field| *field == b"-")?;
+    let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
+    Some(Mount {
+        id,
+        parent,
+        device,
+        root,
+        mount_point,
+        read_only,
+        fs_type,
+    })
+}
+
+fn parse_number(field: &[u8]) -> Option<u64> {
+    std::str::from_utf8(field).ok()?.parse().ok()
+}
+
+/// Decodes the kernel's `\ooo` escapes for spaces, newlines and backslashes.
+pub fn unescape_path(field: &[u8]) -> PathBuf {
+    let mut bytes = Vec::with_capacity(field.len());
+    let mut rest = field;
+    while let Some((&byte, tail)) = rest.split_first() {
+        match (byte, tail.get(..3).and_then(parse_octal)) {
+            (b'\\', Some(value)) => {
+                bytes.push(value);
+                rest = &tail[3..];
+            }
+            _ => {
+                bytes.push(byte);
+                rest = tail;
+            }
+        }
+    }
+    PathBuf::from(OsString::from_vec(bytes))
+}
+
+fn parse_octal(digits: &[u8]) -> Option<u8> {
+    digits.iter().try_fold(0u8, |value, digit| match digit {
+        b'0'..=b'7' => value.checked_mul(8)?.checked_add(digit - b'0'),
+        _ => None,
+    })
+}
+
+/// Returns the ID of the mount to which `path` resolves. No attributes are requested from the file
+/// system, so this works even if a FUSE daemon hangs or has died.
+pub fn mount_id_of(path: &Path) -> io::Result<u64> {
+    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)?;
+    match StatxFlags::from_bits_retain(found.stx_mask).contains(StatxFlags::MNT_ID) {
+        true => Ok(found.stx_mnt_id),
+        false => Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "the kernel is older than 5.8",
+        )),
+    }
+}
+
+/// Returns the mounts stacked directly on `dir`, lowest first. The search starts at the parent
+/// directory's mount, so shadowed mounts elsewhere in the table are ignored and a dead mount on
+/// `dir` is never accessed.
+pub fn mounts_stacked_on<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<&'a Mount>> {
+    let Some(parent) = dir.parent() else {
+        return Ok(Vec::new());
+    };
+    let mut parent_id = mount_id_of(parent)?;
+    let mut stack: Vec<&Mount> = Vec::new();
+    while let Some(next) = mounts
+        .iter()
+        .find(|m| m.parent == parent_id && m.mount_point == dir && m.id != parent_id)
+    {
+        parent_id = next.id;
+        stack.push(next);
+    }
+    Ok(stack)
+}
+
+/// Lazily unmounts exactly the mount `id` from `dir`. Succeeds if it is no longer on top.
+///
+/// Unmounting by path could race with another process and remove the mount below, which may be the
+/// data disk itself.
+pub fn detach_if_on_top(dir: &Path, id: u64) -> io::Result<()> {
+    match open_if_on_top(dir, id)? {
+        Some(top) => Ok(rustix::mount::unmount(
+            format!("/proc/self/fd/{}", top.as_raw_fd()),
+            UnmountFlags::DETACH,
+        )?),
+        None => Ok(()),
+    }
+}
+
+/// Opens the root of mount `id`. Returns `None` if `dir` does not resolve to that mount.
+pub fn open_if_on_top(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
+    let top = rustix::fs::open(
+        dir,
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
+    Ok(
+        (mount_id_of(Path::new(&format!("/proc/self/fd/{}", top.as_raw_fd())))? == id)
+            .then_some(top),
+    )
+}
+
+/// Returns the device to which `dir` resolves, and the path within that file system.
+pub fn resolve_device_and_path(mounts: &[Mount], dir: &Path) -> io::Result<(String, PathBuf)> {
+    if let Some(top) = mounts_stacked_on(mounts, dir)?.last() {
+        return Ok((top.device.clone(), top.root.clone()));
+    }
+    let containing_id = mount_id_of(dir.parent().unwrap_or(dir))?;
+    let found = mounts
+        .iter()
+        .find(|mount| mount.id == containing_id)
+        .and_then(|mount| Some((mount.device.clone(), path_in_fs(mount, dir)?)));
+    found.ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+/// Returns true if `top` is a bind mount of the same `dir` that `lower` shows.
+pub fn is_bind_mount_onto_itself(top: &Mount, lower: &Mount, dir: &Path) -> bool {
+    top.device == lower.device && path_in_fs(lower, dir).is_some_and(|root| root == top.root)
+}
+
+/// Returns the device of the engine's file system on `dir`, or `None` if that is not the top mount.
+pub fn fuse_device_mounted_on(dir: &Path) -> Option<String> {
+    let mounts = list_mounts().ok()?;
+    mounts_stacked_on(&mounts, dir)
+        .ok()?
+        .last()
+        .filter(|top| top.fs_type == FUSE_FS_TYPE)
+        .map(|top| top.device.clone())
+}
+
+/// Returns the path of `dir` within the file system of `mount`, which is the `root` that a bind
+/// mount of it would have.
+pub fn path_in_fs(mount: &Mount, dir: &Path) -> Option<PathBuf> {
+    let below = dir.strip_prefix(&mount.mount_point).ok()?;
+    Some(if below.as_os_str().is_empty() {
+        mount.root.clone()
+    } else {
+        mount.root.join(below)
+    })
+}
+
+/// Canonicalises `dir`, even if a dead FUSE mount is on it.
+///
+/// # Errors
+/// Those of realpath(3), except the errors that a dead mount on `dir` itself returns.
+pub fn canonicalize_mount_point(dir: &Path) -> io::Result<PathBuf> {
+    std::fs::canonicalize(dir).or_else(|error| {
+        let is_dead_mount = matches!(
+            error.raw_os_error(),
+            Some(libc::ENOTCONN | libc::EIO | libc::ECONNABORTED)
+        );
+        match (is_dead_mount, dir.parent(), dir.file_name()) {
+            (true, Some(parent), Some(name)) => {
+                let parent = if parent.as_os_str().is_empty() {
+                    Path::new(".")
+                } else {
+                    parent
+                };
+                Ok(std::fs::canonicalize(parent)?.join(name))
+            }
+            _ => Err(error),
+        }
+    })
+}
+
+/// Returns the first symbolic link in the path to `dir` that is owned by neither root nor the
+/// current user.
+///
+/// Distributions often give the application's user a parent of the replicated directory. That user
+/// could use such a link to make root write anywhere.
+pub fn find_untrusted_symlink(dir: &Path) -> Option<PathBuf> {
+    let mut resolved = std::path::absolute(dir).ok()?;
+    let mut remaining = Vec::new();
+    // The components are kept on a stack, so that a link's target can replace the link.
+    let parts = |path: &Path| {
+        path.components()
+            .rev()
+            .map(|part| part.as_os_str().to_owned())
+            .collect::<Vec<_>>()
+    };
+    remaining.extend(parts(&resolved));
+    let mut links = 0;
+    resolved.clear();
+    while let Some(part) = remaining.pop() {
+        if part == ".." {
+            resolved.pop();
+            continue;
+        }
+        let next = resolved.join(&part);
+        // Use cached attributes, because a stopped engine that is mounted here would never reply.
+        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
+        let found = statx(CWD, &next, flags, StatxFlags::TYPE | StatxFlags::UID).ok()?;
+        if FileType::from_raw_mode(found.stx_mode.into()) != FileType::Symlink {
+            resolved = next;
+            continue;
+        }
+        links += 1;
+        if found.stx_uid != 0 && found.stx_uid != rustix::process::geteuid().as_raw()
+            || links > MAX_SYMLINKS
+        {
+            return Some(next);
+        }
+        remaining.extend(parts(&std::fs::read_link(&next).ok()?));
+    }
+    None
+}
+
+/// The kernel's limit on symbolic links in one path.
+const MAX_SYMLINKS: u32 = 40;
+
+/// Returns true if `path` is `dir` or below it.
+pub fn is_within(path: &[u8], dir: &Path) -> bool {
+    let dir = dir.as_os_str().as_bytes();
+    match path.strip_prefix(dir) {
+        Some(rest) => rest.is_empty() || rest[0] == b'/' || dir == b"/",
+        None => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_optional_fields_and_escapes() {
+        let mount = parse_line(
+            b"36 35 98:0 /mnt1 /a\\040b\\134 ro,noatime shared:1 master:2 - fuse.understudy src rw",
+        )
+        .unwrap();
+        assert_eq!((mount.id, mount.parent, mount.read_only), (36, 35, true));
+        assert_eq!(mount.mount_point, Path::new("/a b\\"));
+        assert_eq!(
+            (mount.root.as_path(), mount.fs_type.as_str()),
+            (Path::new("/mnt1"), "fuse.understudy")
+        );
+        let plain = parse_line(b"1 0 0:1 / / rw - tmpfs none rw").unwrap();
+        assert!(!plain.read_only);
+        assert_eq!(parse_line(b"1 0 0:1"), None);
+    }
+
+    #[test]
+    fn prefix_match_respects_component_boundaries() {
+        assert!(is_within(b"/a/b", Path::new("/a")));
+        assert!(is_within(b"/a", Path::new("/a")));
+        assert!(!is_within(b"/ab", Path::new("/a")));
+        assert!(is_within(b"/x", Path::new("/")));
+    }
+
+    #[test]
+    fn bind_root_is_relative_to_the_file_system() {
+        let mount = parse_line(b"1 0 0:1 /vol /mnt rw - ext4 none rw").unwrap();
+        assert_eq!(
+            path_in_fs(&mount, Path::new("/mnt/d")).unwrap(),
+            Path::new("/vol/d")
+        );
+        assert_eq!(
+            path_in_fs(&mount, Path::new("/mnt")).unwrap(),
+            Path::new("/vol")
+        );
+        assert_eq!(path_in_fs(&mount, Path::new("/other")), None);
+    }
+}

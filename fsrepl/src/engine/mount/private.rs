@@ -1,0 +1,282 @@
+//! The engine's private access to the backing files: a detached mount, which is unaffected by
+//! anything mounted over the directory later.
+
+use super::mountinfo;
+use crate::sys::{MountAttributes, set_mount_attributes};
+use fsrepl_types::report::{Failure, FailureKind};
+use rustix::fs::{CWD, Mode, OFlags, openat};
+use rustix::mount::{OpenTreeFlags, open_tree};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+/// A detached, private clone of the mount that contains a directory, rooted at that directory.
+#[derive(Debug)]
+pub struct PrivateTree {
+    root: OwnedFd,
+    /// The cloned mount. The kernel dissolves it when this descriptor is closed.
+    _mount: OwnedFd,
+    path: PathBuf,
+}
+
+impl PrivateTree {
+    /// Clones the mount that is currently visible at `dir`. Remove the mounts left by killed
+    /// engines before this call, and mount the read-only cover on the directory after it.
+    pub fn open(dir: &Path) -> Result<PrivateTree, Failure> {
+        if let Some(link) = mountinfo::find_untrusted_symlink(dir) {
+            let reason = format!(
+                "{} is a symbolic link that root does not own, so its owner could redirect \
+                 root's writes",
+                link.display()
+            );
+            return Err(refusal_failure(
+                dir,
+                reason,
+                "specify the directory itself, or create the link as root",
+            ));
+        }
+        let path = std::fs::canonicalize(dir).map_err(|error| access_failure(dir, &error))?;
+        let metadata = std::fs::metadata(&path).map_err(|error| access_failure(dir, &error))?;
+        if !metadata.is_dir() {
+            return Err(refusal_failure(
+                dir,
+                "it is not a directory",
+                "specify a directory",
+            ));
+        }
+        if path == Path::new("/") {
+            return Err(refusal_failure(
+                dir,
+                "it is the root directory",
+                "specify a subdirectory",
+            ));
+        }
+        refuse_mounts_inside(dir, &path)?;
+        let (mount, root) = clone_mount_and_open_root(&path).map_err(|error| {
+            let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
+            Failure::new(
+                FailureKind::Failed,
+                format_cannot_replicate(dir),
+                format!("failed to create a private mount ({error})"),
+                hint,
+            )
+        })?;
+        Ok(PrivateTree {
+            root,
+            _mount: mount,
+            path,
+        })
+    }
+
+    /// Returns the canonical path of the directory, as other processes see it.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Duplicates the root descriptor. The copy is usable as long as the tree exists.
+    pub fn duplicate_root_fd(&self) -> io::Result<OwnedFd> {
+        self.root.try_clone()
+    }
+}
+
+impl AsFd for PrivateTree {
+    /// Returns the root of the tree, opened for reading. It serves `openat`, `fsync` and `syncfs`,
+    /// and as the mount argument of `open_by_handle_at`.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.root.as_fd()
+    }
+}
+
+/// Clones the mount and opens its root for reading, because `open_by_handle_at` rejects `O_PATH`
+/// descriptors.
+fn clone_mount_and_open_root(path: &Path) -> io::Result<(OwnedFd, OwnedFd)> {
+    let mount = clone_mount(path)?;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root = openat(&mount, ".", flags, Mode::empty())?;
+    Ok((mount, root))
+}
+
+/// Returns a detached clone of the mount visible at `path`. The clone is private, because newer
+/// kernels also propagate mounts into detached trees, so the engine's own mounts on `path` would
+/// appear in it.
+pub(crate) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
+    clone_mount_at(CWD, path, OpenTreeFlags::empty())
+}
+
+/// Like [`clone_mount`], with `path` relative to `dir_fd`.
+pub(crate) fn clone_mount_at(
+    dir_fd: impl AsFd,
+    path: &Path,
+    extra_flags: OpenTreeFlags,
+) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    let root = open_tree(dir_fd, path, flags | extra_flags)?;
+    set_mount_attributes(
+        root.as_fd(),
+        MountAttributes {
+            private: true,
+            ..Default::default()
+        },
+    )?;
+    Ok(root)
+}
+
+fn refuse_mounts_inside(dir: &Path, path: &Path) -> Result<(), Failure> {
+    let mounts = mountinfo::list_mounts_or_fail()?;
+    let containing_id =
+        mountinfo::mount_id_of(path).map_err(|error| access_failure(dir, &error))?;
+    let inside = mounts.iter().find(|m| {
+        m.parent == containing_id && m.mount_point != path && m.mount_point.starts_with(path)
+    });
+    match inside {
+        None => Ok(()),
+        Some(mount) => Err(refusal_failure(
+            dir,
+            format!(
+                "another file system ({}) is mounted inside it at {}",
+                mount.fs_type,
+                mount.mount_point.display()
+            ),
+            "unmount that file system, or replicate it as a separate directory",
+        )),
+    }
+}
+
+fn format_cannot_replicate(dir: &Path) -> String {
+    format!("cannot replicate {}", dir.display())
+}
+
+fn refusal_failure(dir: &Path, reason: impl Into<String>, hint: &str) -> Failure {
+    Failure::new(
+        FailureKind::Refused,
+        format_cannot_replicate(dir),
+        reason,
+        hint,
+    )
+}
+
+fn access_failure(dir: &Path, error: &io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::NotFound => refusal_failure(
+            dir,
+            "it does not exist",
+            "create it, or mount the disk that contains it",
+        ),
+        io::ErrorKind::NotADirectory => refusal_failure(
+            dir,
+            "part of the path is not a directory",
+            "specify a directory",
+        ),
+        _ => refusal_failure(dir, error.to_string(), "make it accessible to root"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::run_in_private_mount_namespace;
+    use rustix::mount::{MountFlags, mount};
+    use std::fs;
+
+    fn mount_tmpfs(at: &Path) {
+        mount("none", at, "tmpfs", MountFlags::empty(), None).unwrap();
+    }
+
+    fn create_file_in_tree(tree: &PrivateTree, name: &str) -> rustix::io::Result<OwnedFd> {
+        openat(
+            tree,
+            name,
+            OFlags::CREATE | OFlags::WRONLY,
+            Mode::from_raw_mode(0o600),
+        )
+    }
+
+    #[test]
+    fn private_mount_is_unaffected_by_later_overmount() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            fs::write(temp.path().join("below"), "x").unwrap();
+            let tree = PrivateTree::open(temp.path()).unwrap();
+            mount_tmpfs(temp.path());
+            assert!(!temp.path().join("below").exists());
+            create_file_in_tree(&tree, "new").unwrap();
+            openat(&tree, "below", OFlags::RDONLY, Mode::empty()).unwrap();
+        });
+        assert!(temp.path().join("new").exists());
+    }
+
+    #[test]
+    fn later_mounts_do_not_propagate_into_the_tree() {
+        use rustix::mount::{MountPropagationFlags, mount_change};
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            mount_tmpfs(temp.path());
+            mount_change(temp.path(), MountPropagationFlags::SHARED).unwrap();
+            let dir = temp.path().join("d");
+            fs::create_dir_all(dir.join("sub")).unwrap();
+            let tree = PrivateTree::open(&dir).unwrap();
+            mount_tmpfs(&dir.join("sub"));
+            fs::write(dir.join("sub/above"), "x").unwrap();
+            assert!(openat(&tree, "sub/above", OFlags::RDONLY, Mode::empty()).is_err());
+        });
+    }
+
+    #[test]
+    fn follows_links_to_the_directory() {
+        testbed::require_root();
+        let temp = tempfile::tempdir().unwrap();
+        let real = temp.path().join("real");
+        fs::create_dir(&real).unwrap();
+        std::os::unix::fs::symlink("real", temp.path().join("link")).unwrap();
+        let tree = PrivateTree::open(&temp.path().join("link")).unwrap();
+        assert_eq!(tree.path(), fs::canonicalize(&real).unwrap());
+    }
+
+    /// Regression test: the application's user owned the parent directory, as on Debian, and could
+    /// make root write into any empty directory.
+    #[test]
+    fn rejects_symlink_owned_by_another_user() {
+        testbed::require_root();
+        let temp = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(temp.path().join("real/data")).unwrap();
+        std::os::unix::fs::symlink("real", temp.path().join("15")).unwrap();
+        let dir = temp.path().join("15/data");
+        assert_eq!(mountinfo::find_untrusted_symlink(&dir), None);
+        std::os::unix::fs::lchown(temp.path().join("15"), Some(65_534), None).unwrap();
+        assert!(
+            PrivateTree::open(&dir)
+                .unwrap_err()
+                .to_string()
+                .contains("a symbolic link that root does not own")
+        );
+    }
+
+    #[test]
+    fn rejects_a_file_or_missing_path() {
+        let temp = tempfile::tempdir().unwrap();
+        let file = temp.path().join("file");
+        fs::write(&file, "").unwrap();
+        for (path, reason) in [
+            (&file, "not a directory"),
+            (&temp.path().join("none"), "does not exist"),
+        ] {
+            let failure = PrivateTree::open(path).unwrap_err();
+            assert_eq!(failure.kind, FailureKind::Refused);
+            assert!(failure.reason.contains(reason), "{failure}");
+        }
+    }
+
+    #[test]
+    fn rejects_and_reports_a_nested_mount() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let inside = temp.path().join("a b");
+            fs::create_dir(&inside).unwrap();
+            mount_tmpfs(&inside);
+            let failure = PrivateTree::open(temp.path()).unwrap_err();
+            assert_eq!(failure.kind, FailureKind::Refused);
+            assert!(failure.reason.contains("a b"), "{failure}");
+            PrivateTree::open(&inside).expect("the directory itself may be a mount point");
+        });
+    }
+}

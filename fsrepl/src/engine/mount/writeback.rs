@@ -1,0 +1,223 @@
+//! Writeback of pages that applications have modified through shared mappings (ADR 66).
+//!
+//! The engine learns of a store to a mapping only when the kernel writes the page back, which by
+//! default takes more than 30 s. The system calls that force writeback wait for the engine, so they
+//! run in [`helper`] processes: an engine that was killed during such a call could never exit.
+
+pub mod helper;
+
+use super::private::clone_mount;
+use crate::apply::ReplicatedDir;
+use crate::id::ObjectId;
+use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
+use crossbeam::channel::{RecvTimeoutError, bounded};
+use fsrepl_types::report::{Failure, FailureKind};
+use parking_lot::Mutex;
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, MemfdFlags, StatxFlags, memfd_create, statx};
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Controls the writeback of one mount. It is inactive before [`Writeback::start`] and after
+/// [`Writeback::stop`].
+#[derive(Clone, Default)]
+pub(crate) struct Writeback(Arc<Mutex<Option<Active>>>);
+
+struct Active {
+    /// A detached clone of the mount. It keeps the FUSE connection open, but does not make the
+    /// visible mount busy.
+    mount: OwnedFd,
+    /// The periodic helper exits when this pipe is closed.
+    lifeline: Option<ChildStdin>,
+    volume: Arc<ReplicatedDir>,
+}
+
+impl Writeback {
+    /// Starts the periodic writeback of the file system `device`, which is mounted on `dir`.
+    /// `on_exit` receives a message whenever the helper has to be restarted.
+    pub(crate) fn start(
+        &self,
+        dir: &Path,
+        device: &str,
+        volume: Arc<ReplicatedDir>,
+        on_exit: impl Fn(String) + Send + 'static,
+    ) -> io::Result<()> {
+        let mount = clone_mount(dir)?;
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let root = statx(&mount, "", flags, StatxFlags::TYPE)?;
+        if format!("{}:{}", root.stx_dev_major, root.stx_dev_minor) != device {
+            return Err(io::Error::other(
+                "the directory was unmounted during startup",
+            ));
+        }
+        *self.0.lock() = Some(Active {
+            mount,
+            lifeline: None,
+            volume,
+        });
+        let writeback = self.clone();
+        std::thread::Builder::new()
+            .name("writeback".into())
+            .spawn(move || writeback.supervise_periodic_helper(on_exit))?;
+        Ok(())
+    }
+
+    /// Releases the mount and lets the periodic helper exit. Does not wait for it.
+    pub(crate) fn stop(&self) {
+        let active = self.0.lock().take();
+        // Close the mount after releasing the lock, because closing the last mount shuts the file
+        // system down.
+        drop(active);
+    }
+
+    /// Writes back every page that is dirty now, and waits until the engine has acknowledged the
+    /// writes.
+    ///
+    /// # Errors
+    /// The helper failed or exceeded `timeout`, or a writeback has failed since the previous call.
+    pub(crate) fn flush_mapped_pages(&self, timeout: Duration) -> Result<(), Failure> {
+        let Some(volume) = self.0.lock().as_ref().map(|active| active.volume.clone()) else {
+            return Ok(());
+        };
+        let flushed = self.flush_files(
+            &volume.objects.table.list_files_with_cached_pages(),
+            timeout,
+        );
+        let failure = |kind, cause: String, hint| {
+            Failure::new(kind, "cannot write back memory-mapped files", cause, hint)
+        };
+        // Prefer the writeback error that the engine recorded, because the kernel reduces it to EIO
+        // or ENOSPC.
+        if let Some((id, err)) = volume.writeback_error.lock().take() {
+            return Err(failure(
+                FailureKind::Failed,
+                format!("modified pages of inode {} were not stored: {err}", id.0),
+                "correct the cause, then have the application write the data again",
+            ));
+        }
+        flushed.map_err(|err| {
+            let kind = match err.kind() {
+                io::ErrorKind::TimedOut => FailureKind::TimedOut,
+                _ => FailureKind::Failed,
+            };
+            failure(kind, err.to_string(), "check `understudy status` and retry")
+        })
+    }
+
+    /// Runs a helper that flushes `files`. Each call has its own process, so it does not depend on
+    /// the state of the periodic helper.
+    fn flush_files(&self, files: &[ObjectId], timeout: Duration) -> io::Result<()> {
+        if files.is_empty() {
+            return Ok(());
+        }
+        let Some(mount) = self.duplicate_mount_fd()? else {
+            return Ok(());
+        };
+        let mut list = File::from(memfd_create("writeback", MemfdFlags::CLOEXEC)?);
+        let bytes: Vec<u8> = files.iter().flat_map(|id| id.0.to_ne_bytes()).collect();
+        list.write_all(&bytes)?;
+        list.rewind()?;
+        // The helper process cannot be killed while the engine is handling one of its FUSE
+        // requests. A separate thread waits for it, so that the caller can time out.
+        let (sender, result) = bounded(1);
+        std::thread::Builder::new()
+            .name("writeback-once".into())
+            .spawn(move || {
+                let _ = sender
+                    .send(spawn_helper(helper::ONCE, list.into(), mount).and_then(wait_for_helper));
+            })?;
+        result.recv_timeout(timeout).map_err(|err| match err {
+            RecvTimeoutError::Timeout => io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("the writes did not complete within {timeout:?}"),
+            ),
+            RecvTimeoutError::Disconnected => io::Error::other(err),
+        })?
+    }
+
+    /// Returns a descriptor of the mount for a helper, or `None` if inactive.
+    fn duplicate_mount_fd(&self) -> io::Result<Option<OwnedFd>> {
+        let active = self.0.lock();
+        active
+            .as_ref()
+            .map(|state| state.mount.try_clone())
+            .transpose()
+    }
+
+    /// Keeps the periodic helper running until [`Writeback::stop`].
+    fn supervise_periodic_helper(&self, on_exit: impl Fn(String)) {
+        let (shortest, longest) = WRITEBACK_RESTART_BACKOFF;
+        let mut backoff = shortest;
+        loop {
+            let started = Instant::now();
+            let result = self.run_periodic_helper();
+            if self.0.lock().is_none() {
+                return;
+            }
+            if started.elapsed() >= longest {
+                backoff = shortest;
+            }
+            let cause = result.map_or_else(|err| err.to_string(), |()| "it exited".into());
+            on_exit(format!(
+                "periodic writeback of memory-mapped files was interrupted ({cause}); restarting \
+                 its helper process in {backoff:?}"
+            ));
+            std::thread::sleep(backoff);
+            backoff = (backoff * 2).min(longest);
+        }
+    }
+
+    fn run_periodic_helper(&self) -> io::Result<()> {
+        let Some(mount) = self.duplicate_mount_fd()? else {
+            return Ok(());
+        };
+        let mut child = spawn_helper(helper::PERIODIC, Stdio::piped(), mount)?;
+        if let Some(active) = self.0.lock().as_mut() {
+            active.lifeline = child.stdin.take();
+        }
+        // If `stop` was called before the helper started, this closes the pipe and the helper
+        // exits.
+        drop(child.stdin.take());
+        wait_for_helper(child)
+    }
+}
+
+/// Starts a writeback helper process. The kernel kills it when the calling thread exits.
+fn spawn_helper(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
+    // `/proc/self/exe` runs the same binary as the engine, even after an upgrade has replaced the
+    // installed file.
+    Command::new("/proc/self/exe")
+        .arg0("understudy")
+        .args([helper::COMMAND, mode])
+        .current_dir("/")
+        .stdin(input)
+        .stdout(mount)
+        .stderr(Stdio::piped())
+        // Use a separate process group, so that Ctrl-C reaches only the engine, which needs
+        // writeback until it has unmounted.
+        .process_group(0)
+        .spawn()
+        .map_err(|err| io::Error::other(format!("cannot start the writeback helper: {err}")))
+}
+
+/// Waits until a helper has exited. If it failed, the error contains what it wrote to standard
+/// error, or else its exit status.
+fn wait_for_helper(mut child: Child) -> io::Result<()> {
+    let mut message = String::new();
+    if let Some(stderr) = child.stderr.take() {
+        let _ = stderr
+            .take(WRITEBACK_ERROR_BYTES)
+            .read_to_string(&mut message);
+    }
+    let status = child.wait()?;
+    match message.trim() {
+        _ if status.success() => Ok(()),
+        "" => Err(io::Error::other(format!("helper process: {status}"))),
+        message => Err(io::Error::other(message.to_owned())),
+    }
+}

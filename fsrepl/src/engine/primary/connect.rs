@@ -1,0 +1,325 @@
+//! Connects a primary to its secondary. A replication session has two connections, each with its
+//! own handshake.
+
+use crate::activity_log::DirtySet;
+use crate::engine::options::MountOptions;
+use crate::faults;
+use crate::id::Seq;
+use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT};
+use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
+use crate::replica::primary::Primary;
+use crate::replica::{DirectoryHello, Hello, Refusal, Welcome};
+use crate::resync::BulkChannel;
+use fsrepl_net::transport::{self, Link, ReaderThread, Receiver};
+use fsrepl_net::wire::{self, Channel, Established, FrameReader, HandshakeError, Header, Sealer};
+use fsrepl_types::identity::Identity;
+use fsrepl_types::report::Failure;
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// Both connections of a session.
+pub struct SessionConnections {
+    /// The ordered connection, which carries all changes in sequence.
+    pub ordered: (Arc<Link>, Sealer, FrameReader<Receiver>),
+    /// The bulk connection, which carries the queries of resync and verification.
+    pub bulk: BulkClient,
+    /// The secondary's handshake response.
+    pub welcome: Welcome,
+}
+
+/// The reason why a session could not be established.
+#[derive(Debug)]
+pub enum ConnectError {
+    /// The secondary could not be reached. The caller should retry.
+    Unreachable(String),
+    /// The remote side responded but refused the connection.
+    Refused(Refusal),
+    /// This node failed to record the session.
+    Local(Failure),
+}
+
+fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> ConnectError {
+    ConnectError::Refused(Refusal {
+        reason: reason.into(),
+        code: code.into(),
+        hint: hint.into(),
+    })
+}
+
+impl From<HandshakeError> for ConnectError {
+    fn from(error: HandshakeError) -> ConnectError {
+        let message = error.to_string();
+        match error {
+            HandshakeError::Refused(text) => ConnectError::Refused(Refusal::from_text(&text)),
+            HandshakeError::Version { .. } => build_refusal(
+                "version",
+                message,
+                "run the same version of understudy on both nodes",
+            ),
+            HandshakeError::PeerInsecure => build_refusal(
+                "keys",
+                message,
+                "use the same --key FILE on both nodes, or --insecure on both",
+            ),
+            HandshakeError::PeerKeyed => build_refusal(
+                "keys",
+                message,
+                "use the same --key FILE on both nodes, or --insecure on both",
+            ),
+            HandshakeError::DifferentKeys { .. } => build_refusal(
+                "keys",
+                message,
+                "copy the key file of one node to the other",
+            ),
+            HandshakeError::UnknownProtocol => build_refusal(
+                "stranger",
+                message,
+                "check the address and port of the receiver",
+            ),
+            HandshakeError::HelloTooLong(_) => {
+                build_refusal("protocol", message, "use fewer or shorter exclude patterns")
+            }
+            _ => ConnectError::Unreachable(message),
+        }
+    }
+}
+
+/// Information about the primary's current process, which it sends in the handshake.
+#[derive(Clone, Debug)]
+pub struct RunInfo {
+    /// The unique ID of this process.
+    pub incarnation: Uuid,
+    /// Whether this node crashed while the pair was in sync.
+    pub lost_power: bool,
+    /// The state of each directory.
+    pub directories: Vec<DirectoryHello>,
+}
+
+/// Makes one attempt to establish a session.
+///
+/// `record_session` must record the session number on the local disk. The secondary has already
+/// done so when it responds.
+pub fn connect_to_secondary(
+    options: &MountOptions,
+    identity: &Identity,
+    run_info: RunInfo,
+    record_session: impl FnOnce(&Welcome) -> Result<(), Failure>,
+) -> Result<SessionConnections, ConnectError> {
+    let session = Uuid::new_v4();
+    let hello = Hello::Ordered {
+        session,
+        sender: Box::new(identity.clone()),
+        incarnation: run_info.incarnation,
+
+        lost_power: run_info.lost_power,
+
+        timeout_ms: options.peer_timeout.as_millis() as u64,
+        directories: run_info.directories,
+    };
+    let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
+    let invalid_hello = |err| {
+        build_refusal(
+            "protocol",
+            format!("its handshake message is invalid: {err}"),
+            "see the secondary's log",
+        )
+    };
+    let welcome: Welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
+    if welcome.directories.len() != options.directories.len() {
+        return Err(invalid_hello(
+            "it lists a different number of directories".into(),
+        ));
+    }
+    // Record the session number before anything else can fail. If only the secondary has recorded
+    // it, this node's disk looks as if it had been restored from an old image.
+    record_session(&welcome).map_err(ConnectError::Local)?;
+    faults::inject_at("session-noted");
+
+    let ordered = build_framed_link(options, stream, established, ReaderThread::Fixed)?;
+    let (stream, established) = open_channel(options, Channel::Bulk, &Hello::Bulk { session })?;
+    // The bulk connection is read by the resync, and later by each verify thread.
+    let (link, sealer, reader) =
+        build_framed_link(options, stream, established, ReaderThread::Any)?;
+    Ok(SessionConnections {
+        ordered,
+        bulk: BulkClient {
+            link,
+            sealer,
+            reader,
+            primary: None,
+            directory: 0,
+        },
+        welcome,
+    })
+}
+
+/// Opens a TCP connection through the cluster's dialer, or directly to the configured address.
+fn open_tcp_connection(options: &MountOptions) -> Result<TcpStream, ConnectError> {
+    if let Some(clustered) = &options.clustered {
+        let unreachable = |err| {
+            ConnectError::Unreachable(format!(
+                "{} cannot be reached: {err}",
+                clustered.dial.peer_label()
+            ))
+        };
+        return clustered.dial.dial().map_err(unreachable);
+    }
+    let to = options.to.ok_or_else(|| {
+        build_refusal(
+            "usage",
+            "no secondary is configured",
+            "specify it with --to IP:PORT",
+        )
+    })?;
+    TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
+        .map_err(|err| ConnectError::Unreachable(format!("{to} cannot be reached: {err}")))
+}
+
+fn open_channel(
+    options: &MountOptions,
+    channel: Channel,
+    hello: &Hello,
+) -> Result<(TcpStream, Established), ConnectError> {
+    let unreachable = |err: std::io::Error| {
+        ConnectError::Unreachable(format!("the secondary cannot be reached: {err}"))
+    };
+    let stream = open_tcp_connection(options)?;
+    stream.set_nodelay(true).map_err(unreachable)?;
+    let deadline = Instant::now() + faults::handshake_timeout();
+    let established = wire::connect(
+        &stream,
+        &options.auth,
+        channel,
+        &op::encode(hello),
+        deadline,
+    )?;
+    Ok((stream, established))
+}
+
+type FramedLink = (Arc<Link>, Sealer, FrameReader<Receiver>);
+
+fn build_framed_link(
+    options: &MountOptions,
+    stream: TcpStream,
+    established: Established,
+    reader: ReaderThread,
+) -> Result<FramedLink, ConnectError> {
+    let (link, receiver) = transport::open_link(stream, options.transport, reader)
+        .map_err(|err| ConnectError::Unreachable(err.to_string()))?;
+    let reader = FrameReader::new(receiver, established.opener);
+    Ok((link, established.sealer, reader))
+}
+
+/// The primary's end of the bulk connection, which carries queries to the secondary.
+pub struct BulkClient {
+    link: Arc<Link>,
+    sealer: Sealer,
+    reader: FrameReader<Receiver>,
+    primary: Option<(Arc<Primary>, u32)>,
+    /// The index of the directory that queries refer to.
+    directory: u16,
+}
+
+impl BulkClient {
+    /// Ties the connection to a session, so that pending queries fail when that session ends.
+    pub fn bind_to_session(&mut self, primary: Arc<Primary>, epoch: u32) {
+        self.primary = Some((primary, epoch));
+    }
+
+    /// Directs the following queries to the directory with this index.
+    pub fn select_directory(&mut self, directory: u16) {
+        self.directory = directory;
+    }
+
+    /// Returns the underlying link.
+    pub fn link(&self) -> Arc<Link> {
+        self.link.clone()
+    }
+
+    fn is_session_alive(&self) -> bool {
+        self.primary
+            .as_ref()
+            .is_none_or(|(primary, epoch)| primary.connected_session_epoch() == Some(*epoch))
+    }
+
+    /// Returns the epoch (the primary's counter of replication sessions) of the session that the
+    /// connection is tied to.
+    pub fn epoch(&self) -> Option<u32> {
+        self.primary.as_ref().map(|(_, epoch)| *epoch)
+    }
+}
+
+impl BulkClient {
+    /// Fetches all dirty regions of the secondary.
+    pub fn fetch_dirty_regions(&mut self) -> Result<DirtySet, String> {
+        let (mut keys, mut number) = (Vec::new(), 0);
+        loop {
+            number += 1;
+            let query = Query {
+                number,
+                request: QueryRequest::Marks(keys.len() as u64),
+            };
+            self.send(&query, 0)?;
+            match self.receive()?.result {
+                QueryResult::Marks {
+                    keys: part,
+                    id_high_water_mark: id_high_water,
+                    more,
+                } => {
+                    let more = more && !part.is_empty() && keys.len() < ACTIVITY_LOG_SLOTS_MAX;
+                    keys.extend(part);
+                    if !more {
+                        return Ok(DirtySet::from_wire(keys, id_high_water));
+                    }
+                }
+                _ => return Err("the response does not match the query".into()),
+            }
+        }
+    }
+}
+
+impl Drop for BulkClient {
+    fn drop(&mut self) {
+        self.link.shutdown();
+    }
+}
+
+impl BulkChannel for BulkClient {
+    fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
+        let mut frame = Vec::new();
+        let header = &mut Header::new(kind::QUERY)
+            .with_directory(self.directory)
+            .with_sequence(0, after);
+        self.sealer
+            .seal(header, &op::encode(query), &[], &mut frame)
+            .map_err(|err| err.to_string())?;
+        self.link.send_all(&frame).map_err(|err| err.to_string())
+    }
+
+    fn receive(&mut self) -> Result<QueryResponse, String> {
+        let to_text = |err: wire::WireError| err.to_string();
+        loop {
+            if let Some(frame) = self.reader.next_frame().map_err(to_text)? {
+                if frame.header.kind != kind::ANSWER {
+                    return Err(format!(
+                        "expected a response, but received a frame of kind {}",
+                        frame.header.kind
+                    ));
+                }
+                return op::decode(frame.body);
+            }
+            while !self
+                .link
+                .wait_readable(Duration::from_millis(100))
+                .map_err(|err| err.to_string())?
+            {
+                if !self.is_session_alive() {
+                    return Err("the replication connection was closed".into());
+                }
+            }
+            self.reader.fill_buffer().map_err(to_text)?;
+        }
+    }
+}

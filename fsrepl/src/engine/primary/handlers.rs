@@ -1,0 +1,336 @@
+//! The primary's handlers for requests on the control socket.
+
+use super::supervise::{PrimaryDirectory, PrimaryShared};
+use crate::engine::control::api::{
+    AddressedRequest, ConflictCopies, DONE, EngineView, Lag, MergeResponses, RecordResponse,
+    Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, SyncResponse, VerifyRequest,
+    VerifyStopped, WaiveResponse, encode_response,
+};
+use crate::engine::control::conflict_commands::{self, try_each_directory};
+use crate::engine::control::estimate::{Estimate, estimate_resync};
+use crate::engine::control::responses::{
+    build_common_engine_view, build_common_status, build_metadata_update_error,
+    clamp_watch_timeout, list_directory_states, list_status_by_directory,
+};
+use crate::engine::options::select_directories;
+use crate::op::kind;
+use crate::parallel::map_in_parallel;
+use crate::replica::primary::Mode;
+use crossbeam::channel::bounded;
+use fsrepl_types::identity::IdentityChange;
+use fsrepl_types::report::{Failure, FailureKind, State};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::Duration;
+
+fn read_resync_progress(shared: &PrimaryShared) -> Option<Resync> {
+    let progress = shared.progress.lock();
+    let progress = progress.as_ref()?;
+    let get = |value: &std::sync::atomic::AtomicU64| value.load(Relaxed);
+    Some(Resync {
+        phase: if progress.is_comparing_names.load(Relaxed) {
+            ResyncPhase::Names
+        } else {
+            ResyncPhase::Content
+        },
+        bytes_total: get(&progress.bytes.0),
+        bytes_done: get(&progress.bytes.1),
+        bytes_sent: get(&progress.bytes.2),
+        files_total: get(&progress.files.0),
+        files_done: get(&progress.files.1),
+        rate_bytes_per_second: progress.bytes_per_second(),
+        eta_seconds: progress.estimate_remaining_seconds(),
+    })
+}
+
+pub(crate) fn handle_primary_request(
+    shared: &Arc<PrimaryShared>,
+    addressed: AddressedRequest,
+) -> Result<Value, Failure> {
+    let options = &shared.options;
+    let selected = select_directories(
+        &options.name,
+        &options.directories,
+        addressed.directory.as_deref(),
+    )?;
+    let directories = || selected.iter().map(|&index| &shared.directories[index]);
+    match addressed.request {
+        Request::Status {} => encode_response(build_status(shared, &selected)),
+        Request::Watch { seen, wait_ms } => encode_response(wait_for_status_change(
+            shared,
+            seen,
+            clamp_watch_timeout(wait_ms),
+        )),
+        Request::Record { change } => encode_response(record_identity_change(shared, &change)?),
+        Request::Fence {} => {
+            tracing::warn!(
+                "this node has been fenced: all file system requests now fail with an error"
+            );
+            shared.fence();
+            encode_response(DONE)
+        }
+        Request::ConnectNow {} => {
+            shared.retry.set();
+            encode_response(DONE)
+        }
+        Request::Sync {} => encode_response(flush_all_writes(shared)?),
+        Request::Estimate {} => {
+            let estimate = |directory: &PrimaryDirectory| {
+                let dirty = directory.activity_log.dirty_regions();
+                (
+                    directory.options.name.clone(),
+                    estimate_resync(directory.objects(), &dirty),
+                )
+            };
+            encode_response(Estimate::merge_if_several(
+                directories().map(estimate).collect(),
+            ))
+        }
+        Request::Resync { full: true } => {
+            super::verify::start_verify_job(shared, VerifyRequest::full_resync(), &selected)
+                .and(encode_response(DONE))
+        }
+        Request::Resync { full: false } => {
+            shared
+                .primary
+                .disconnect_peer("a resync was requested", "asked");
+            // Without a session, the next attempt would otherwise wait for the reconnect backoff.
+            shared.retry.set();
+            encode_response(DONE)
+        }
+        Request::ListConflictCopies {} => encode_response(list_conflict_copies(shared, &selected)),
+        Request::KeptExport { id, to } => {
+            encode_response(try_each_directory(directories(), |directory| {
+                conflict_commands::export_copy(
+                    &directory.meta_dir,
+                    (&id, &directory.options.path),
+                    &to,
+                )
+            })?)
+        }
+        Request::KeptRemove { id } => {
+            let removed = try_each_directory(directories(), |directory| {
+                conflict_commands::remove_copy(&directory.meta_dir, &id)
+            });
+            shared.status.notify_watchers();
+            removed.and(encode_response(DONE))
+        }
+        Request::KeptWaive { .. } => encode_response(WaiveResponse {
+            schema: SCHEMA,
+            waived: false,
+            at_risk: Vec::new(),
+        }),
+        Request::Verify(request) => {
+            encode_response(super::verify::start_verify_job(shared, request, &selected)?)
+        }
+        Request::VerifyPoll {} => encode_response(shared.verify.status(&selected)?),
+        Request::VerifyStop {} => encode_response(VerifyStopped {
+            schema: SCHEMA,
+            stopped: shared.verify.request_stop(),
+        }),
+        Request::Quiesce {} | Request::KeptRestore { .. } => Err(Failure::new(
+            FailureKind::Refused,
+            "this operation applies only to a secondary",
+            "this node is the primary",
+            "run the command on the secondary",
+        )),
+    }
+}
+
+fn list_conflict_copies(shared: &PrimaryShared, selected: &[usize]) -> ConflictCopies {
+    let last_sync = shared.identity.lock().last_sync.clone();
+    let list = |&index: &usize| {
+        let PrimaryDirectory {
+            options, meta_dir, ..
+        } = &shared.directories[index];
+        let copies = ConflictCopies {
+            schema: SCHEMA,
+            kept: conflict_commands::list_copies(meta_dir, &options.path),
+            last_sync: last_sync.clone(),
+            ..ConflictCopies::default()
+        };
+        (options.name.clone(), copies)
+    };
+    ConflictCopies::merge_if_several(selected.iter().map(list).collect())
+}
+
+fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> EngineView {
+    let version = shared.status.wait_for_change(seen, timeout);
+    // Read the I/O suspension before the state, because the state changes before the suspended
+    // replies are released.
+    let suspension = shared
+        .suspension
+        .lock()
+        .as_ref()
+        .map(|(since, reason)| Suspension {
+            seconds: since.elapsed().as_secs_f64(),
+            reason: reason.clone(),
+        });
+    let (line, since) = shared.status.get();
+    let (backlog, age) = shared.primary.backlog();
+    let congested = line.state == State::Prim && shared.primary.is_congested();
+    let all: Vec<usize> = (0..shared.directories.len()).collect();
+    let verify = shared.verify.summary(&all);
+    let mut view = EngineView {
+        congestion: congested.then_some(Lag {
+            bytes: backlog.bytes,
+            seconds: age.as_secs_f64(),
+        }),
+        flush_failed: shared.has_failed_flush.load(SeqCst),
+        unrepaired_differences: (all
+            .iter()
+            .filter_map(|&index| shared.verify.summary(&[index])))
+        .map(|verify| verify.left_count.unwrap_or(verify.difference_count))
+        .sum(),
+        verifying: verify.is_some_and(|verify| verify.running),
+        role: "primary".into(),
+        serving: shared.mounted.load(SeqCst),
+        session: shared.primary.connected_session_epoch().is_some(),
+        transport: shared.primary.transport(),
+        in_sync: shared.primary.mode() == Mode::Mirror && line.state == State::Prim,
+        is_retired: shared.fenced.load(SeqCst),
+        suspension,
+        notices: shared.status.notices(),
+        kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared, &all).kept),
+        resync: read_resync_progress(shared),
+        identity: Some(shared.identity.lock().clone()),
+        ..build_common_engine_view(version, line, since)
+    };
+    view.directories = list_directory_states(&view, &shared.options.directories);
+    if let Some(directory) = view
+        .directories
+        .get_mut(shared.resync_directory.load(SeqCst))
+    {
+        directory.resync.clone_from(&view.resync);
+    }
+    view
+}
+
+/// Durably records an identity change requested by the cluster.
+fn record_identity_change(
+    shared: &Arc<PrimaryShared>,
+    change: &IdentityChange,
+) -> Result<RecordResponse, Failure> {
+    if change.ends_session() && !shared.fenced.load(SeqCst) {
+        let hint = "stop the application and the replication engine first";
+        return Err(Failure::new(
+            FailureKind::Refused,
+            "cannot give up the current data generation",
+            "this node is serving it as the primary",
+            hint,
+        ));
+    }
+    let mut identity = shared.identity.lock();
+    if !change.applies_to(&identity) {
+        return Err(build_metadata_update_error(
+            "the update is obsolete, because the connection or the data generation has changed",
+        ));
+    }
+    shared.identity_store.store_change(&mut identity, change)?;
+    shared.status.notify_watchers();
+    Ok(RecordResponse {
+        schema: SCHEMA,
+        identity: Some(identity.clone()),
+    })
+}
+
+/// Returns the status of the `selected` directories.
+fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
+    let (line, since) = shared.status.get();
+    let (seq, acked) = shared.primary.assigned_and_acked_seq();
+    let (backlog, age) = shared.primary.backlog();
+
+    let counters = &shared.primary.counters;
+    let counters = [
+        ("sequence", seq),
+        ("acknowledged", acked),
+        ("operations_sent", counters.operations.load(Relaxed)),
+        ("bytes_sent", counters.bytes.load(Relaxed)),
+        (
+            crate::engine::control::api::SECONDARY_FAILURES,
+            counters.secondary_failures.load(Relaxed),
+        ),
+        ("on_way_operations", backlog.operations as u64),
+        ("on_way_bytes", backlog.bytes),
+        ("on_way_milliseconds", age.as_millis() as u64),
+    ];
+    let mut counters: BTreeMap<_, _> = counters.map(|(key, count)| (key.to_owned(), count)).into();
+    for directory in selected.iter().map(|&index| &shared.directories[index]) {
+        let activity_log = directory.activity_log.counters();
+        for (key, count) in [
+            ("objects", directory.objects().table.len() as u64),
+            ("dirty_log_flushes", activity_log.flushes),
+            ("dirty_log_hot_hits", activity_log.active_hits),
+            ("dirty_log_slots", activity_log.slots_used),
+        ] {
+            *counters.entry(key.to_owned()).or_default() += count;
+        }
+    }
+    let is_resyncing = selected.contains(&shared.resync_directory.load(SeqCst));
+    let generation = shared.identity.lock().current;
+    Status {
+        name: shared.options.name.clone(),
+        role: "primary".into(),
+        directory: shared.directories[selected[0]].options.path.clone(),
+        peer: shared.options.peer_label(),
+        transport: shared.primary.transport(),
+        generation: Some(generation),
+        ack: Some(format!("{:?}", shared.options.ack).to_lowercase()),
+        resync: read_resync_progress(shared).filter(|_| is_resyncing),
+        verify: shared.verify.summary(selected),
+        kept: list_conflict_copies(shared, selected).kept,
+        counters,
+        by_directory: list_status_by_directory(&shared.options.directories, selected, |index| {
+            build_status(shared, &[index])
+        }),
+        ..build_common_status(line, since)
+    }
+}
+
+/// Flushes all writes so far to stable storage, on both nodes if the pair is in sync.
+fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure> {
+    let failed = |err: String| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot flush the writes to disk",
+            err,
+            "check the disks and the logs of both nodes",
+        )
+    };
+    // Write back pages modified through shared mappings first, so that the flush below covers them.
+    // That flush is useful even if the writeback fails.
+    let written_back = map_in_parallel(&shared.directories, |directory| {
+        directory
+            .writeback
+            .flush_mapped_pages(crate::limits::SYNC_TIMEOUT)
+    });
+    let written_back: Result<(), Failure> = written_back.into_iter().collect();
+    let high_water: Vec<_> = (shared.directories.iter())
+        .map(|directory| directory.objects().table.id_high_water())
+        .collect();
+    let (sender, receiver) = bounded(1);
+    let was_in_sync = shared.primary.mode() == Mode::Mirror;
+    shared
+        .primary
+        .request_secondary_flush(kind::SYNC_ALL, &high_water, 0, sender);
+    shared.flush_backing_fs()?;
+    match receiver.recv_timeout(crate::limits::SYNC_TIMEOUT) {
+        Ok(Ok(())) => written_back.map(|()| SyncResponse {
+            schema: SCHEMA,
+            nodes: if was_in_sync && shared.primary.mode() == Mode::Mirror {
+                2
+            } else {
+                1
+            },
+        }),
+        Ok(Err(err)) => Err(failed(err.to_string())),
+        Err(_) => Err(Failure::new(
+            FailureKind::TimedOut,
+            "cannot flush the writes to disk",
+            "timed out waiting for the secondary to flush its disk",
+            "try again",
+        )),
+    }
+}

@@ -1,0 +1,665 @@
+//! The lifecycle of a primary: startup, mounting the replicated directories, and shutdown.
+
+mod connect;
+mod handlers;
+mod supervise;
+mod verify;
+mod verify_job;
+
+use super::mount::guard::{MountGuard, MountRepair, ReadOnlyCover};
+use super::mount::private::PrivateTree;
+use super::mount::writeback::Writeback;
+use super::mount::{
+    load_replica_metadata, open_backing_dirs, open_meta_dir, open_replicated_dir,
+    replication_failure, unmount,
+};
+use super::options::{EngineResult, MountOptions};
+use super::out_of_band::ctime_scan;
+use super::out_of_band::{self, OutOfBand};
+use super::privilege::LowLatency;
+use super::records::registry::Registry;
+use super::status::StatusCell;
+use super::stop::{StopReason, StopSignal};
+use super::{control, privilege};
+use crate::activity_log::{self, ActivityLog, DirtySet};
+use crate::identity::{IdentityStore, boot_id};
+use fsrepl_types::identity::{Activity, Cache, Identity, Side};
+use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, flush_directory};
+
+use crate::arbiter::AlwaysConsents;
+use crate::event_flag::EventFlag;
+use crate::fuse::{self, FuseMount};
+use crate::id::ObjectId;
+use crate::limits::{IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL};
+use crate::objects::{Kind, Objects};
+use crate::op::kind;
+use crate::parallel::map_in_parallel;
+use crate::replica::primary::{DirectoryStream, Mode, Primary};
+use crossbeam::channel::bounded;
+use fsrepl_types::report::{
+    DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine,
+};
+use parking_lot::Mutex;
+use rustix::fs::{Advice, fadvise};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// Runs a primary until it is asked to stop.
+pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
+    let trees = open_backing_dirs(&options.directories, &report)?;
+    let stop = StopSignal::install_handlers()
+        .map_err(|err| replication_failure(options.first_path(), err))?;
+    if let Err(err) = privilege::drop_cap_sys_resource() {
+        tracing::warn!(
+            %err,
+            "failed to drop CAP_SYS_RESOURCE: quotas and reserved blocks are not enforced"
+        );
+    }
+    if options.passthrough {
+        return run_without_replication(&options, &trees[0], &stop, &report);
+    }
+    run_replicated(&options, &trees, &stop, report)
+}
+
+fn run_without_replication(
+    options: &MountOptions,
+    tree: &PrivateTree,
+    stop: &StopSignal,
+    report: &Reporter,
+) -> EngineResult {
+    let volume = Arc::new(open_replicated_dir(&options.directories[0], 1, tree, None)?);
+    let mut mounted = fuse::mount(volume.clone(), tree.path(), options.idmap)
+        .map_err(|err| replication_failure(options.first_path(), err))?;
+    report(EngineEvent::Ready);
+    while stop.wait(LAZY_MTIME_DELAY).is_none() && !mounted.has_exited() {
+        volume
+            .objects
+            .write_pending_mtimes(LAZY_MTIME_DELAY.as_millis() as u64);
+    }
+    let forced_unmount = unmount(
+        &mut mounted,
+        &Writeback::default(),
+        tree.path(),
+        &[],
+        stop,
+        report,
+    )?;
+    volume.objects.write_pending_mtimes(0);
+    forced_unmount.map_or(Ok(()), Err)
+}
+
+fn run_replicated(
+    options: &MountOptions,
+    trees: &[PrivateTree],
+    stop: &StopSignal,
+    report: Reporter,
+) -> EngineResult {
+    let registry = Registry::new(&options.dirs.state);
+    let (identity_store, found) = load_replica_metadata(&options.directories, trees, &registry)?;
+    let mut identity = ensure_data_may_be_served(options, &identity_store, found)?;
+    // An engine that was killed may have left writes in the page cache. Flush them now to find out
+    // whether the disks reject them.
+    if identity.state.page_cache_state() == Some(Cache::Intact) {
+        let directories: Vec<_> = options.directories.iter().zip(trees).collect();
+        let results = map_in_parallel(&directories, |(directory, tree)| {
+            flush_directory(directory, tree)
+        });
+        if results.iter().any(Result::is_err) {
+            identity_store.record_failed_flush(&mut identity);
+        }
+    }
+    let lost_power = identity.has_lost_page_cache(
+        &boot_id().map_err(|error| replication_failure(options.first_path(), error))?,
+    );
+    if lost_power && options.alone {
+        tracing::warn!(
+            "this host crashed while the replicas were in sync, so acknowledged but unflushed \
+             writes may exist only on the other node; continuing with the local data as \
+             requested"
+        );
+    }
+    let (loss_sender, losses) = bounded(16);
+    let primary = Arc::new(Primary::new(options.ack, loss_sender));
+    let open = |(index, tree)| open_directory(options, index, tree, &identity, &primary);
+    let (directories, unscanned): (Vec<_>, Vec<_>) = trees
+        .iter()
+        .enumerate()
+        .map(open)
+        .collect::<Result<_, _>>()?;
+    let waiting = StateLine {
+        state: State::Wait,
+        data: DataState::Uptodate,
+        reason: "connecting to the secondary".into(),
+        reason_code: "connecting".into(),
+        cause: None,
+    };
+    let shared = Arc::new(PrimaryShared {
+        options: options.clone(),
+        directories,
+        primary,
+        identity: Mutex::new(identity),
+        identity_store,
+        arbiter: options.clustered.as_ref().map_or_else(
+            || Arc::new(AlwaysConsents) as _,
+            |clustered| clustered.arbiter.clone(),
+        ),
+        suspension: Mutex::new(None),
+
+        fenced: AtomicBool::new(false),
+        status: StatusCell::new(report.clone(), waiting),
+        progress: Mutex::new(None),
+        stopping: AtomicBool::new(false),
+        resync_directory: AtomicUsize::new(0),
+        next_resync_start: AtomicUsize::new(0),
+        incarnation: Uuid::new_v4(),
+        lost_power: AtomicBool::new(lost_power),
+        has_failed_flush: AtomicBool::new(false),
+        checkpoint_due: EventFlag::default(),
+        mounted: AtomicBool::new(false),
+        serving: AtomicBool::new(options.alone || options.clustered.is_some()),
+        retry: Default::default(),
+        bulk: Mutex::default(),
+        verify: Default::default(),
+    });
+    match &options.clustered {
+        // Update the sync state and the generation in a single write, so that an outdated or
+        // inconsistent copy is never recorded as up to date in its old generation.
+        Some(clustered) => shared.begin_generation_for_promotion(&clustered.promotion)?,
+        None => shared.store_identity(Identity::mark_directories_up_to_date)?,
+    }
+    // The pre-resync snapshot may be dropped only now, after the replica's metadata has recorded
+    // that this node is the primary.
+    let set = shared.identity.lock().set;
+    for (directory, tree) in shared.directories.iter().zip(trees) {
+        super::rollback::drop_snapshot(None, &directory.meta_dir);
+        registry.register(&options.name, tree.path(), set)?;
+    }
+    let control_shared = shared.clone();
+    let control =
+        control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
+            handlers::handle_primary_request(&control_shared, request)
+        })?;
+    for (index, spans) in unscanned
+        .into_iter()
+        .enumerate()
+        .filter(|(_, spans)| !spans.is_empty())
+    {
+        let shared = shared.clone();
+        let scan = move || {
+            let directory = &shared.directories[index];
+            (directory.out_of_band).scan_and_mark_dirty(
+                directory.objects(),
+                &spans,
+                &shared.stopping,
+            );
+        };
+        std::thread::Builder::new()
+            .name("ctime-scan".into())
+            .spawn(scan)
+            .map_err(|err| replication_failure(trees[index].path(), err))?;
+    }
+    let served = serve_until_stopped(&shared, trees, stop, &report, losses);
+    let mut outcome = served.clone();
+    for (directory, tree) in shared.directories.iter().zip(trees) {
+        if served.is_ok() {
+            // A primary that has served returns `Ok` only after `shut_down_cleanly` has flushed it.
+            if shared.serving.load(SeqCst) {
+                super::records::consistency::record_clean_primary_stop(
+                    &directory.meta_dir,
+                    &shared.identity.lock(),
+                );
+            }
+            let recorded = ctime_scan::record_clean_stop(&directory.meta_dir);
+            outcome = outcome.and(recorded.map_err(|err| replication_failure(tree.path(), err)));
+        }
+        // This makes the directory writable without replication. The next start scans for such
+        // changes.
+        if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
+            tracing::warn!(
+                %error,
+                "failed to remove the read-only mount: the directory stays read-only until the \
+                 next start"
+            );
+        }
+    }
+    drop(control);
+    outcome
+}
+
+/// Opens directory `index` for replication through `primary`. Also returns the periods that must
+/// be scanned for out-of-band modifications.
+fn open_directory(
+    options: &MountOptions,
+    index: usize,
+    tree: &PrivateTree,
+    identity: &Identity,
+    primary: &Arc<Primary>,
+) -> Result<(PrimaryDirectory, Vec<ctime_scan::Span>), Failure> {
+    let directory = &options.directories[index];
+    let failed = |err: std::io::Error| replication_failure(&directory.path, err);
+    let meta_dir = open_meta_dir(tree)?;
+    let spans = ctime_scan::record_start_and_list_downtimes_to_scan(&meta_dir)
+        .map_err(|err| failed(err.into()))?;
+    let (activity_log, high_water) = open_activity_log(&meta_dir).map_err(failed)?;
+    let activity_log = Arc::new(activity_log);
+    if spans.is_empty()
+        && identity
+            .for_directory(index)
+            .is_some_and(|own| own.session > 0)
+    {
+        tree.duplicate_root_fd()
+            .and_then(|root| out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log))
+            .map_err(failed)?;
+    }
+    let mut replicated_dir =
+        open_replicated_dir(directory, options.directories.len(), tree, Some(&meta_dir))?;
+    let objects = &replicated_dir.objects;
+    objects
+        .init_unlinked_files_dir(&meta_dir)
+        .map_err(|err| replication_failure(&directory.path, err))?;
+    if identity.state.page_cache_state() == Some(Cache::Lost) {
+        evict_cached_pages(objects, &activity_log.dirty_regions());
+    }
+    // IDs must never be reused, because dirty regions of an earlier run and the handles of file
+    // server clients refer to that run's objects. A crash may have lost the record of the last IDs
+    // assigned on either node, so skip ahead.
+    let next = objects.table.next_id().0.max(high_water.0 + 1);
+    objects
+        .table
+        .reserve_ids_below(ObjectId(next + IDS_SKIPPED));
+    if let Err(error) = objects.table.commit(objects.table.id_high_water()) {
+        tracing::warn!(
+            %error,
+            "failed to record the next inode number: some numbers may be reused after a crash"
+        );
+    }
+    let stream = Arc::new(DirectoryStream::new(primary.clone(), index));
+    let out_of_band = OutOfBand::open(
+        &meta_dir,
+        &spans,
+        objects,
+        activity_log.clone(),
+        stream.clone(),
+    )
+    .map_err(failed)?;
+    replicated_dir.activity_log = Some(activity_log.clone());
+    replicated_dir.sink = Some(stream.clone());
+    let opened = PrimaryDirectory {
+        options: directory.clone(),
+        replicated_dir: Arc::new(replicated_dir),
+        stream,
+        activity_log,
+        meta_dir,
+        writeback: Writeback::default(),
+        out_of_band,
+        full_resync_requested: AtomicBool::new(false),
+        repair_regions: Mutex::default(),
+    };
+    Ok((opened, spans))
+}
+
+/// Drops the cached pages of the files in `dirty`. After a writeback error, pages that never
+/// reached the disk look clean. Serving them would hide the loss until the next reboot.
+fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
+    let files = objects
+        .list_dirty_objects(dirty)
+        .filter(|(_, kind)| *kind == Kind::File);
+    for (id, _) in files {
+        let evicted = objects
+            .open_for_reading(id)
+            .and_then(|file| fadvise(&*file, 0, None, Advice::DontNeed));
+        if let Err(err) = evicted {
+            tracing::debug!(%err, %id, "cannot drop the cached pages of a file");
+        }
+    }
+}
+
+/// Marks as dirty the objects that were modified while the backing directory was briefly writable
+/// without replication, and starts a resync. No conflict copy is requested, because `span` also
+/// covers the application's latest writes, which cannot be told apart from out-of-band ones.
+fn mark_out_of_band_changes_dirty(
+    shared: &PrimaryShared,
+    directory: &PrimaryDirectory,
+    span: ctime_scan::Span,
+) {
+    let found = ctime_scan::scan_for_changes(
+        directory.objects(),
+        &[span],
+        &shared.stopping,
+        |id, kind| {
+            let keys = out_of_band::whole_object_regions(id, kind).into_iter();
+            if let Err(err) = directory.activity_log.begin_op().mark_regions_dirty(keys) {
+                tracing::error!(
+                    %err,
+                    %id,
+                    "a file was modified while the mount was missing, but marking it for resync \
+                     failed"
+                );
+            }
+        },
+    );
+    match found {
+        Ok(found) if found.changed > 0 => {
+            tracing::warn!(
+                changed = found.changed,
+                paths = ?found.paths,
+                "files were modified while the mount was missing; resynchronising the secondary"
+            );
+            shared.primary.disconnect_peer(
+                "the directory was modified while the mount was missing",
+                "changed_underneath",
+            );
+        }
+        Ok(found) => tracing::debug!(
+            seen = found.scanned,
+            "no files were modified while the mount was missing"
+        ),
+        Err(err) => {
+            tracing::warn!(
+                %err,
+                "failed to scan for files that were modified while the mount was missing"
+            )
+        }
+    }
+}
+
+/// Checks that this node's data may be served, and returns the replica's metadata.
+fn ensure_data_may_be_served(
+    options: &MountOptions,
+    store: &IdentityStore,
+    found: Option<Identity>,
+) -> Result<Identity, Failure> {
+    let promotion = options
+        .clustered
+        .as_ref()
+        .map(|clustered| &clustered.promotion);
+    let Some(identity) = found else {
+        let mut first = store.create_identity(&options.name);
+        first.current = promotion.map_or(first.current, |promotion| promotion.generation);
+        return Ok(first);
+    };
+    // Outdated data may become primary again if no newer generation exists, which the cluster has
+    // established. Inconsistent data requires the operator's `--accept`.
+    if promotion
+        .is_some_and(|promotion| promotion.accepted || identity.data_state() == DataState::Outdated)
+    {
+        return Ok(identity);
+    }
+    let refused = |err: &str| {
+        let hint = format!(
+            "make the node with the complete data the primary. If that node is lost for good, see \
+             \"Serving an outdated copy\" in the manual. Do not delete {}/.understudy, which holds \
+             the conflict copies and the pre-resync snapshot",
+            options.first_path().display()
+        );
+        Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot serve {}", options.first_path().display()),
+            err,
+            hint,
+        ))
+    };
+    match (identity.data_state(), identity.current.is_nil()) {
+        (DataState::Inconsistent, _) | (_, true) => {
+            refused("this copy is inconsistent, because its resync did not complete")
+        }
+        (DataState::Outdated, false) => {
+            refused("this copy is outdated, because the other node continued without it")
+        }
+        (DataState::Uptodate, false) => Ok(identity),
+    }
+}
+
+/// Opens the activity log. Also returns the highest object ID that an earlier run is known to have
+/// assigned.
+fn open_activity_log(meta_dir: &rustix::fd::OwnedFd) -> std::io::Result<(ActivityLog, ObjectId)> {
+    let (activity_log, recovered) = ActivityLog::open(meta_dir, activity_log::Limits::default())?;
+    if let Some(lost) = recovered.full_compare_reason {
+        tracing::info!(
+            ?lost,
+            "no usable activity log from a previous run: the first resync compares everything"
+        );
+    }
+    Ok((activity_log, recovered.id_high_water))
+}
+
+fn serve_until_stopped(
+    shared: &Arc<PrimaryShared>,
+    trees: &[PrivateTree],
+    stop: &StopSignal,
+    report: &Reporter,
+    losses: crossbeam::channel::Receiver<crate::replica::primary::Lost>,
+) -> EngineResult {
+    let options = &shared.options;
+    let _low_latency = if options.low_latency {
+        LowLatency::acquire()
+            .map_err(|err| tracing::warn!(%err, "failed to request low CPU latency"))
+            .ok()
+    } else {
+        None
+    };
+    let (first_sender, first) = bounded(1);
+    if options.alone && options.clustered.is_none() {
+        shared.enter_degraded_mode("started without a secondary, as requested", "started_alone")?;
+    }
+    let supervisor =
+        supervise::start_supervisor(shared.clone(), losses, first_sender, stop.sender())
+            .map_err(|err| replication_failure(options.first_path(), err))?;
+    if !options.alone && options.clustered.is_none() {
+        // The application may start as soon as the secondary has accepted the session.
+        loop {
+            if let Some(wake) = stop.wait(Duration::from_millis(20)) {
+                shared.begin_shutdown();
+                let _ = supervisor.join();
+                return match wake {
+                    StopReason::Terminate => Ok(()),
+                    StopReason::Fatal(failure) => Err(failure),
+                };
+            }
+            if let Ok(FirstContact::Accepted) = first.try_recv() {
+                break;
+            }
+        }
+    }
+    shared.serving.store(true, SeqCst);
+    let mut mounts = Vec::new();
+    let mount =
+        |(index, tree)| mount_replica(shared, index, tree, stop).map(|mount| mounts.push(mount));
+    let mut fatal = trees.iter().enumerate().try_for_each(mount).err();
+    if fatal.is_none() {
+        shared.mounted.store(true, SeqCst);
+        shared.status.notify_watchers();
+        report(EngineEvent::Ready);
+        shared.status.report_current_state();
+        fatal = wait_for_stop(shared, &mounts, stop);
+    }
+    // Before unmounting, wait until the secondary has all acknowledged writes or is recorded as
+    // outdated. The node that takes over treats the unmount as the end of the application's writes.
+    let fenced = shared.fenced.load(SeqCst);
+    let drained = !fenced && shared.primary.drain_write_behind(LEAVE_TIMEOUT);
+    if !fenced && !drained {
+        tracing::error!(
+            "the secondary was lost during shutdown and may lack the last changes that were \
+             acknowledged to the application"
+        );
+    }
+    // Unmount every directory even if one fails, and report the first problem.
+    let mut unmounted = Ok(None);
+    for ((mount, directory), tree) in mounts.iter_mut().zip(&shared.directories).zip(trees) {
+        let detached = mount.guard.stop_guarding();
+        let result = unmount(
+            &mut mount.fuse,
+            &directory.writeback,
+            tree.path(),
+            &detached,
+            stop,
+            report,
+        );
+        unmounted = unmounted.and_then(|earlier| Ok(earlier.or(result?)));
+    }
+    let shutdown = unmounted
+        .and_then(|forced_unmount| shut_down_cleanly(shared, drained).map(|()| forced_unmount));
+    shared.begin_shutdown();
+    let _ = supervisor.join();
+    if let Some(failure) = fatal {
+        return Err(failure);
+    }
+    match shutdown? {
+        Some(forced_unmount) if options.clustered.is_none() => Err(forced_unmount),
+        // Even after a forced unmount, all acknowledged writes are on both nodes, so for a cluster
+        // this is a clean shutdown.
+        forced_unmount => {
+            forced_unmount
+                .into_iter()
+                .for_each(|forced_unmount| report(EngineEvent::Notice(forced_unmount.to_string())));
+            Ok(())
+        }
+    }
+}
+
+/// Waits until the engine must stop, and returns the fatal error if one occurred. A termination
+/// signal always ends the wait. A fatal error ends it only in standalone mode; in a cluster, the
+/// engine fences itself and keeps waiting for the signal.
+fn wait_for_stop(
+    shared: &PrimaryShared,
+    mounts: &[ReplicaMount],
+    stop: &StopSignal,
+) -> Option<Failure> {
+    let mut fatal = None;
+    loop {
+        match stop.wait(MOUNT_POLL_INTERVAL) {
+            Some(StopReason::Terminate) => return fatal,
+            Some(StopReason::Fatal(failure)) if shared.options.clustered.is_none() => {
+                return Some(failure);
+            }
+            Some(StopReason::Fatal(failure)) => {
+                fatal = Some(failure);
+                // Without the mounts, a running application would reach the backing directories and
+                // its writes would succeed. The mounts therefore stay, and fail all requests, until
+                // the daemon has stopped the application.
+                shared.fence();
+            }
+            None if fatal.is_none() => {
+                if let Some(index) = mounts.iter().position(|mount| mount.fuse.has_exited()) {
+                    let path = &shared.directories[index].options.path;
+                    let cause = "the kernel's FUSE connection to the replication engine was closed";
+                    shared.fail_fatally(replication_failure(path, cause), &stop.sender());
+                }
+            }
+            None => {}
+        }
+    }
+}
+
+/// The mounts on one directory.
+struct ReplicaMount {
+    fuse: FuseMount,
+    guard: Arc<MountGuard>,
+}
+
+/// Makes directory `index` read-only, mounts the replica on top, and starts the thread that
+/// restores these mounts.
+fn mount_replica(
+    shared: &Arc<PrimaryShared>,
+    index: usize,
+    tree: &PrivateTree,
+    stop: &StopSignal,
+) -> Result<ReplicaMount, Failure> {
+    let (options, directory, dir) = (
+        &shared.options,
+        &shared.directories[index],
+        tree.path().to_owned(),
+    );
+    let failed = |err: std::io::Error| replication_failure(&directory.options.path, err);
+    let guard = Arc::new(MountGuard::install(
+        &dir,
+        options.dirs.relocation_path(&options.name, index),
+    )?);
+    let mounted =
+        fuse::mount(directory.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
+    guard.keep_replica_mounted(mounted.device())?;
+    let reporting = shared.clone();
+    let on_exit = move |text| reporting.status.add_notice(text, "writeback_restarted");
+    directory
+        .writeback
+        .start(
+            &dir,
+            mounted.device(),
+            directory.replicated_dir.clone(),
+            on_exit,
+        )
+        .map_err(failed)?;
+    let (notify_shared, scan_shared, wake) = (shared.clone(), shared.clone(), stop.sender());
+    let meta_dir = open_meta_dir(tree)?;
+    let scan_requests = ctime_scan::spawn_scanner(meta_dir, move |span| {
+        mark_out_of_band_changes_dirty(&scan_shared, &scan_shared.directories[index], span)
+    })
+    .map_err(failed)?;
+    let on_repair = move |found: Result<MountRepair, Failure>| match found {
+        Ok(found) => {
+            notify_shared
+                .status
+                .add_notice(found.describe(&dir, true), "mount_put_back");
+            if found.was_exposed {
+                // If a scan is already queued, it starts later than this event and covers it.
+                let _ = scan_requests.try_send(Instant::now());
+            }
+        }
+        Err(failure) => notify_shared.fail_fatally(failure, &wake),
+    };
+    guard.spawn_watcher(on_repair).map_err(failed)?;
+    Ok(ReplicaMount {
+        fuse: mounted,
+        guard,
+    })
+}
+
+/// Ends the session cleanly: flushes both nodes and clears the activity logs.
+fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult {
+    // The LEAVE message tells the secondary that this copy is clean, so it must follow a successful
+    // flush.
+    shared.flush_backing_fs()?;
+    let (sender, reply) = bounded(1);
+    let mirrored = shared.primary.mode() == Mode::Mirror;
+    let highest_ids = shared.highest_ids();
+    shared
+        .primary
+        .request_secondary_flush(kind::LEAVE, &highest_ids, 0, sender);
+    let peer_flush = reply.recv_timeout(LEAVE_TIMEOUT);
+    let both_flushed =
+        mirrored && shared.primary.mode() == Mode::Mirror && matches!(peer_flush, Ok(Ok(())));
+    let (highest_seq, _) = shared.primary.assigned_and_acked_seq();
+    let directories = || shared.directories.iter().zip(highest_ids.iter().copied());
+    // Commits the object table, and returns the sequence number up to which regions are clean.
+    let commit = |(directory, highest_id): (&PrimaryDirectory, ObjectId)| {
+        let table = &directory.objects().table;
+        let (stable, high_water) = if both_flushed {
+            (highest_seq, highest_id)
+        } else {
+            (0, table.id_high_water())
+        };
+        table.commit(high_water).map(|()| stable).unwrap_or_else(|error| {
+            // A full disk must not prevent shutdown. Keep the dirty regions instead.
+            tracing::warn!(%error, "failed to write the object table: some inode numbers will change");
+            0
+        })
+    };
+    let stable_seqs: Vec<_> = directories().map(commit).collect();
+    // With `ack = "async"`, flushed changes that the secondary has not confirmed may exist only on
+    // this node. In that case, do not record a clean close, so that they are saved as a conflict
+    // copy when this node next becomes secondary, as after a crash.
+    let activity = shared.identity.lock().state.last_activity();
+    if drained || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
+        shared.store_identity(Identity::record_clean_close)?;
+    }
+    shared.advance_identity_revision();
+    crate::faults::inject_at("left-before-journal");
+    for ((directory, highest_id), stable) in directories().zip(stable_seqs) {
+        (directory.activity_log.close_clean(stable, highest_id))
+            .map_err(|err| replication_failure(&directory.options.path, err))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,859 @@
+//! Supervises the primary's connection to its secondary for the lifetime of the engine.
+//!
+//! The supervisor connects, resyncs and then mirrors. If the secondary is lost, it records that
+//! durably before any write is acknowledged without it.
+//!
+//! The secondary drops its dirty regions only when the data that they cover is durable on the
+//! primary, including data that the primary received while it was itself a secondary
+//! (`flush_data_received_as_secondary`). The primary records that it is no longer alone before it sends
+//! SYNC_DONE, because the secondary may be promoted from then on.
+
+mod checkpoint;
+mod degraded;
+mod keepalive;
+
+use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
+use crate::activity_log::{ActivityLog, RegionKey};
+use crate::apply::ReplicatedDir;
+use crate::arbiter::Arbiter;
+use crate::engine::mount::writeback::Writeback;
+use crate::engine::options::{Ack, DirectoryOptions, MountOptions};
+use crate::engine::out_of_band::OutOfBand;
+use crate::engine::status::StatusCell;
+use crate::engine::stop::StopReason;
+use crate::event_flag::EventFlag;
+use crate::faults;
+use crate::id::ObjectId;
+use crate::identity::{IdentityStore, boot_id};
+use crate::limits::{
+    BUSY_TIMEOUT, HELLO_DIRTY_REGIONS, HELLO_DIRTY_REGIONS_EXACT, RECONNECT_MAX_DELAY,
+    RECONNECT_MIN_DELAY, RESYNC_STALL_BACKOFF, RETRY_REPORT_DELAY,
+};
+use crate::objects::Objects;
+use crate::parallel::map_in_parallel;
+use crate::replica::mode::PEER_STALLED;
+use crate::replica::primary::{DirectoryStream, Lost, Mode, Primary};
+use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Refusal, Welcome};
+use crate::resync::{Plan, Progress, ResyncActivity, ResyncSource};
+use crossbeam::channel::{Receiver, Sender, bounded};
+use fsrepl_types::identity::{Activity, Identity, Origin, Side};
+use fsrepl_types::report::{DataState, Failure, FailureKind, State, StateLine};
+use parking_lot::Mutex;
+use rustix::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// The reason code for a stalled resync.
+const RESYNC_STUCK: &str = "resync_stuck";
+
+/// One replicated directory of a primary.
+pub(crate) struct PrimaryDirectory {
+    pub options: DirectoryOptions,
+    pub replicated_dir: Arc<ReplicatedDir>,
+    pub stream: Arc<DirectoryStream>,
+    pub activity_log: Arc<ActivityLog>,
+    pub meta_dir: OwnedFd,
+    /// Writes back the dirty pages of shared mappings while the directory is mounted.
+    pub writeback: Writeback,
+    /// Modifications to the tree that did not go through the mount.
+    pub out_of_band: Arc<OutOfBand>,
+    /// True if the next resync must compare everything. A verify sets it after saving the differing
+    /// files as a conflict copy.
+    pub full_resync_requested: AtomicBool,
+    /// The regions that the next session overwrites on the secondary to repair it.
+    ///
+    /// They enter the activity log only after the secondary has recorded that it is inconsistent.
+    /// If they were logged earlier and this node then failed, the secondary would take over and
+    /// overwrite these regions here, where no conflict copy of them exists.
+    pub repair_regions: Mutex<Vec<RegionKey>>,
+}
+
+impl PrimaryDirectory {
+    pub fn objects(&self) -> &Objects {
+        &self.replicated_dir.objects
+    }
+
+    /// Returns the highest object ID that has been assigned.
+    pub fn highest_id(&self) -> ObjectId {
+        ObjectId(self.objects().table.next_id().0 - 1)
+    }
+
+    /// Describes the directory to the secondary, with at most `max_regions` dirty regions.
+    fn build_hello(&self, max_regions: usize) -> DirectoryHello {
+        let dirty = self.activity_log.dirty_regions();
+        DirectoryHello {
+            id_high_water: dirty
+                .id_high_water
+                .min(self.objects().table.id_high_water()),
+            exclude: self.options.exclude.clone(),
+            dirty: dirty.coarsened(max_regions).to_wire(),
+        }
+    }
+
+    /// Determines the regions that this session must compare.
+    ///
+    /// It must run after the session has started. An operation that was logged earlier is then in
+    /// the dirty set, and one that is logged later is replicated normally, because it gets its
+    /// sequence number in this session.
+    fn build_resync_plan(&self, bulk: &mut BulkClient, compare: Compare) -> Result<Plan, String> {
+        self.mark_dirty(std::mem::take(&mut *self.repair_regions.lock()).into_iter())?;
+        let full = self.full_resync_requested.swap(false, SeqCst);
+        if full {
+            tracing::info!("comparing all files, as requested");
+        }
+        if full || compare != Compare::Changed {
+            // Mark everything dirty, so that the full comparison restarts after an interruption or
+            // a crash of this node.
+            self.mark_dirty(Plan::compare_everything().dirty.keys())?;
+            return Ok(Plan {
+                hash: full || compare == Compare::Content,
+                ..Plan::compare_everything()
+            });
+        }
+        let local_dirty = self.activity_log.dirty_regions();
+        let remote_dirty = bulk.fetch_dirty_regions()?;
+        // The secondary clears its dirty regions as soon as the resync completes, so keep them here
+        // until both disks are known to have the resynced data and its object IDs.
+        self.mark_dirty(remote_dirty.keys())?;
+        let plan = Plan::from_dirty_regions(
+            &local_dirty.with_objects_dirty_above_id(self.objects().table.id_high_water()),
+            &remote_dirty,
+        );
+        tracing::debug!(
+            marks = plan.dirty.len(),
+            everything = plan.dirty.is_everything(),
+            "comparing the regions that have changed"
+        );
+        Ok(plan)
+    }
+
+    /// Marks the regions that this session will compare as dirty, until a checkpoint succeeds with
+    /// the pair in sync.
+    fn mark_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> Result<(), String> {
+        (self.activity_log.merge_peer_regions(keys))
+            .map_err(|err| format!("failed to write the activity log: {err}"))
+    }
+}
+
+/// The state that the threads of a primary share.
+pub(crate) struct PrimaryShared {
+    pub options: MountOptions,
+    /// The directories, in the order of `options.directories`.
+    pub directories: Vec<PrimaryDirectory>,
+    pub primary: Arc<Primary>,
+    /// The replica's generation and sync state. Change it only through `identity_store`, with this
+    /// lock held.
+    pub identity: Mutex<Identity>,
+    pub identity_store: IdentityStore,
+    pub arbiter: Arc<dyn Arbiter>,
+    /// The start time and the reason, while I/O is suspended.
+    pub suspension: Mutex<Option<(Instant, String)>>,
+    /// True if this node may no longer serve. No request is acknowledged.
+    pub fenced: AtomicBool,
+    pub status: StatusCell,
+    pub progress: Mutex<Option<Arc<Progress>>>,
+    /// The index of the directory that the running or most recent resync has reached.
+    pub resync_directory: AtomicUsize,
+    /// The index of the directory that the next resync processes first.
+    pub next_resync_start: AtomicUsize,
+    pub stopping: AtomicBool,
+    /// The ID of this engine process.
+    pub incarnation: Uuid,
+    /// True if this machine crashed or lost power while the pair was in sync, and the pair has not
+    /// been in sync since.
+    pub lost_power: AtomicBool,
+    /// True if a flush has failed, so the page cache may hold data that is not on disk. A resync
+    /// sends that data to the secondary, but does not write it locally.
+    pub has_failed_flush: AtomicBool,
+    /// Set to request an immediate checkpoint.
+    pub checkpoint_due: EventFlag,
+    /// True while the directories are mounted.
+    pub mounted: AtomicBool,
+    /// True once the application may use the directory. From then on, this node never waits for the
+    /// secondary to connect.
+    pub serving: AtomicBool,
+    /// Set to retry the connection immediately, and when this node stops.
+    pub retry: EventFlag,
+    /// The idle bulk (query) connection, kept for `verify` from the end of the resync until the end
+    /// of the session. It is `None` while in use.
+    pub bulk: Mutex<Option<BulkClient>>,
+    /// The running or most recent `verify` job.
+    pub verify: super::verify_job::VerifySlot,
+}
+
+/// The result of the first contact with the secondary.
+pub(crate) enum FirstContact {
+    /// The secondary has accepted the session, so the application may start.
+    Accepted,
+}
+
+impl PrimaryShared {
+    /// Changes the replica's identity (generation and sync state). The change is durable before it
+    /// becomes visible in memory.
+    pub fn store_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
+        let mut identity = self.identity.lock();
+        let mut next = identity.clone();
+        change(&mut next);
+        if self.has_failed_flush.load(SeqCst) {
+            next.state = next.state.mark_page_cache_lost();
+        }
+        self.identity_store.store(&next)?;
+        *identity = next;
+        drop(identity);
+        self.status.notify_watchers();
+        Ok(())
+    }
+
+    /// Flushes the backing file systems concurrently.
+    ///
+    /// The kernel reports a writeback error once and may drop the affected pages, so a later
+    /// success proves nothing. After a failure, and until this engine exits, the replica's identity
+    /// therefore records that unflushed writes were lost, even after a resync, and the activity log
+    /// keeps its entries.
+    pub fn flush_backing_fs(&self) -> Result<(), Failure> {
+        // Check for degraded mode before the flush. A flush that began while the pair was still in
+        // sync may miss the last mirrored writes, so it must not be recorded as covering them.
+        let completes_origin = self.degraded_generation_awaiting_flush();
+        if completes_origin.is_some() {
+            faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
+        }
+        let results = map_in_parallel(&self.directories, |directory| {
+            directory.objects().write_pending_mtimes(0);
+            flush_directory(&directory.options, directory.objects().root())
+                .inspect_err(|_| directory.activity_log.begin_op().report_unknown_outcome())
+        });
+        results
+            .into_iter()
+            .collect::<Result<(), _>>()
+            .inspect_err(|_| {
+                self.has_failed_flush.store(true, SeqCst);
+                self.identity_store
+                    .record_failed_flush(&mut self.identity.lock());
+                self.status.notify_watchers();
+            })?;
+        if let Some(generation) = completes_origin {
+            let recorded = self.store_identity(|identity| {
+                if identity.current == generation {
+                    identity.state = identity.state.mark_primary_flushed();
+                }
+            });
+            if let Err(err) = recorded {
+                tracing::warn!(
+                    %err,
+                    "failed to record a completed disk flush in the replica's metadata; this is \
+                     retried at the next checkpoint"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Rewrites the identity files, so that a disk that is later restored from an older image is
+    /// detected (see [`IdentityStore::advance_revision`]).
+    pub fn advance_identity_revision(&self) {
+        self.identity_store.advance_revision(&self.identity.lock());
+    }
+
+    /// Returns the highest object ID that has been assigned in each directory.
+    pub fn highest_ids(&self) -> Vec<ObjectId> {
+        self.directories
+            .iter()
+            .map(PrimaryDirectory::highest_id)
+            .collect()
+    }
+
+    /// Returns the current generation if this node is degraded and has not yet flushed the writes
+    /// that it acknowledged while in sync.
+    fn degraded_generation_awaiting_flush(&self) -> Option<Uuid> {
+        let identity = self.identity.lock();
+        let state = identity.state;
+        (state.has_run_degraded() && state.origin() == Origin::Unflushed)
+            .then_some(identity.current)
+    }
+
+    /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
+    fn request_flush_if_degraded(&self) {
+        if self.degraded_generation_awaiting_flush().is_some() {
+            self.checkpoint_due.set();
+        }
+    }
+
+    /// Returns this node's role in an in-sync pair.
+    fn role_when_in_sync(&self) -> Side {
+        match self.options.ack {
+            Ack::Async => Side::AsyncPrimary,
+            Ack::Disk => Side::DiskPrimary,
+            Ack::Memory | Ack::Fsync => Side::Primary,
+        }
+    }
+
+    /// Fences this node. All pending and future requests fail with `EIO`.
+    pub fn fence(&self) {
+        self.fenced.store(true, SeqCst);
+        self.primary.fence(rustix::io::Errno::IO);
+        self.primary.disconnect_peer(
+            "this node is no longer allowed to act as the primary",
+            "fenced",
+        );
+    }
+
+    /// Handles a fatal error. Suspended requests fail, and the engine stops.
+    pub(crate) fn fail_fatally(&self, failure: Failure, stop: &Sender<StopReason>) {
+        self.primary.fail_suspended_ops(rustix::io::Errno::IO);
+        if self.serving.load(SeqCst) {
+            // `status` reports this state until all open files have been closed.
+            let (reason, reason_code, cause) =
+                (failure.to_string(), "failed".into(), Some(failure.cause));
+            self.status.set_state_line(StateLine {
+                state: State::Wait,
+                data: DataState::Uptodate,
+                reason,
+                reason_code,
+                cause,
+            });
+        }
+        let _ = stop.send(StopReason::Fatal(failure));
+    }
+
+    /// Returns the epoch of the current session if the pair is in sync.
+    pub(crate) fn in_sync_session_epoch(&self) -> Option<u32> {
+        let attached = self.primary.connected_session_epoch();
+        attached.filter(|_| self.primary.mode() == Mode::Mirror)
+    }
+
+    pub fn begin_shutdown(&self) {
+        self.stopping.store(true, SeqCst);
+        self.retry.set();
+        self.verify.request_stop();
+        self.primary
+            .disconnect_peer("this node is stopping", "stopping");
+    }
+
+    fn build_engine_run_info(&self) -> RunInfo {
+        let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
+            HELLO_DIRTY_REGIONS_EXACT
+        } else {
+            HELLO_DIRTY_REGIONS
+        };
+        RunInfo {
+            incarnation: self.incarnation,
+            lost_power: self.lost_power.load(SeqCst),
+            directories: (self.directories.iter())
+                .map(|directory| directory.build_hello(max_regions / self.directories.len()))
+                .collect(),
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stopping.load(SeqCst)
+    }
+}
+
+/// Flushes the file system of `directory`, of which `root` is a descriptor, and logs a failure.
+pub(crate) fn flush_directory(
+    directory: &DirectoryOptions,
+    root: impl AsFd,
+) -> Result<(), Failure> {
+    crate::sys::syncfs(root).map_err(|err| {
+        tracing::error!(
+            %err,
+            directory = %directory.path.display(),
+            "cannot flush the replicated directory; its unflushed writes may be lost"
+        );
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot flush {}", directory.path.display()),
+            err.to_string(),
+            "unflushed writes may be missing on this node; repair the file system and make the \
+             other node the primary",
+        )
+    })
+}
+
+fn spawn_named_thread(
+    name: &str,
+    work: impl FnOnce() + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name.into()).spawn(work)
+}
+
+/// Starts the supervisor and housekeeping threads. `first_contact` is notified when the secondary
+/// first accepts a session, and `stop` receives fatal errors.
+pub(crate) fn start_supervisor(
+    shared: Arc<PrimaryShared>,
+    losses: Receiver<Lost>,
+    first_contact: Sender<FirstContact>,
+    stop: Sender<StopReason>,
+) -> std::io::Result<JoinHandle<()>> {
+    let housekeeping = shared.clone();
+    spawn_named_thread("housekeeping", move || {
+        checkpoint::run_housekeeping(&housekeeping)
+    })?;
+    spawn_named_thread("supervisor", move || {
+        let mut supervisor = Supervisor {
+            shared,
+            losses,
+            first_contact: Some(first_contact),
+            epoch: 0,
+            started: Instant::now(),
+            last_failure: None,
+            stalled_resyncs: 0,
+            received_data_flushed: false,
+        };
+        if let Err(failure) = supervisor.run() {
+            supervisor.shared.fail_fatally(failure, &stop);
+        }
+    })
+}
+
+struct Supervisor {
+    shared: Arc<PrimaryShared>,
+    losses: Receiver<Lost>,
+    first_contact: Option<Sender<FirstContact>>,
+    epoch: u32,
+    started: Instant,
+    /// The reason why the last resync failed. It stays in the status until a retry has run for some
+    /// time.
+    last_failure: Option<String>,
+    /// The number of consecutive resyncs that stalled.
+    stalled_resyncs: u32,
+    /// True once the data that an earlier run left in the page cache has been flushed.
+    received_data_flushed: bool,
+}
+
+impl Supervisor {
+    fn run(&mut self) -> Result<(), Failure> {
+        let mut delay = RECONNECT_MIN_DELAY;
+        while !self.shared.is_stopping() {
+            // Flush before connecting, and record a failure in the identity. The secondary may hold
+            // the only durable copy of some writes, and it decides whether to save them as a
+            // conflict copy only once, from the identity in this node's hello.
+            if self.shared.degraded_generation_awaiting_flush().is_some() {
+                self.received_data_flushed |= self.shared.flush_backing_fs().is_ok();
+            }
+            let identity = self.shared.identity.lock().clone();
+            let record_session = |welcome: &Welcome| {
+                self.shared.store_identity(|identity| {
+                    identity.session = welcome.session;
+                    identity.peer = welcome.node;
+                    identity.state = identity.state.begin_sending();
+                })
+            };
+            match connect_to_secondary(
+                &self.shared.options,
+                &identity,
+                self.shared.build_engine_run_info(),
+                record_session,
+            ) {
+                Ok(connected) => {
+                    let started = Instant::now();
+                    self.run_session(connected)?;
+                    if started.elapsed() > Duration::from_secs(10) {
+                        delay = RECONNECT_MIN_DELAY;
+                    }
+                }
+                Err(ConnectError::Unreachable(reason)) => {
+                    self.report_secondary_unavailable(&reason, "unreachable")
+                }
+                Err(ConnectError::Refused(refusal)) => self.handle_refusal(refusal)?,
+                Err(ConnectError::Local(failure)) => return Err(failure),
+            }
+            // Retry a stalled resync once immediately. After that, the operator has been notified,
+            // so back off.
+            let backoff = if self.stalled_resyncs > 1 {
+                RESYNC_STALL_BACKOFF
+            } else {
+                delay
+            };
+            delay = if self.wait_for_retry(backoff) {
+                RECONNECT_MIN_DELAY
+            } else {
+                (delay * 2).min(RECONNECT_MAX_DELAY)
+            };
+        }
+        Ok(())
+    }
+
+    /// Sleeps for `delay` or until a retry is requested. Returns true if one was requested.
+    fn wait_for_retry(&self, delay: Duration) -> bool {
+        let retry_requested = self.shared.retry.wait(delay);
+        if retry_requested && !self.shared.is_stopping() {
+            self.shared.retry.clear();
+        }
+        retry_requested
+    }
+
+    fn report_secondary_unavailable(&self, reason: &str, code: &str) {
+        if self.shared.serving.load(SeqCst) {
+            tracing::debug!(reason, "the secondary is unavailable");
+        } else {
+            self.shared.status.set(
+                State::Wait,
+                DataState::Uptodate,
+                format!("waiting for the secondary: {reason}"),
+                code,
+            );
+        }
+    }
+
+    /// Handles a refusal by the secondary. Before the application has started, it is fatal.
+    /// Afterwards it is only reported.
+    fn handle_refusal(&self, refusal: Refusal) -> Result<(), Failure> {
+        if refusal.code == "session" {
+            // The replication session ended before its second (bulk) connection was established.
+            // The next attempt starts a new session.
+            self.report_secondary_unavailable(&refusal.reason, &refusal.code);
+            return Ok(());
+        }
+        let busy = refusal.code == "busy" && self.started.elapsed() < BUSY_TIMEOUT;
+        if self.shared.serving.load(SeqCst) {
+            let reason = format!(
+                "the secondary refused the connection: {}; {}",
+                refusal.reason, refusal.hint
+            );
+            self.shared
+                .status
+                .set(State::Alone, DataState::Uptodate, reason, &refusal.code);
+            return Ok(());
+        }
+        if busy {
+            self.report_secondary_unavailable(&refusal.reason, &refusal.code);
+            return Ok(());
+        }
+        let operation = format!(
+            "cannot replicate {}",
+            self.shared.options.first_path().display()
+        );
+        Err(Failure::new(
+            FailureKind::Refused,
+            operation,
+            format!("the secondary refused the connection: {}", refusal.reason),
+            refusal.hint,
+        ))
+    }
+
+    /// Runs one session, from the end of the handshake until the secondary is lost.
+    fn run_session(&mut self, connected: SessionConnections) -> Result<(), Failure> {
+        self.epoch += 1;
+        let shared = self.shared.clone();
+        *shared.bulk.lock() = None;
+        let (link, sealer, reader) = connected.ordered;
+        let links = [link.clone(), connected.bulk.link()];
+        let primary = &shared.primary;
+        if let Err(err) = primary.attach_connection(self.epoch, link, sealer, reader) {
+            tracing::warn!(%err, "failed to start the send thread; retrying the connection");
+            return Ok(());
+        }
+        if shared.is_stopping() {
+            // Shutdown was requested while connecting, so no other thread will close this session.
+            shared
+                .primary
+                .disconnect_peer("this node is stopping", "stopping");
+        }
+        let welcomes = &connected.welcome.directories;
+        for (directory, welcome) in shared.directories.iter().zip(welcomes) {
+            directory.objects().table.reserve_ids_below(welcome.next);
+        }
+        let reason = format!("resync of the secondary: {}", connected.welcome.reason);
+        keepalive::spawn_session_monitor(&shared, self.epoch, links, reason.clone());
+        if let Some(first_contact) = self.first_contact.take() {
+            // From now on, writes are tracked in the activity log and do not wait for the
+            // secondary, which has recorded itself as inconsistent until the resync completes.
+            let _ = first_contact.send(FirstContact::Accepted);
+        }
+        let progress = Arc::new(Progress::default());
+        if self.last_failure.is_none() {
+            shared
+                .status
+                .set(State::Alone, DataState::Uptodate, reason, "resync");
+        }
+        self.flush_data_received_as_secondary(&shared);
+        *shared.progress.lock() = Some(progress.clone());
+        let in_sync = self.run_resync(&progress, connected.bulk, welcomes);
+        *shared.progress.lock() = None;
+        if let Some(in_sync) = in_sync {
+            self.wait_until_in_sync(&shared, &in_sync)?;
+        }
+        let resync_activity = *progress.activity.lock();
+        self.handle_peer_loss(&shared, resync_activity)
+    }
+
+    /// Flushes the data that this node received while it was the secondary. Closes the session if
+    /// the flush fails.
+    ///
+    /// That data is marked dirty only on the former primary, which clears its dirty regions when
+    /// the resync completes, so it must be durable here first. One flush per run is enough, because
+    /// this run logs its own changes.
+    fn flush_data_received_as_secondary(&mut self, shared: &PrimaryShared) {
+        if self.received_data_flushed {
+            return;
+        }
+        match shared.flush_backing_fs() {
+            Ok(()) => self.received_data_flushed = true,
+            Err(err) => shared.primary.disconnect_peer(
+                format!("failed to flush the local disk: {}", err.reason),
+                "disk",
+            ),
+        }
+    }
+
+    /// Runs the resync. Returns the channel that receives the secondary's final acknowledgement, or
+    /// `None` if the resync failed.
+    fn run_resync(
+        &self,
+        progress: &Progress,
+        mut bulk: BulkClient,
+        welcomes: &[DirectoryWelcome],
+    ) -> Option<Receiver<()>> {
+        let shared = &self.shared;
+        bulk.bind_to_session(shared.primary.clone(), self.epoch);
+        // After a failure, start with the next directory. If the secondary ran out of space, only
+        // the deletions in another directory on the same file system may free some.
+        let first = shared.next_resync_start.load(SeqCst);
+        // Request all conflict copies first, so that nothing is overwritten if one of them fails.
+        let resynced = self
+            .for_each_directory(first, &mut bulk, |directory, _, bulk| {
+                self.request_secondary_conflict_copy(directory, progress, bulk)
+                    .map_err(|reason| format!("the resync cannot start: {reason}"))
+            })
+            .and_then(|()| {
+                self.for_each_directory(first, &mut bulk, |directory, index, bulk| {
+                    self.resync_directory(directory, progress, bulk, welcomes[index].compare)
+                })
+            });
+        if let Err(reason) = resynced {
+            let next = (first + 1) % shared.directories.len();
+            shared.next_resync_start.store(next, SeqCst);
+            shared.primary.disconnect_peer(reason, "resync_failed");
+            return None;
+        }
+        let in_sync = self.finish_resync()?;
+        *shared.bulk.lock() = Some(bulk);
+        Some(in_sync)
+    }
+
+    /// Runs one step of the resync for each directory in turn, starting with index `first`, with
+    /// `bulk` directed to it.
+    fn for_each_directory(
+        &self,
+        first: usize,
+        bulk: &mut BulkClient,
+        step: impl Fn(&PrimaryDirectory, usize, &mut BulkClient) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let directories = &self.shared.directories;
+        for index in (first..directories.len()).chain(0..first) {
+            let directory = &directories[index];
+            self.shared.resync_directory.store(index, SeqCst);
+            bulk.select_directory(directory.stream.index());
+            step(directory, index, bulk).map_err(|reason| match directories.len() {
+                1 => reason,
+                _ => format!("{reason} (directory {})", directory.options.name),
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Makes the secondary save a conflict copy of the files that the resync would overwrite with
+    /// the primary's out-of-band modifications. Waits for the scan for such modifications if
+    /// necessary.
+    fn request_secondary_conflict_copy(
+        &self,
+        directory: &PrimaryDirectory,
+        progress: &Progress,
+        bulk: &mut BulkClient,
+    ) -> Result<(), String> {
+        let is_connected = || self.shared.primary.connected_session_epoch() == Some(self.epoch);
+        directory.out_of_band.wait_for_scan(progress, is_connected);
+        if !is_connected() {
+            return Err("the replication connection was closed".into());
+        }
+        (directory.out_of_band).request_conflict_copy_on_secondary(
+            directory.objects(),
+            bulk,
+            progress,
+        )
+    }
+
+    fn resync_directory(
+        &self,
+        directory: &PrimaryDirectory,
+        progress: &Progress,
+        bulk: &mut BulkClient,
+        compare: Compare,
+    ) -> Result<(), String> {
+        let plan = (directory.build_resync_plan(bulk, compare))
+            .map_err(|err| format!("failed to fetch the secondary's dirty regions: {err}"))?;
+        let replicated_dir = &directory.replicated_dir;
+        let max_rate = self.shared.options.resync_max_rate;
+        let is_queue_empty = || replicated_dir.resync_queue.lock().is_empty();
+        ResyncSource::new(
+            replicated_dir,
+            &*directory.stream,
+            progress,
+            self.epoch,
+            plan,
+            max_rate,
+        )
+        .run(bulk, || directory.stream.end_resync(is_queue_empty))
+        .map_err(|err| format!("the resync failed: {err}"))
+    }
+
+    /// Puts the pair in sync after the resync of all directories. Returns the channel that receives
+    /// the secondary's acknowledgement, or `None` if the session has ended.
+    fn finish_resync(&self) -> Option<Receiver<()>> {
+        let shared = &self.shared;
+        // Record that this node is no longer alone before the secondary can record that it is up to
+        // date, because from then on the secondary may be promoted.
+        let (previous, boot) = (shared.identity.lock().state, boot_id().unwrap_or_default());
+        let side = shared.role_when_in_sync();
+        if let Err(err) = shared.store_identity(|identity| identity.begin_mirroring(side, boot)) {
+            let reason = format!("failed to record the start of mirroring: {err}");
+            shared.primary.disconnect_peer(reason, "disk");
+            return None;
+        }
+        let (sender, in_sync) = bounded(1);
+        let done = Box::new(move |result: crate::sys::Sys<()>| {
+            if result.is_ok() {
+                let _ = sender.try_send(());
+            }
+        });
+        if shared.primary.finish_resync(&shared.highest_ids(), done) {
+            return Some(in_sync);
+        }
+        // SYNC_DONE was not sent, so the secondary cannot have recorded that it is up to date.
+        let abort =
+            |identity: &mut Identity| identity.state = identity.state.abort_mirroring(previous);
+        if let Err(err) = shared.store_identity(abort) {
+            tracing::error!(%err, "failed to record that this node continues without the secondary");
+        }
+        None
+    }
+
+    fn wait_until_in_sync(
+        &self,
+        shared: &Arc<PrimaryShared>,
+        in_sync: &Receiver<()>,
+    ) -> Result<(), Failure> {
+        let (started, mut reported) = (Instant::now(), false);
+        loop {
+            if in_sync.recv_timeout(Duration::from_millis(20)).is_ok() {
+                break;
+            }
+            if !reported && started.elapsed() > RETRY_REPORT_DELAY {
+                // The secondary flushes its whole file system, including the data of other writers,
+                // which can take long.
+                reported = true;
+                let reason = "resync of the secondary: all data has been sent, waiting for its \
+                     disk to flush";
+                shared
+                    .status
+                    .set(State::Alone, DataState::Uptodate, reason, "resync");
+            }
+            if shared.primary.connected_session_epoch().is_none() {
+                return Ok(());
+            }
+        }
+        // Check that the session still exists: the wait also ends when the secondary is lost, which
+        // must not be mistaken for its acknowledgement.
+        if shared.primary.connected_session_epoch() != Some(self.epoch) {
+            return Ok(());
+        }
+        faults::inject_at("in-sync-before-identity");
+        let boot = boot_id().unwrap_or_default();
+        shared.store_identity(|identity| {
+            identity.checkpoint += 1;
+            identity.record_in_sync(shared.role_when_in_sync(), boot);
+        })?;
+        shared.lost_power.store(false, SeqCst);
+        faults::inject_at("in-sync-before-journal");
+        let (seq, _) = shared.primary.assigned_and_acked_seq();
+        for directory in &shared.directories {
+            directory.activity_log.set_in_sync(seq);
+        }
+        // The resynced regions stay dirty until a checkpoint confirms that both disks have them.
+        shared.checkpoint_due.set();
+        for directory in &shared.directories {
+            crate::engine::records::exclusions::record_patterns(
+                &directory.meta_dir,
+                &directory.options.exclude,
+            );
+        }
+        let to = shared.options.peer_label().unwrap_or_default();
+        shared.status.set(
+            State::Prim,
+            DataState::Uptodate,
+            format!("in sync with {to}"),
+            "in_sync",
+        );
+        Ok(())
+    }
+
+    fn handle_peer_loss(
+        &mut self,
+        shared: &Arc<PrimaryShared>,
+        resync_activity: ResyncActivity,
+    ) -> Result<(), Failure> {
+        let Ok(mut lost) = self.losses.recv() else {
+            return Ok(());
+        };
+        if shared.is_stopping() {
+            // No more writes are possible and the secondary has recorded all of them, so no new
+            // generation is needed.
+            if lost.suspended {
+                shared.primary.complete_suspended_ops();
+            }
+            return Ok(());
+        }
+        if self.last_failure.as_ref() != Some(&lost.reason) {
+            tracing::warn!(reason = lost.reason, code = lost.code, "lost the secondary");
+        }
+        // A secondary whose disk has stalled is likely to stall again, which would block
+        // applications most of the time.
+        let is_stalled = lost.code == RESYNC_STUCK || lost.code == PEER_STALLED && !lost.suspended;
+        self.stalled_resyncs = if is_stalled {
+            self.stalled_resyncs + 1
+        } else {
+            0
+        };
+        if self.stalled_resyncs > 0 {
+            // Resolve the path here rather than in the keepalive thread, because it may block on
+            // the disk.
+            let directory = &shared.directories[shared.resync_directory.load(SeqCst)];
+            let location = resync_activity
+                .describe(|id| crate::verify::place_of(&directory.replicated_dir, id));
+            let next = if self.stalled_resyncs > 1 {
+                format!("retrying every {} s", RESYNC_STALL_BACKOFF.as_secs())
+            } else {
+                "retrying once".into()
+            };
+            lost.reason = format!("while {location}: {}; {next}", lost.reason);
+        }
+        if self.stalled_resyncs > 1 {
+            tracing::error!(
+                reason = lost.reason,
+                times = self.stalled_resyncs,
+                "the resync has stalled"
+            );
+        }
+        self.last_failure = (!lost.suspended).then(|| lost.reason.clone());
+        let activity = shared.identity.lock().state.last_activity();
+        if lost.suspended || !matches!(activity, Some(Activity::Alone(_))) {
+            shared.enter_degraded_mode(&lost.reason, lost.code)?;
+        } else {
+            shared.status.set(
+                State::Alone,
+                DataState::Uptodate,
+                lost.reason.clone(),
+                lost.code,
+            );
+        }
+        if lost.suspended {
+            shared.primary.complete_suspended_ops();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,386 @@
+//! Runs `verify` on the primary, one request at a time and in a dedicated thread. The result for a
+//! directory is kept until it is verified again.
+//!
+//! A repair has four steps: compare, preserve the secondary's version of everything that differs,
+//! restart the session so that its resync overwrites those objects, and compare them again. The
+//! secondary is not modified until the conflict copies of all selected directories are durable or
+//! have been waived (ADR 62).
+
+use super::connect::BulkClient;
+use super::supervise::{PrimaryDirectory, PrimaryShared};
+use super::verify_job::{VerifyJob, build_cannot_verify_error};
+use crate::engine::control::api::{
+    self, ConflictCopy, Preserve, VerifyPhase as Phase, VerifyRequest,
+};
+use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
+use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
+use crate::verify::{Differences, Side, Verifier, VerifyError, VerifyOptions, VerifyProgress};
+use crate::{conflict_copy, faults};
+use fsrepl_types::report::{Failure, FailureKind};
+use std::sync::Arc;
+use std::sync::atomic::{Ordering::Relaxed, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+/// The reason code for the disconnect that starts a repair.
+const REPAIR_REASON_CODE: &str = "verify_repair";
+
+/// Starts verifying `directories`. Fails if a verify is already running or, except for a full
+/// resync, if the pair is not in sync.
+pub(crate) fn start_verify_job(
+    shared: &Arc<PrimaryShared>,
+    request: VerifyRequest,
+    directories: &[usize],
+) -> Result<api::VerifyStatus, Failure> {
+    if !request.full && shared.in_sync_session_epoch().is_none() {
+        let cause = format!(
+            "the nodes are not in sync ({})",
+            shared.status.get().0.reason
+        );
+        return Err(build_cannot_verify_error(
+            cause,
+            "wait until the state is PRIM; the resync compares the differing data automatically",
+        ));
+    }
+    let mut slot = shared.verify.jobs.lock();
+    if slot.iter().any(|job| job.is_running()) {
+        return Err(build_cannot_verify_error(
+            "a verify or a full resync is already running",
+            "wait for it to finish, or stop it with `understudy verify NAME --stop`",
+        ));
+    }
+    let new_job = |&index: &usize| {
+        Arc::new(VerifyJob::new(
+            request,
+            index,
+            shared.directories[index].options.name.clone(),
+        ))
+    };
+    let jobs: Vec<_> = directories.iter().map(new_job).collect();
+    let (thread_jobs, thread_shared) = (jobs.clone(), shared.clone());
+    let work = move || {
+        let shared = thread_shared;
+        // Publish the status change, because the daemon postpones failback while a verify is
+        // running.
+        shared.status.notify_watchers();
+        let outcome = run_verify_jobs(&shared, request, &thread_jobs);
+        if let Err(cause) = &outcome {
+            tracing::warn!(%cause, "the verify did not complete");
+        }
+        for job in &thread_jobs {
+            job.finish(&outcome);
+        }
+        shared.status.notify_watchers();
+    };
+    let started = std::thread::Builder::new()
+        .name("verify".into())
+        .spawn(work);
+    started.map_err(|cause| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot verify",
+            cause.to_string(),
+            "try again",
+        )
+    })?;
+    slot.retain(|job| !directories.contains(&job.directory));
+    slot.extend(jobs);
+    slot.sort_by_key(|job| job.directory);
+    drop(slot);
+    shared.verify.status(directories)
+}
+
+/// A directory's verify job and the differences that it has found.
+type Finding<'a> = (&'a VerifyJob, Differences);
+
+fn run_verify_jobs(
+    shared: &Arc<PrimaryShared>,
+    request: VerifyRequest,
+    jobs: &[Arc<VerifyJob>],
+) -> Result<(), VerifyError> {
+    if request.full && request.repair && request.preserve == Preserve::Nothing {
+        let findings: Vec<Finding<'_>> = jobs
+            .iter()
+            .map(|job| (&**job, Differences::default()))
+            .collect();
+        return overwrite_secondary_by_resync(shared, &findings);
+    }
+    let mut findings = Vec::new();
+    for job in jobs {
+        if request.full {
+            // Let an ordinary resync first transfer the changes recorded in the activity logs, so
+            // that only the remaining, unexpected differences are saved as a conflict copy.
+            wait_until_in_sync(shared, job)?;
+        }
+        let differences = with_verifier(shared, job, &job.progress, |verify| verify.run())?;
+        {
+            let mut state = job.state.lock();
+            (state.listed, state.count) = (differences.listed.clone(), differences.count);
+        }
+        log_result(job, &differences);
+        if differences.count > 0 || request.full {
+            findings.push((&**job, differences));
+        }
+    }
+    for (job, differences) in &findings {
+        create_conflict_copies(shared, job, differences)?;
+    }
+    if !request.repair || findings.is_empty() {
+        return Ok(());
+    }
+    faults::inject_at("repair-preserved");
+    overwrite_secondary_by_resync(shared, &findings)?;
+    for (job, differences) in &findings {
+        let remaining = count_remaining_differences(shared, job, differences)?;
+        tracing::info!(
+            repaired = differences.count.saturating_sub(remaining),
+            remaining,
+            "verify: repaired the secondary from the primary"
+        );
+        job.state.lock().remaining = Some(remaining);
+    }
+    Ok(())
+}
+
+fn log_result(job: &VerifyJob, differences: &Differences) {
+    if differences.count == 0 {
+        return tracing::info!(
+            objects = job.progress.objects.1.load(Relaxed),
+            "verify: both copies are equal"
+        );
+    }
+    let first: Vec<&str> = differences
+        .listed
+        .iter()
+        .take(5)
+        .map(|difference| difference.path.as_str())
+        .collect();
+    tracing::error!(
+        differences = differences.count,
+        paths = ?first,
+        "verify: the copies differ; either one may be the damaged one"
+    );
+}
+
+/// Creates the conflict copies that the request calls for. They are durable when this returns.
+fn create_conflict_copies(
+    shared: &Arc<PrimaryShared>,
+    job: &VerifyJob,
+    differences: &Differences,
+) -> Result<(), VerifyError> {
+    for side in [Side::Primary, Side::Secondary] {
+        let selection = differences.conflict_copy_selection(side);
+        if !job.request.needs_conflict_copy_on(side) || selection.is_empty() {
+            continue;
+        }
+        job.state.lock().phase = Phase::Preserving;
+        let copy = match side {
+            Side::Primary => create_conflict_copy_on_primary(
+                shared,
+                &shared.directories[job.directory],
+                selection,
+            ),
+            Side::Secondary => create_conflict_copy_on_secondary(shared, job, selection),
+        }?;
+        job.state
+            .lock()
+            .conflict_copies
+            .extend(copy.map(|copy| ConflictCopy {
+                copy,
+                side,
+                node: None,
+            }));
+    }
+    Ok(())
+}
+
+fn create_conflict_copy_on_primary(
+    shared: &PrimaryShared,
+    directory: &PrimaryDirectory,
+    selection: &Selection,
+) -> Result<Option<Preserved>, VerifyError> {
+    let failed = |err| VerifyError::Preserve(Side::Primary, err);
+    let meta_dir = &directory.meta_dir;
+    // Only a secondary removes incomplete conflict copies when it starts, so the primary has to do
+    // it here.
+    if let Err(err) = conflict_copy::remove_unfinished_copies(meta_dir) {
+        tracing::warn!(%err, "failed to remove an incomplete conflict copy");
+    }
+    let copy =
+        conflict_copy::save_selection_as_conflict_copy(directory.objects(), meta_dir, selection);
+    shared.status.notify_watchers();
+    copy.map_err(failed)
+}
+
+fn create_conflict_copy_on_secondary(
+    shared: &Arc<PrimaryShared>,
+    job: &VerifyJob,
+    selection: &Selection,
+) -> Result<Option<Preserved>, VerifyError> {
+    let request = |verify: Verifier<'_>| verify.save_conflict_copy_on_secondary(selection);
+    with_verifier(shared, job, &job.progress, request).map_err(|err| match err {
+        VerifyError::Peer(reason) => {
+            let code = PreserveFailure::Interrupted;
+            VerifyError::Preserve(Side::Secondary, PreserveError { code, reason })
+        }
+        other => other,
+    })
+}
+
+/// Compares the repaired objects again and returns the number of remaining differences.
+fn count_remaining_differences(
+    shared: &Arc<PrimaryShared>,
+    job: &VerifyJob,
+    differences: &Differences,
+) -> Result<u64, VerifyError> {
+    let (objects, progress) = (differences.objects_to_recheck(), VerifyProgress::default());
+    let mut attempts = 1;
+    loop {
+        match with_verifier(shared, job, &progress, |verify| {
+            verify.run_for_objects(&objects)
+        }) {
+            Err(VerifyError::Peer(_)) if attempts < VERIFY_RECHECKS => attempts += 1,
+            result => return result.map(|recheck| recheck.count),
+        }
+        wait_until_in_sync(shared, job)?;
+    }
+}
+
+/// Runs `operation` with exclusive use of the session's bulk connection.
+fn with_verifier<T>(
+    shared: &Arc<PrimaryShared>,
+    job: &VerifyJob,
+    progress: &VerifyProgress,
+    operation: impl FnOnce(Verifier<'_>) -> Result<T, VerifyError>,
+) -> Result<T, VerifyError> {
+    let mut bulk = take_resync_connection(shared)?;
+    let directory = &shared.directories[job.directory];
+    bulk.select_directory(directory.stream.index());
+    let options = VerifyOptions {
+        direct: job.request.direct,
+        max_rate: job.request.max_rate,
+    };
+    let result = operation(Verifier::new(
+        &directory.replicated_dir,
+        &*directory.stream,
+        &mut bulk,
+        options,
+        progress,
+        &job.stop,
+    ));
+    // A failed connection cannot be reused.
+    if !matches!(result, Err(VerifyError::Peer(_))) {
+        return_resync_connection(shared, bulk);
+    }
+    result
+}
+
+/// Takes the bulk connection for exclusive use. Waits briefly, because a session whose resync has
+/// just completed may not have made it available yet.
+fn take_resync_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, VerifyError> {
+    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+    while shared.in_sync_session_epoch().is_some() {
+        if Instant::now() > deadline {
+            return Err(VerifyError::Peer(
+                "the connection for resync and verify is closed; run `understudy resync NAME` to \
+                 open a new one"
+                    .into(),
+            ));
+        }
+        let bulk = shared.bulk.lock().take();
+        if let Some(bulk) = bulk.filter(|bulk| bulk.epoch() == shared.in_sync_session_epoch()) {
+            return Ok(bulk);
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Err(VerifyError::Peer("the nodes are no longer in sync".into()))
+}
+
+/// Returns the bulk connection for reuse, unless its session has ended.
+fn return_resync_connection(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
+    let mut slot = shared.bulk.lock();
+    if slot.is_none() && shared.in_sync_session_epoch() == bulk.epoch() {
+        *slot = Some(bulk);
+    }
+}
+
+/// Restarts the session and waits until its resync has overwritten the differing objects.
+/// `findings` must not be empty.
+fn overwrite_secondary_by_resync(
+    shared: &PrimaryShared,
+    findings: &[Finding<'_>],
+) -> Result<(), VerifyError> {
+    // The verify jobs of all directories share one request and stop together, so any one will do.
+    let (first_job, _) = findings[0];
+    if first_job.stop.load(SeqCst) {
+        return Err(VerifyError::Stopped);
+    }
+    let directories = || {
+        findings
+            .iter()
+            .map(|(job, _)| &shared.directories[job.directory])
+    };
+    let previous = shared.in_sync_session_epoch();
+    for ((job, differences), directory) in findings.iter().zip(directories()) {
+        job.state.lock().phase = Phase::Repairing;
+        if job.request.full {
+            directory.full_resync_requested.store(true, SeqCst);
+        } else {
+            *directory.repair_regions.lock() = differences.repair_regions();
+        }
+    }
+    let (reason, code) = if first_job.request.full {
+        ("a full comparison was requested", "asked")
+    } else {
+        (
+            "verify is repairing the secondary from this node",
+            REPAIR_REASON_CODE,
+        )
+    };
+    shared.primary.disconnect_peer(reason, code);
+    // Check first that a resync has consumed the repair requests, and only then that a new session
+    // is in sync. In this order, that session must have carried out the repair.
+    let is_planned = |directory: &PrimaryDirectory| {
+        directory.repair_regions.lock().is_empty() && !directory.full_resync_requested.load(SeqCst)
+    };
+    let is_repaired = || {
+        directories().all(is_planned)
+            && shared
+                .in_sync_session_epoch()
+                .is_some_and(|now| Some(now) != previous)
+    };
+    let result = wait_until(shared, first_job, is_repaired);
+    // Withdraw the repair requests, so that a later session does not carry out a repair that was
+    // reported as stopped or failed.
+    for directory in directories() {
+        directory.repair_regions.lock().clear();
+        directory.full_resync_requested.store(false, SeqCst);
+    }
+    result
+}
+
+fn wait_until_in_sync(shared: &PrimaryShared, job: &VerifyJob) -> Result<(), VerifyError> {
+    let is_in_sync = || shared.in_sync_session_epoch().is_some();
+    wait_until(shared, job, is_in_sync)
+}
+
+/// Polls `condition`, which depends on a resync, until it holds or the job is stopped. Fails after
+/// [`VERIFY_REPAIR_TIMEOUT`].
+fn wait_until(
+    shared: &PrimaryShared,
+    job: &VerifyJob,
+    condition: impl Fn() -> bool,
+) -> Result<(), VerifyError> {
+    let deadline = Instant::now() + VERIFY_REPAIR_TIMEOUT;
+    while !condition() {
+        if job.stop.load(SeqCst) || shared.stopping.load(SeqCst) {
+            return Err(VerifyError::Stopped);
+        }
+        if Instant::now() > deadline {
+            return Err(VerifyError::Peer(
+                "timed out waiting for the nodes to get in sync".into(),
+            ));
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}

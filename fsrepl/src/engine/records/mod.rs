@@ -1,0 +1,5 @@
+//! Small durable files that describe a replica, in addition to its identity.
+
+pub(super) mod consistency;
+pub(super) mod exclusions;
+pub mod registry;

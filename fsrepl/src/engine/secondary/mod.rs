@@ -1,0 +1,357 @@
+//! The lifecycle of a secondary: startup, replicating from a primary, and shutdown.
+
+mod listen;
+mod session;
+
+use super::control;
+use super::control::api::{
+    AddressedRequest, ConflictCopies, DONE, EngineView, MergeResponses, PendingCopy,
+    RecordResponse, Request, RestoreResponse, SCHEMA, Status, VerifyRequest, WaiveResponse,
+    encode_response,
+};
+use super::control::conflict_commands::{self, try_each_directory};
+use super::control::responses;
+use super::mount::guard::{MountGuard, ReadOnlyCover};
+use super::mount::{load_replica_metadata, open_backing_dirs};
+use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
+use super::out_of_band::ctime_scan;
+use super::records::registry::Registry;
+use super::stop::{StopReason, StopSignal};
+use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
+use listen::start_listener;
+use serde_json::Value;
+use session::{Secondary, SecondaryDirectory};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub(super) fn build_receive_failure(dir: &Path, err: impl std::fmt::Display) -> Failure {
+    Failure::new(
+        FailureKind::Failed,
+        format!("cannot receive into {}", dir.display()),
+        err.to_string(),
+        "see the log for earlier errors",
+    )
+}
+
+/// Runs a secondary until it is asked to stop.
+pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
+    let trees = open_backing_dirs(&options.directories, &report)?;
+    let stop = StopSignal::install_handlers()
+        .map_err(|err| build_receive_failure(trees[0].path(), err))?;
+    let registry = Registry::new(&options.dirs.state);
+    let (store, identity) = load_replica_metadata(&options.directories, &trees, &registry)?;
+    let (mut directories, mut guards) = (Vec::new(), Vec::new());
+    for (index, tree) in trees.iter().enumerate() {
+        let directory =
+            SecondaryDirectory::open(&options.directories, index, tree, identity.as_ref())
+                .map_err(|err| build_receive_failure(tree.path(), err))?;
+        directories.push(Arc::new(directory));
+        let relocation_path = options.dirs.relocation_path(&options.name, index);
+        guards.push(Arc::new(MountGuard::install(tree.path(), relocation_path)?));
+    }
+    let secondary = Secondary::new(
+        options.clone(),
+        directories,
+        store,
+        identity,
+        registry,
+        report.clone(),
+    );
+    for (directory, guard) in secondary.directories.iter().zip(&guards) {
+        (secondary.start_out_of_band_scan(directory))
+            .and_then(|()| start_mount_guard(guard, directory, &secondary, &stop))
+            .map_err(|err| build_receive_failure(&directory.path, err))?;
+    }
+    let control_secondary = secondary.clone();
+    let control = control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
+        handle_request(&control_secondary, request)
+    });
+    let outcome = control.and_then(|control| {
+        let outcome = serve_until_stopped(&options, &secondary, &stop, &report);
+        drop(control);
+        outcome
+    });
+    let release = |(directory, guard): (&Arc<SecondaryDirectory>, &Arc<MountGuard>)| {
+        if outcome.is_ok() {
+            ctime_scan::record_clean_stop(&directory.meta_dir)
+                .map_err(|err| build_receive_failure(&directory.path, err))?;
+        }
+        guard.stop_guarding();
+        for holder in ReadOnlyCover::remove_all(&directory.path)? {
+            report(EngineEvent::Notice(format!(
+                "{holder} still has {} open through the read-only mount",
+                directory.options.path.display()
+            )));
+        }
+        Ok(())
+    };
+    // Release every directory even if one fails.
+    let released: Vec<EngineResult> = secondary
+        .directories
+        .iter()
+        .zip(&guards)
+        .map(release)
+        .collect();
+    released.into_iter().collect::<EngineResult>().and(outcome)
+}
+
+/// Starts the thread that restores the read-only mounts over the replica's directory whenever they
+/// are removed.
+fn start_mount_guard(
+    guard: &Arc<MountGuard>,
+    directory: &Arc<SecondaryDirectory>,
+    secondary: &Arc<Secondary>,
+    stop: &StopSignal,
+) -> std::io::Result<()> {
+    let (notify_secondary, scan_secondary, wake, dir) = (
+        secondary.clone(),
+        secondary.clone(),
+        stop.sender(),
+        directory.path.clone(),
+    );
+    let scanned = directory.clone();
+    // Scan for out-of-band modifications whenever the directory was left writable. No conflict copy
+    // is made, because the scan cannot distinguish them from changes that were recently replicated
+    // from the primary.
+    let scan_requests = ctime_scan::spawn_scanner(directory.meta_dir.try_clone()?, move |span| {
+        scan_secondary.mark_out_of_band_changes_dirty(&scanned, span)
+    })?;
+    guard.spawn_watcher(move |found| match found {
+        Ok(found) => {
+            notify_secondary
+                .status
+                .add_notice(found.describe(&dir, false), "mount_put_back");
+            if found.was_exposed {
+                // If a scan is already queued, it starts later than this event and covers it.
+                let _ = scan_requests.try_send(Instant::now());
+            }
+        }
+        Err(failure) => drop(wake.send(StopReason::Fatal(failure))),
+    })
+}
+
+fn serve_until_stopped(
+    options: &ReceiveOptions,
+    secondary: &Arc<Secondary>,
+    stop: &StopSignal,
+    report: &Reporter,
+) -> EngineResult {
+    let listening = start_listener(secondary.clone()).map_err(|err| {
+        let operation = match &options.listen {
+            Listen::Address(address) => format!("cannot listen on {address}"),
+            Listen::FromDaemon(_) => "cannot accept connections from the daemon".to_owned(),
+        };
+        Failure::new(
+            FailureKind::Failed,
+            operation,
+            err.to_string(),
+            "specify an address of this node and a free port with --listen",
+        )
+    })?;
+    report(EngineEvent::Ready);
+    secondary.status.report_current_state();
+    let wake = loop {
+        if let Some(wake) = stop.wait(Duration::from_secs(3600)) {
+            break wake;
+        }
+    };
+    secondary.stop();
+    listening.stop();
+    secondary.prepare_for_exit();
+    match wake {
+        StopReason::Terminate => Ok(()),
+        StopReason::Fatal(failure) => Err(failure),
+    }
+}
+
+fn handle_request(
+    secondary: &Arc<Secondary>,
+    addressed: AddressedRequest,
+) -> Result<Value, Failure> {
+    let options = &secondary.options;
+    let selected = select_directories(
+        &options.name,
+        &options.directories,
+        addressed.directory.as_deref(),
+    )?;
+    let directories = || selected.iter().map(|&index| &secondary.directories[index]);
+    let primary_only = |operation: &str, advice: &str| {
+        Err(Failure::new(
+            FailureKind::Refused,
+            operation,
+            "this node is the secondary",
+            advice,
+        ))
+    };
+    match addressed.request {
+        Request::Status {} => encode_response(build_status(secondary, &selected)),
+        Request::Watch { seen, wait_ms } => encode_response(wait_for_status_change(
+            secondary,
+            seen,
+            responses::clamp_watch_timeout(wait_ms),
+        )),
+        Request::Quiesce {} => {
+            let failed = |reason: String| {
+                Failure::new(
+                    FailureKind::Failed,
+                    "cannot close the replication connection to the primary",
+                    reason,
+                    "stop the module on this node",
+                )
+            };
+            secondary.quiesce_replication().map_err(failed)?;
+            encode_response(DONE)
+        }
+        Request::Record { change } => {
+            let identity = Some(
+                secondary
+                    .apply_identity_change(&change)
+                    .map_err(|reason| responses::build_metadata_update_error(&reason))?,
+            );
+            encode_response(RecordResponse {
+                schema: SCHEMA,
+                identity,
+            })
+        }
+        Request::ListConflictCopies {} => {
+            encode_response(list_conflict_copies(secondary, &selected))
+        }
+        Request::KeptExport { id, to } => {
+            encode_response(try_each_directory(directories(), |directory| {
+                conflict_commands::export_copy(
+                    &directory.meta_dir,
+                    (&id, &directory.options.path),
+                    &to,
+                )
+            })?)
+        }
+        Request::KeptRemove { id } => {
+            let removed = try_each_directory(directories(), |directory| {
+                conflict_commands::remove_copy(&directory.meta_dir, &id)
+            });
+            secondary.status.notify_watchers();
+            removed.and(encode_response(DONE))
+        }
+        Request::KeptRestore { dry_run } => encode_response(RestoreResponse {
+            schema: SCHEMA,
+            dry_run,
+            put_back: secondary.restore_snapshot(dry_run)?,
+        }),
+        Request::KeptWaive { dry_run } => encode_response(WaiveResponse {
+            schema: SCHEMA,
+            // Skipping the conflict copy affects all directories, so list them all.
+            at_risk: (options.directories.iter())
+                .filter(|_| dry_run && has_pending_conflict_copy(secondary))
+                .filter_map(|directory| conflict_commands::measure_data_at_risk(&directory.path))
+                .collect(),
+            waived: secondary.waive_conflict_copy(dry_run).map_err(|err| {
+                let hint = "check the file system of the directory";
+                Failure::new(
+                    FailureKind::Failed,
+                    "cannot let the resync proceed without a conflict copy",
+                    err,
+                    hint,
+                )
+            })?,
+        }),
+        Request::Sync {} => primary_only(
+            "cannot flush the writes to disk",
+            "run the command on the primary, which flushes both nodes",
+        ),
+        Request::Verify(VerifyRequest { full: false, .. })
+        | Request::VerifyPoll {}
+        | Request::VerifyStop {} => primary_only(
+            "cannot verify",
+            "run the command on the primary, which performs the comparison",
+        ),
+        Request::Estimate {} | Request::Resync { .. } | Request::Verify(_) => primary_only(
+            "cannot resync",
+            "run the command on the primary, which sends the data",
+        ),
+        Request::Fence {} | Request::ConnectNow {} => primary_only(
+            "this operation applies only to a primary",
+            "run the command on the primary",
+        ),
+    }
+}
+
+/// Returns true if a conflict copy must still be made before the next resync, that is, if an
+/// operator could waive one.
+fn has_pending_conflict_copy(secondary: &Secondary) -> bool {
+    let dry_run = true;
+    secondary.waive_conflict_copy(dry_run) == Ok(true)
+}
+
+fn list_conflict_copies(secondary: &Secondary, selected: &[usize]) -> ConflictCopies {
+    let list = |&index: &usize| {
+        let directory = &secondary.directories[index];
+        let copies = ConflictCopies {
+            schema: SCHEMA,
+            kept: conflict_commands::list_copies(&directory.meta_dir, &directory.options.path),
+            consistent: secondary.snapshot_status(directory),
+            crash_consistent: secondary.is_crash_consistent(directory),
+            last_sync: secondary.identity().and_then(|identity| identity.last_sync),
+            pending: Vec::from_iter(has_pending_conflict_copy(secondary).then(|| PendingCopy {
+                path: directory.options.path.clone(),
+                error: secondary.resync_blocked_reason(),
+            })),
+        };
+        (directory.options.name.clone(), copies)
+    };
+    ConflictCopies::merge_if_several(selected.iter().map(list).collect())
+}
+
+/// Returns the status of the `selected` directories.
+fn build_status(secondary: &Arc<Secondary>, selected: &[usize]) -> Status {
+    let (line, since) = secondary.status.get();
+    let (applied, objects) = secondary.applied_seq_and_object_count(selected);
+    let (directories, copies) = (
+        &secondary.options.directories,
+        list_conflict_copies(secondary, selected),
+    );
+    Status {
+        name: secondary.options.name.clone(),
+        role: "secondary".into(),
+        directory: directories[selected[0]].path.clone(),
+        peer: secondary.peer_address(),
+        transport: secondary.transport_status(),
+        generation: secondary.generation(),
+        consistent: copies.consistent,
+        crash_consistent: copies.crash_consistent,
+        kept: copies.kept,
+        by_directory: responses::list_status_by_directory(directories, selected, |index| {
+            build_status(secondary, &[index])
+        }),
+        counters: [
+            ("applied".to_owned(), applied),
+            ("objects".to_owned(), objects as u64),
+        ]
+        .into(),
+        ..responses::build_common_status(line, since)
+    }
+}
+
+fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Duration) -> EngineView {
+    let version = secondary.status.wait_for_change(seen, timeout);
+    let (line, since) = secondary.status.get();
+    let session = secondary.has_session();
+    let copies = (secondary.directories.iter()).flat_map(|directory| {
+        conflict_commands::list_copies(&directory.meta_dir, &directory.options.path)
+    });
+    let mut view = EngineView {
+        role: "secondary".into(),
+        serving: true,
+        session,
+        transport: secondary.transport_status(),
+        in_sync: session && line.reason_code == "in_sync",
+        is_retired: secondary.is_quiesced(),
+        resync_blocked: secondary.resync_blocked_reason(),
+        notices: secondary.status.notices(),
+        kept: conflict_commands::summarize_newest_copies(copies.collect()),
+        identity: secondary.identity(),
+        ..responses::build_common_engine_view(version, line, since)
+    };
+    view.directories = responses::list_directory_states(&view, &secondary.options.directories);
+    view
+}

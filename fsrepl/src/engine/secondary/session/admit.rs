@@ -1,0 +1,513 @@
+//! Admits a primary: checks its handshake message, records the session durably before accepting it,
+//! and saves the local data that will be replaced as a conflict copy.
+
+use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
+use crate::activity_log::DirtySet;
+use crate::apply::Exclude;
+use crate::engine::admission::{Admission, Local, Preserve, Sender, decide_admission};
+use crate::engine::rollback;
+use crate::identity::boot_id;
+use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, Welcome};
+use crate::{conflict_copy, op};
+use fsrepl_net::wire::Channel;
+use fsrepl_types::identity::{Identity, MemberState};
+use fsrepl_types::report::{Cause, State, StateLine};
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// The decision to accept the primary's data for one directory.
+struct Accepted {
+    reason: String,
+    reason_code: &'static str,
+    compare: Compare,
+    preserve: Preserve,
+    /// True if the directory holds a copy of the sender's directory, however old or incomplete.
+    is_same_set: bool,
+}
+
+impl Secondary {
+    /// Decides whether to accept a connection, and returns the encoded response to its handshake
+    /// message.
+    pub(super) fn respond_to_handshake(
+        &self,
+        from: SocketAddr,
+        channel: Channel,
+        hello: &[u8],
+    ) -> Result<Vec<u8>, Refusal> {
+        let hello: Hello = op::decode(hello).map_err(|err| {
+            build_refusal(
+                "protocol",
+                format!("the primary's handshake message is invalid: {err}"),
+                "",
+            )
+        })?;
+        match (channel, hello) {
+            (
+                Channel::Ordered,
+                Hello::Ordered {
+                    session: session_id,
+                    sender,
+                    incarnation,
+                    lost_power,
+                    timeout_ms,
+                    directories,
+                },
+            ) => {
+                // Without this lock, the disk could record the number of a refused session while
+                // another session is running.
+                let _admission_guard = self.admission_lock.lock();
+                self.ensure_no_other_session(&sender)?;
+                self.check_same_directories(&sender, &directories)?;
+                let excludes = (directories.iter().map(|hello| Exclude::new(&hello.exclude)))
+                    .collect::<Result<Vec<_>, _>>()
+                    .map_err(|err| {
+                        build_refusal("protocol", err, "correct the exclude patterns")
+                    })?;
+                let welcome = self.admit_primary(&sender, lost_power)?;
+                let directories = (directories
+                    .into_iter()
+                    .zip(excludes)
+                    .zip(&welcome.directories))
+                .map(|((hello, exclude), welcome)| AdmittedDirectory {
+                    exclude,
+                    id_high_water: hello.id_high_water,
+                    dirty: DirtySet::from_wire(hello.dirty, hello.id_high_water),
+                    compare: welcome.compare,
+                })
+                .collect();
+                // Use the longer of the two timeouts, so that neither side times out sooner than it
+                // is configured to.
+                let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000))
+                    .max(self.options.peer_timeout);
+                let mut current = self.current.lock();
+                if self.restoring.load(SeqCst) {
+                    return Err(build_refusal(
+                        "busy",
+                        "the secondary is restoring its pre-resync snapshot",
+                        "try again",
+                    ));
+                }
+
+                *current = Some(AdmittedPrimary {
+                    session_id,
+                    sender: *sender,
+                    from,
+                    timeout,
+                    incarnation,
+                    directories,
+                    active_session: None,
+                    bulk: None,
+                });
+                drop(current);
+                Ok(op::encode(&welcome))
+            }
+            (
+                Channel::Bulk,
+                Hello::Bulk {
+                    session: session_id,
+                },
+            ) => {
+                let is_current = self
+                    .current
+                    .lock()
+                    .as_ref()
+                    .is_some_and(|current| current.session_id == session_id);
+                if !is_current {
+                    return Err(build_refusal(
+                        "session",
+                        "the replication connection was closed",
+                        "connect again",
+                    ));
+                }
+                Ok(op::encode(&Welcome::default()))
+            }
+            _ => Err(build_refusal(
+                "protocol",
+                "the primary sent the wrong handshake message for this connection",
+                "run the same version on both nodes",
+            )),
+        }
+    }
+
+    /// Ensures that no other session is active. Only one sender is admitted at a time; if the same
+    /// sender reconnects, its old connection is dead and is closed.
+    fn ensure_no_other_session(&self, sender: &Identity) -> Result<(), Refusal> {
+        if self.quiesced.load(SeqCst) {
+            return Err(build_refusal(
+                "sealed",
+                "the secondary is changing roles and no longer accepts data from this primary",
+                "let the secondary take over as the primary, or wait until it accepts data again",
+            ));
+        }
+        if self.restoring.load(SeqCst) {
+            return Err(build_refusal(
+                "busy",
+                "the secondary is restoring its pre-resync snapshot",
+                "try again",
+            ));
+        }
+        if self.stopping.load(SeqCst) {
+            return Err(build_refusal(
+                "stopping",
+                "the secondary is being stopped",
+                "start `understudy receive` again",
+            ));
+        }
+        let deadline = Instant::now() + Duration::from_secs(3);
+        loop {
+            let current = self.current.lock();
+            let Some(existing) = current.as_ref() else {
+                return Ok(());
+            };
+            if existing.sender.node != sender.node || Instant::now() > deadline {
+                let reason = format!("the secondary is already receiving from {}", existing.from);
+                return Err(build_refusal(
+                    "busy",
+                    reason,
+                    "a replica can have only one primary: stop the other one first",
+                ));
+            }
+            if let Some(session) = &existing.active_session {
+                session.close();
+            }
+            drop(current);
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// Refuses a primary whose directories differ from this node's, so that no directory can
+    /// receive the data of another. The name of a single directory does not matter.
+    fn check_same_directories(
+        &self,
+        sender: &Identity,
+        hellos: &[DirectoryHello],
+    ) -> Result<(), Refusal> {
+        let remote: Vec<&str> = sender
+            .directories
+            .iter()
+            .map(|member| member.name.as_str())
+            .collect();
+        let local: Vec<&str> = self
+            .options
+            .directories
+            .iter()
+            .map(|options| options.name.as_str())
+            .collect();
+        if hellos.len() == local.len() && (remote == local || remote.len() == 1 && local.len() == 1)
+        {
+            return Ok(());
+        }
+        Err(build_refusal(
+            "directories_differ",
+            format!(
+                "the primary replicates the directories {}, but the secondary is configured for {}",
+                remote.join(", "),
+                local.join(", ")
+            ),
+            "use the same module configuration on both nodes, and restart the module where it has \
+             changed",
+        ))
+    }
+
+    /// Applies the admission rules to one directory, as if it were a replica of its own.
+    fn admit_directory(
+        &self,
+        directory: &SecondaryDirectory,
+        sender: Sender<'_>,
+        identity: Option<&Identity>,
+        boot: &str,
+    ) -> Result<Accepted, Refusal> {
+        let sender_identity = sender
+            .identity
+            .for_directory(directory.index)
+            .ok_or_else(|| {
+                build_refusal(
+                    "protocol",
+                    "the primary has no data for one of its directories",
+                    "",
+                )
+            })?;
+        let local = Local {
+            has_data: directory.has_data(),
+            lost_power: identity.is_some_and(|identity| identity.has_lost_page_cache(boot)),
+
+            identity: identity.and_then(|identity| identity.for_directory(directory.index)),
+        };
+        let sender = Sender {
+            identity: &sender_identity,
+            ..sender
+        };
+        match decide_admission(&sender, &local, self.options.discard_local) {
+            Admission::Accept {
+                reason,
+                reason_code,
+                compare,
+                preserve,
+            } => Ok(Accepted {
+                reason,
+                reason_code,
+                compare,
+                preserve,
+                is_same_set: local
+                    .identity
+                    .is_some_and(|own| own.set == sender_identity.set),
+            }),
+            Admission::Refuse {
+                reason,
+                reason_code,
+                hint,
+            } => {
+                let reason = match self.directories.len() {
+                    1 => reason,
+                    _ => format!("{reason} (directory {})", directory.options.name),
+                };
+                Err(build_refusal(reason_code, reason, &hint))
+            }
+        }
+    }
+
+    /// Accepts the sender if the admission rules allow it for every directory, and durably records
+    /// that a resync is beginning.
+    fn admit_primary(&self, sender: &Identity, lost_power: bool) -> Result<Welcome, Refusal> {
+        let mut identity = self.identity.lock();
+        let boot = boot_id().unwrap_or_default();
+        let admit = |directory: &Arc<SecondaryDirectory>| {
+            self.admit_directory(
+                directory,
+                Sender {
+                    identity: sender,
+                    lost_power,
+                },
+                identity.as_ref(),
+                &boot,
+            )
+        };
+        let accepted = self
+            .directories
+            .iter()
+            .map(admit)
+            .collect::<Result<Vec<_>, _>>()?;
+        let next_ids: Vec<_> = self
+            .directories
+            .iter()
+            .map(|directory| directory.next_object_id())
+            .collect();
+        let record_failed = |err: String| {
+            build_refusal(
+                "disk",
+                format!("the secondary failed to record the new primary: {err}"),
+                "see the secondary's log",
+            )
+        };
+        for (directory, accepted) in self.directories.iter().zip(&accepted) {
+            if accepted.preserve == Preserve::Everything {
+                let generation = identity.as_ref().map_or(Uuid::nil(), |local| local.current);
+                let reason = "this data existed before the initial sync from the other node";
+                // Record the intent to move the local files into a conflict copy before writing the
+                // replica's metadata, because afterwards they count as a copy of the peer's data.
+                conflict_copy::record_pending_move_to_conflict_copy(
+                    &directory.meta_dir,
+                    generation,
+                    reason,
+                )
+                .map_err(|err| record_failed(err.to_string()))?;
+            }
+        }
+        let local = identity.as_ref().filter(|local| local.set == sender.set);
+        let meta_dirs: Vec<_> = self
+            .directories
+            .iter()
+            .map(|directory| &directory.meta_dir)
+            .collect();
+        rollback::prepare_snapshots(
+            &meta_dirs,
+            local,
+            sender.current,
+            self.options.snapshot_budget,
+        )
+        .map_err(|err| record_failed(err.to_string()))?;
+        let mut next = local
+            .cloned()
+            .unwrap_or_else(|| self.identity_store.join(sender, &self.options.name, &boot));
+        next.session = identity
+            .as_ref()
+            .map_or(0, |local| local.session)
+            .max(sender.session)
+            + 1;
+        record_admission(&mut next, sender, &accepted, boot);
+        self.identity_store
+            .store(&next)
+            .map_err(|failure| record_failed(failure.to_string()))?;
+        let (session, node) = (next.session, next.node);
+        *identity = Some(next);
+        for directory in &self.directories {
+            (self
+                .registry
+                .register(&self.options.name, &directory.path, sender.set))
+            .map_err(|failure| record_failed(failure.to_string()))?;
+        }
+        // Report the directory with the most expensive comparison, because it determines how long
+        // the resync takes.
+        let widest = accepted
+            .iter()
+            .rev()
+            .max_by_key(|accepted| accepted.compare)
+            .expect("a replica should have at least one directory");
+        tracing::debug!(
+            reason = widest.reason,
+            code = widest.reason_code,
+            compare = ?widest.compare,
+            "accepted a connection from the primary"
+        );
+        Ok(Welcome {
+            reason: widest.reason.clone(),
+            code: widest.reason_code.into(),
+            session,
+            node,
+            directories: (accepted.iter().zip(next_ids))
+                .map(|(accepted, next)| DirectoryWelcome {
+                    compare: accepted.compare,
+                    next,
+                })
+                .collect(),
+        })
+    }
+
+    /// Logs a rejected connection. Repetitions with the same address and reason are omitted, and
+    /// rejections from many addresses are rate-limited.
+    pub(super) fn log_rejection(&self, from: SocketAddr, reason: &str) {
+        let rejection = Some((from.ip(), reason.to_owned()));
+        let mut last = self.last_rejection.lock();
+        if *last != rejection
+            && let Some(suppressed) = self.rejection_log.try_acquire_permit()
+        {
+            *last = rejection;
+            tracing::warn!(from = %from.ip(), reason, suppressed, "rejected a connection");
+        }
+    }
+
+    /// Logs a refusal and shows it in the status, unless another primary is connected.
+    pub(super) fn report_refusal(&self, from: SocketAddr, refusal: &Refusal) {
+        self.log_rejection(from, &refusal.reason);
+        let current = self.current.lock();
+        if current.is_none() && !matches!(refusal.code.as_str(), "busy" | "stopping" | "session") {
+            let reason = format!(
+                "refused the primary at {}: {}; {}",
+                from.ip(),
+                refusal.reason,
+                refusal.hint
+            );
+            let (data, reason_code, cause) = (
+                self.data_state(),
+                refusal.code.clone(),
+                Some(Cause::PrimaryRefused),
+            );
+            self.status.set_state_line(StateLine {
+                state: State::Wait,
+                data,
+                reason,
+                reason_code,
+                cause,
+            });
+        }
+    }
+}
+
+/// Updates the replica's metadata for the resync that `accepted` describes. `identity` must already
+/// have the new session number.
+fn record_admission(
+    identity: &mut Identity,
+    sender: &Identity,
+    accepted: &[Accepted],
+    boot: String,
+) {
+    for (index, accepted) in accepted.iter().enumerate() {
+        // Record the need for a conflict copy in the same write as the new session number, which
+        // overwrites the evidence of the conflict.
+        if let Preserve::Conflict(scope) = accepted.preserve {
+            identity.require_conflict_copy(scope);
+        }
+        let member = &mut identity.directories[index];
+        if !accepted.is_same_set {
+            (member.set, member.state) = (sender.directories[index].set, MemberState::Receiving);
+        }
+        // Record the need for a full comparison only for a `Current` directory, because any other
+        // `MemberState` already implies one.
+        if member.state == MemberState::Current && accepted.compare != Compare::Changed {
+            identity.require_full_resync();
+        }
+    }
+    identity.begin_receiving(boot);
+    identity.peer = sender.node;
+}
+
+fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
+    Refusal {
+        reason: reason.into(),
+        code: code.into(),
+        hint: hint.into(),
+    }
+}
+
+// Local data that the resync will overwrite is saved as a conflict copy before any operation from
+// the primary is applied.
+
+impl Secondary {
+    /// Moves the content that a directory had before its first copy into a conflict copy, if the
+    /// admission has recorded that intent.
+    pub(super) fn move_preexisting_data_to_conflict_copy(
+        self: &Arc<Secondary>,
+        directory: &Arc<SecondaryDirectory>,
+        exclude: &Exclude,
+    ) -> Result<(), String> {
+        conflict_copy::move_into_conflict_copy(
+            directory.root.as_fd(),
+            &directory.meta_dir,
+            exclude,
+        )
+        .map_err(|err| {
+            format!(
+                "failed to move the directory's content into a conflict copy ({err}); no data \
+                 was lost: correct the error, or empty the directory manually"
+            )
+        })?;
+        self.spawn_conflict_copy_file_counter(directory.clone());
+        Ok(())
+    }
+
+    /// Counts, in the background, the files that were moved into conflict copies, while the resync
+    /// runs.
+    fn spawn_conflict_copy_file_counter(self: &Arc<Secondary>, directory: Arc<SecondaryDirectory>) {
+        if !conflict_copy::list_copies(&directory.meta_dir)
+            .is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some()))
+        {
+            return;
+        }
+        let secondary = self.clone();
+        let count = move || {
+            match conflict_copy::count_moved_files_and_update_manifests(&directory.meta_dir) {
+                Ok(()) => {
+                    tracing::warn!(
+                        "the directory's previous content was saved as a conflict copy; see \
+                         `understudy kept`"
+                    )
+                }
+                Err(err) => tracing::warn!(%err, "failed to count the files in the conflict copy"),
+            }
+            secondary.status.notify_watchers();
+        };
+        if let Err(err) = std::thread::Builder::new()
+            .name("conflict-count".into())
+            .spawn(count)
+        {
+            tracing::warn!(
+                %err,
+                "failed to start the thread that counts the files in the conflict copy"
+            );
+        }
+    }
+}

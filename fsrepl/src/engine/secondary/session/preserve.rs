@@ -1,0 +1,229 @@
+//! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
+
+use super::directory::CopyAttempt;
+use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
+use crate::activity_log::DirtySet;
+use crate::conflict_copy::{self, Budget, Provenance};
+use crate::identity::boot_id;
+use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
+use crate::objects::Objects;
+use crate::replica::Compare;
+use crate::replica::secondary::Session;
+use fsrepl_types::identity::{ConflictCopy, ConflictScope};
+use std::io;
+use std::time::Instant;
+
+impl Secondary {
+    /// Makes the outstanding conflict copies, if any, and then records that the resync begins.
+    ///
+    /// # Errors
+    /// Returns a message for the operator. The data is unchanged, the need for a conflict copy
+    /// stays recorded on disk, and no operation of the session may be applied.
+    pub(super) fn create_pending_conflict_copies(
+        &self,
+        session: &Session,
+        admitted: &[AdmittedDirectory],
+    ) -> Result<(), String> {
+        let identity = self
+            .identity()
+            .ok_or("the directory is not a replica yet")?;
+        let fulfilled = identity.conflict_copy;
+        match fulfilled {
+            ConflictCopy::Required {
+                scope,
+                session: number,
+            } => {
+                for (directory, admitted) in self.directories.iter().zip(admitted) {
+                    let provenance = Provenance {
+                        generation: identity.current,
+                        session: Some(number),
+                        reason: "this node had data that the primary lacks",
+                    };
+                    let objects = &session.directories()[directory.index].objects;
+                    self.attempt_conflict_copy(directory, || {
+                        directory.write_conflict_copy(objects, admitted, scope, provenance)?;
+                        Ok(crate::faults::inject_at_disk_step("conflict-copy-made")?)
+                    })?;
+                }
+            }
+            _ if identity.state.last_activity().is_none() => return Ok(()),
+            // An operator waived the conflict copy after this session had been admitted.
+            ConflictCopy::NotRequired | ConflictCopy::Waived => {}
+        }
+        let boot = boot_id().unwrap_or_default();
+        let mut may_apply = false;
+        self.update_identity(|identity| {
+            if identity.conflict_copy == fulfilled {
+                identity.conflict_copy = ConflictCopy::NotRequired;
+            }
+            identity.begin_receiving(boot);
+            may_apply = !identity.needs_conflict_copy();
+        })?;
+        may_apply.then_some(()).ok_or_else(|| {
+            "more data must be saved as a conflict copy before the resync; this is retried \
+             automatically"
+                .into()
+        })
+    }
+
+    /// Runs `copy`, unless an operator has waived it, or it failed recently and no space has been
+    /// freed since. Every conflict copy that blocks a resync goes through here.
+    pub(super) fn attempt_conflict_copy(
+        &self,
+        directory: &SecondaryDirectory,
+        copy: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), String> {
+        let free_bytes = || {
+            rustix::fs::fstatvfs(&directory.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize)
+        };
+        match &*directory.copy_attempt.lock() {
+            CopyAttempt::Waived => return Ok(()),
+            CopyAttempt::Failed {
+                retry_at,
+                free_bytes: previous_free_bytes,
+                message,
+            } if Instant::now() < *retry_at
+                && free_bytes() < previous_free_bytes + CONFLICT_COPY_RETRY_SPACE =>
+            {
+                return Err(message.clone());
+            }
+            CopyAttempt::NotFailed | CopyAttempt::Failed { .. } => {}
+        }
+        let started = Instant::now();
+        let result = copy().map_err(|err| self.describe_failed_copy(directory, &err));
+        let mut attempt = directory.copy_attempt.lock();
+        if !matches!(*attempt, CopyAttempt::Waived) {
+            *attempt = match &result {
+                Ok(()) => CopyAttempt::NotFailed,
+                Err(message) => CopyAttempt::Failed {
+                    retry_at: Instant::now() + started.elapsed() * CONFLICT_COPY_BACKOFF,
+                    free_bytes: free_bytes(),
+                    message: message.clone(),
+                },
+            };
+        }
+        drop(attempt);
+        self.status.notify_watchers();
+        result
+    }
+
+    /// Returns the reason why no resync can begin, or `None` if it is not blocked.
+    pub fn resync_blocked_reason(&self) -> Option<String> {
+        for directory in &self.directories {
+            match &*directory.copy_attempt.lock() {
+                CopyAttempt::Failed { message, .. } => return Some(message.clone()),
+                CopyAttempt::Waived => return None,
+                CopyAttempt::NotFailed => {}
+            }
+        }
+        self.declined.lock().clone()
+    }
+
+    fn describe_failed_copy(&self, directory: &SecondaryDirectory, err: &io::Error) -> String {
+        let module = &self.options.name;
+        let (cause, hint) = match err.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
+                "not enough free space (a copy may use at most half of it)".to_owned(),
+                "free some space",
+            ),
+            _ => (err.to_string(), "repair the file system"),
+        };
+        format!(
+            "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only \
+             the secondary has with `understudy kept {module} waive`",
+            directory.path.display()
+        )
+    }
+
+    /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if
+    /// none is outstanding.
+    pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, String> {
+        let is_outstanding = self
+            .identity()
+            .is_some_and(|current| current.needs_conflict_copy())
+            || (self.directories.iter()).any(|directory| {
+                matches!(*directory.copy_attempt.lock(), CopyAttempt::Failed { .. })
+            });
+        if is_outstanding && !dry_run {
+            self.update_identity(|identity| {
+                if identity.needs_conflict_copy() {
+                    identity.conflict_copy = ConflictCopy::Waived;
+                }
+            })?;
+            for directory in &self.directories {
+                *directory.copy_attempt.lock() = CopyAttempt::Waived;
+            }
+            self.status.notify_watchers();
+            tracing::warn!(
+                "an operator chose to skip the conflict copy; the next resync discards the data \
+                 that only this node has"
+            );
+        }
+        Ok(is_outstanding)
+    }
+}
+
+impl SecondaryDirectory {
+    fn write_conflict_copy(
+        &self,
+        objects: &Objects,
+        admitted: &AdmittedDirectory,
+        scope: ConflictScope,
+        provenance: Provenance<'_>,
+    ) -> io::Result<()> {
+        // If the resync cannot rely on the activity logs to find the differences, neither can the
+        // conflict copy, so it must cover everything.
+        let scope = match admitted.compare {
+            Compare::Changed => scope,
+            Compare::Attributes | Compare::Content => ConflictScope::Everything,
+        };
+        // The engine may have exited between finishing the copy and recording that.
+        let is_done = |tree: &conflict_copy::Manifest| {
+            (tree.generation, tree.session) == (provenance.generation, provenance.session)
+                && (scope != ConflictScope::Everything || tree.whole)
+        };
+        if conflict_copy::list_copies(&self.meta_dir)?
+            .iter()
+            .any(is_done)
+        {
+            // The conflict copy exists already. Flush again, because its last flush may have
+            // failed.
+            return Ok(crate::sys::syncfs(&self.meta_dir)?);
+        }
+        let mut dirty = match scope {
+            ConflictScope::Changes => self.activity_log.dirty_regions(),
+            ConflictScope::ChangesOfBoth => {
+                self.activity_log.dirty_regions().union(&admitted.dirty)
+            }
+            ConflictScope::Everything => DirtySet::everything(),
+        };
+        if !conflict_copy::has_dirty_objects(objects, &dirty) {
+            return Ok(());
+        }
+        // If this replica has diverged, copy the complete tree if it fits, because an application
+        // can start on that but not on single files. That is too costly after an ordinary crash,
+        // where only unflushed writes differ.
+        let budget = Budget::from_free_space(&self.root)?;
+        if scope == ConflictScope::Changes
+            && conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget)?
+        {
+            dirty = DirtySet::everything();
+        }
+        let copy = conflict_copy::save_changes_as_conflict_copy(
+            objects,
+            &self.meta_dir,
+            (&dirty, &admitted.exclude),
+            provenance,
+            budget,
+        )?;
+        if let Some(tree) = copy {
+            tracing::warn!(
+                id = tree.id,
+                files = tree.files,
+                bytes = tree.bytes,
+                "made a conflict copy of data that the primary lacks; see `understudy kept`"
+            );
+        }
+        Ok(())
+    }
+}
