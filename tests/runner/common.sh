@@ -4,10 +4,12 @@
 # tests/run passes its options in the environment:
 #   RUNNER_LOGS     directory for logs and results
 #   RUNNER_FILTERS  name filters, one per line; empty selects every test
-#   RUNNER_JOBS     number of tests that run at a time
 
 # One line per test, with the fields of `record` separated by tabs.
 RESULTS=$RUNNER_LOGS/results.tsv
+# One line per test to run: position in the run, name, working directory and test program.
+# shellcheck disable=SC2034 # Used by the scripts that include this file.
+QUEUE=$RUNNER_LOGS/queue.tsv
 
 # Appends one result. It is a single short write, so concurrent results do not interleave.
 # Arguments: passed|failed|skipped, test name, duration in seconds, [reason], [log file]
@@ -32,12 +34,16 @@ format_duration() {
     printf '%dm%02ds' "$(($1 / 60))" "$(($1 % 60))"
 }
 
-# Prints the duration and the totals of one test program.
-# Arguments: program name, seconds
-report_program() {
-    local totals
-    totals=$(awk -F '\t' -v name="$1" '$2 == name || index($2, name "::") == 1' "$RESULTS" |
-        count_results)
-    printf '%-20s %7s  (%s)\n' "$1" "$(format_duration "$2")" "$totals" |
-        tee -a "$RUNNER_LOGS/programs.txt"
+# Prints the totals of each test program, with the sum of the durations of its tests.
+report_programs() {
+    awk -F '\t' '{
+        split($2, name, "::")
+        seconds[name[1]] += $3
+        count[name[1], $1]++
+    } END {
+        for (program in seconds)
+            printf "%-32s %3dm%02ds  (%d passed, %d failed, %d skipped)\n", program,
+                seconds[program] / 60, seconds[program] % 60,
+                count[program, "passed"], count[program, "failed"], count[program, "skipped"]
+    }' "$RESULTS" | LC_ALL=C sort | tee "$RUNNER_LOGS/programs.txt"
 }
