@@ -12,7 +12,8 @@
 //! - `mirror`: one thread for each mirror module
 //! - `standalone`: one thread for each service and farm
 //! - `parts`: a module's application and checks
-//! - `node`: the state that all parts share
+//! - `node`: the shared state, divided into configuration, peers, quorum and modules
+//! - `warnings`: warnings about free space and outdated programs
 //! - `quorum_poller`: monitoring of the quorum during normal operation
 //! - `replaced`: handling of a server that has been replaced by another of the same name
 
@@ -29,6 +30,7 @@ mod replaced;
 mod rpc;
 mod standalone;
 pub mod status_store;
+mod warnings;
 
 pub use mailbox::{ModuleSnapshot, PeerStatus};
 pub use node::{ModuleHandle, Node};
@@ -36,6 +38,7 @@ pub use node::{ModuleHandle, Node};
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
 use crate::health::notify::Notifier;
+use crate::login::ConsoleAccess;
 use crate::module::output::OutputLine;
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
@@ -44,6 +47,7 @@ use cluster_core::NodeId;
 use crossbeam::channel::bounded;
 use fsrepl::engine::control::ControlServer;
 use fsrepl_types::report::{Failure, FailureKind};
+use node::{LocalConfig, Modules, Peers, QuorumAccess};
 use outbox::{NodeInfo, Outboxes};
 use quorum_poller::QuorumPoller;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -51,7 +55,8 @@ use signal_hook::iterator::Signals;
 use status_store::StatusStore;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 use vip::manager::Manager;
 
 /// The startup options of the daemon.
@@ -130,18 +135,22 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
             .map_err(build_startup_failure)?,
         boot: heartbeats::read_boot_id().map_err(build_startup_failure)?,
     };
-    let heartbeat_service =
-        HeartbeatService::start(&node.cluster, origin, (keys, node.serials.clone()), sender)
-            .map_err(build_startup_failure)?;
-    let _ = node.heartbeats.set(heartbeat_service);
+    let heartbeat_service = HeartbeatService::start(
+        &node.config.cluster,
+        origin,
+        (keys, node.peers.serials.clone()),
+        sender,
+    )
+    .map_err(build_startup_failure)?;
+    let _ = node.peers.heartbeats.set(heartbeat_service);
     registry::start_all_modules(&node);
-    node.mark_modules_loaded();
+    node.modules.mark_loaded();
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
     operator::status::spawn_health_notifier(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, http_security).map_err(build_startup_failure)?;
     tracing::info!(
         node = node.name(),
-        cluster = node.cluster.name,
+        cluster = node.config.cluster.name,
         version = options.version,
         "daemon started"
     );
@@ -149,7 +158,7 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
     let after_exit = stop.wait_for_signal();
     tracing::info!("daemon stopping; engines and applications keep running");
     drop((control, server, http));
-    registry::stop_module_threads(&node);
+    registry::stop_module_threads(&node.modules);
     Ok(after_exit)
 }
 
@@ -248,7 +257,7 @@ fn build_node(
             "removed a virtual address left by a crashed daemon"
         );
     }
-    let node_slot: Arc<std::sync::OnceLock<std::sync::Weak<Node>>> = Arc::default();
+    let node_slot: Arc<OnceLock<std::sync::Weak<Node>>> = Arc::default();
     let callback_slot = node_slot.clone();
     let addresses = Manager::new(&record, move |event| {
         if let Some(node) = callback_slot.get().and_then(std::sync::Weak::upgrade) {
@@ -268,24 +277,38 @@ fn build_node(
     notify
         .configure_channels(&cluster.notify)
         .map_err(build_startup_failure)?;
-    let boot = fsrepl::engine::offline::current_boot_id();
-    let node = Node::new(
-        (cluster, digest),
-        options.config.clone(),
-        local_id,
-        paths,
-        boot,
-        (keys, serials, replaced),
-        clients,
+    let node = Node {
+        config: LocalConfig {
+            cluster,
+            digest,
+            dir: options.config.clone(),
+            local_id,
+            paths,
+            boot: fsrepl::engine::offline::current_boot_id(),
+            version: options.version.clone(),
+        },
         addresses,
-        outboxes,
         status_store,
         notify,
-        (quorum, quorum_handle, quorum_poller),
-        options.version.clone(),
-    );
+        modules: Modules::new(local_id),
+        console: ConsoleAccess::default(),
+        peers: Peers {
+            keys,
+            serials,
+            replaced,
+            clients,
+            outboxes,
+            heartbeats: OnceLock::new(),
+        },
+        quorum: QuorumAccess {
+            client: quorum,
+            handle: quorum_handle,
+            poller: quorum_poller,
+        },
+        started_at: Instant::now(),
+    };
     let node = Arc::new(node);
-    node.console.reload_users(&node.config);
+    node.console.reload_users(&node.config.dir);
     let _ = node_slot.set(Arc::downgrade(&node));
     Ok(node)
 }
@@ -322,8 +345,8 @@ fn build_rpc_clients(
 }
 
 fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
-    let local_node = &node.cluster.nodes[usize::from(node.local_id.0)];
-    let (handler_node, run_dir) = (node.clone(), node.paths.run.clone());
+    let local_node = &node.config.cluster.nodes[usize::from(node.config.local_id.0)];
+    let (handler_node, run_dir) = (node.clone(), node.config.paths.run.clone());
     let replication = Arc::new(move |module: &str, stream| {
         // Dropping the stream refuses the connection, and the primary retries.
         if let Err(cause) =
@@ -341,19 +364,20 @@ fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
         rpc::handle_request(&handler_node, caller, &bytes)
     });
     let others = node
+        .config
         .cluster
         .nodes
         .iter()
-        .filter(|other| other.id != node.local_id);
+        .filter(|other| other.id != node.config.local_id);
     let peer_ips: Vec<_> = others
         .flat_map(|other| &other.networks)
         .map(|network| network.advertise)
         .collect();
     Server::start(
-        &local_node.bind_addresses(node.cluster.ports.control),
+        &local_node.bind_addresses(node.config.cluster.ports.control),
         &peer_ips,
-        node.identity(),
-        (node.keys.clone(), node.serials.clone()),
+        node.config.identity(),
+        (node.peers.keys.clone(), node.peers.serials.clone()),
         handler,
         replication,
     )

@@ -2,7 +2,7 @@
 //! for the failover state machine.
 
 use super::mailbox::ModuleMessage;
-use super::node::Node;
+use super::node::{LocalConfig, Node};
 use crate::module::application::{self, AppEvent, ApplicationSpec};
 use crate::module::checks::{self, CheckContext, CheckEvent};
 use crate::module::systemd::Systemd;
@@ -15,16 +15,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Returns the environment for the module's scripts and checks.
-pub fn build_script_environment(node: &Node, module: &Module) -> Environment {
+pub fn build_script_environment(config: &LocalConfig, module: &Module) -> Environment {
     let peer = module
         .nodes
         .iter()
-        .find(|&&id| id != node.local_id)
+        .find(|&&id| id != config.local_id)
         .filter(|_| module.kind == ModuleKind::Mirror);
     Environment {
         module: module.name.clone(),
-        node: node.name().to_owned(),
-        peer: peer.map_or_else(String::new, |&id| node.cluster.node_name(id).to_owned()),
+        node: config.node_name().to_owned(),
+        peer: peer.map_or_else(String::new, |&id| config.cluster.node_name(id).to_owned()),
         directories: module
             .replicate
             .iter()
@@ -48,10 +48,10 @@ pub fn build_application_spec(
 ) -> ApplicationSpec {
     let (status_store, name) = (node.status_store.clone(), module.name.clone());
     ApplicationSpec {
-        environment: build_script_environment(node, module),
+        environment: build_script_environment(&node.config, module),
         module_dir: module.dir.clone(),
         application: module.application.clone(),
-        run: node.paths.run.clone(),
+        run: node.config.paths.run.clone(),
         systemd: Systemd::detect(),
         spared: Arc::new(move || {
             engines
@@ -81,7 +81,7 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
         node.status_store.clone(),
     );
     CheckContext {
-        environment: build_script_environment(node, module),
+        environment: build_script_environment(&node.config, module),
         directory: module.dir.clone(),
         context: Arc::new(move || {
             let state = status_store

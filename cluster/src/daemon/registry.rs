@@ -2,7 +2,7 @@
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::mirror::{self, Mirror};
-use super::node::{ModuleHandle, Node};
+use super::node::{LocalConfig, ModuleHandle, Modules, Node};
 use super::standalone;
 use crate::engine::{Engine, EnginePaths};
 use crate::module::unit_guard::DropIns;
@@ -58,17 +58,19 @@ pub fn create_module_digest_cache(
 
 /// Loads and starts all modules of this node. A module that fails to load is logged and skipped.
 pub fn start_all_modules(node: &Arc<Node>) {
-    let names = match cluster_config::load::list_module_names(&node.config) {
+    let names = match cluster_config::load::list_module_names(&node.config.dir) {
         Ok(names) => names,
         Err(problem) => return tracing::error!(%problem, "failed to list the modules"),
     };
-    remove_systemd_drop_ins(node, |module| !names.iter().any(|name| name == module));
+    remove_systemd_drop_ins(&node.config, |module| {
+        !names.iter().any(|name| name == module)
+    });
     let not_loaded = |name: &str, reason: &str| {
         tracing::error!(module = name, reason, "failed to load the module")
     };
     let mut modules = Vec::new();
     for name in names {
-        match cluster_config::load_module(&node.config, &name, &node.cluster) {
+        match cluster_config::load_module(&node.config.dir, &name, &node.config.cluster) {
             Ok(module) => modules.push(module),
             Err(problems) => not_loaded(&name, &format_config_problems(&problems)),
         }
@@ -103,9 +105,9 @@ fn remove_stale_farm_rules() {
 }
 
 /// Removes the systemd drop-ins of modules that are no longer mirrors on this node.
-fn remove_systemd_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
+fn remove_systemd_drop_ins(config: &LocalConfig, is_selected: impl Fn(&str) -> bool) {
     if let Some(drop_ins) =
-        DropIns::for_system_wide_installation(&node.config, &node.paths.state, &node.paths.run)
+        DropIns::for_system_wide_installation(&config.dir, &config.paths.state, &config.paths.run)
         && let Err(err) = drop_ins.remove(is_selected)
     {
         tracing::warn!(%err, "failed to remove the systemd drop-ins of a removed module");
@@ -114,10 +116,10 @@ fn remove_systemd_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
 
 /// Starts the thread of a loaded module, if the module runs on this node.
 pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
-    if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.local_id) {
-        remove_systemd_drop_ins(node, |name| name == module.name);
+    if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.config.local_id) {
+        remove_systemd_drop_ins(&node.config, |name| name == module.name);
     }
-    if !module.nodes.contains(&node.local_id) {
+    if !module.nodes.contains(&node.config.local_id) {
         return Ok(());
     }
     let module = Arc::new(module);
@@ -136,7 +138,7 @@ pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
         inputs: inputs.clone(),
     };
     // Register the module before its thread starts, so that messages from other nodes find it.
-    node.modules.write().insert(name.to_owned(), handle);
+    node.modules.handles.write().insert(name.to_owned(), handle);
     let spawn = std::thread::Builder::new().name(format!("m-{name}"));
     match module.kind {
         ModuleKind::Mirror => {
@@ -154,7 +156,7 @@ pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
                 .map_err(|err| err.to_string())?;
         }
     }
-    if let Some(message) = node.replaced.message() {
+    if let Some(message) = node.peers.replaced.message() {
         let _ = inputs.send(ModuleMessage::Replaced(message));
     }
     let _ = inputs.send(ModuleMessage::Checks(desired.checks));
@@ -179,13 +181,14 @@ pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
 
 /// Sends the known state of the peer to a module that has just started.
 fn send_peer_state(node: &Node, name: &str, module: &Module) {
-    let Some(handle) = node.module(name) else {
+    let Some(handle) = node.modules.get(name) else {
         return;
     };
-    let Some(peer) = handle.peer_of(node.local_id) else {
+    let Some(peer) = handle.peer_of(node.config.local_id) else {
         return;
     };
-    node.send_peer_state_to_new_module(peer, &handle.inputs);
+    node.modules
+        .send_peer_state_to_new_module(peer, &handle.inputs);
     if let Some(advertised) = node.status_store.remote_status(peer).and_then(|other| {
         other
             .modules
@@ -212,7 +215,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
             digest: module.digest,
             ..(*handle.module).clone()
         });
-        node.modules.write().insert(
+        node.modules.handles.write().insert(
             name,
             ModuleHandle {
                 module: module.clone(),
@@ -264,11 +267,11 @@ pub fn remove_module(node: &Node, name: &str) -> String {
              reload again"
             .into();
     }
-    if let Some(handle) = node.modules.write().remove(name) {
+    if let Some(handle) = node.modules.handles.write().remove(name) {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
     node.status_store.remove_module(name);
-    remove_systemd_drop_ins(node, |module| module == name);
+    remove_systemd_drop_ins(&node.config, |module| module == name);
     "removed".into()
 }
 
@@ -282,8 +285,8 @@ pub fn format_config_problems(problems: &[cluster_config::Problem]) -> String {
 }
 
 /// Stops the module threads. Applications and engines keep running.
-pub fn stop_module_threads(node: &Node) {
-    for handle in node.modules.read().values() {
+pub fn stop_module_threads(modules: &Modules) {
+    for handle in modules.handles.read().values() {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
     // Allow writes in progress to finish.
@@ -322,7 +325,7 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
                 ),
                 "address_lost",
             );
-            let Some(handle) = node.module(&held.module) else {
+            let Some(handle) = node.modules.get(&held.module) else {
                 return;
             };
             let fails = |address: &cluster_config::VirtualIp| {
@@ -376,6 +379,7 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
 pub fn notify_modules_of_dependency_state(node: &Node) {
     let handles: Vec<ModuleHandle> = node
         .modules
+        .handles
         .read()
         .values()
         .filter(|handle| !handle.module.depends_on.is_empty())

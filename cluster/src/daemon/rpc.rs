@@ -37,11 +37,11 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                     format!("{} does not run {module}", node.name()),
                 )
             };
-            let Some(handle) = node.module(&module) else {
+            let Some(handle) = node.modules.get(&module) else {
                 return unknown();
             };
             // A replaced server must not consent to the peer's request for a new generation.
-            if let Some(text) = node.replaced.message() {
+            if let Some(text) = node.peers.replaced.message() {
                 return Message::error("replaced", text);
             }
             let next = consent_request.next;
@@ -68,7 +68,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
             session,
             message: lease_message,
         } => {
-            if let Some(handle) = node.module(&module) {
+            if let Some(handle) = node.modules.get(&module) {
                 let _ =
                     handle
                         .inputs
@@ -118,8 +118,8 @@ fn store_advertised_state(
         let Ok(status) = serde_json::from_str::<PeerStatus>(text) else {
             continue;
         };
-        if let (Some(advertised), Some(handle)) = (&status.facts, node.module(name))
-            && handle.peer_of(node.local_id) == Some(from)
+        if let (Some(advertised), Some(handle)) = (&status.facts, node.modules.get(name))
+            && handle.peer_of(node.config.local_id) == Some(from)
         {
             let _ = handle
                 .inputs
@@ -166,11 +166,12 @@ pub fn spawn_event_dispatcher(
 fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
     match event {
         HeartbeatEvent::Change { node: peer, change } => {
-            let name = node.cluster.node_name(peer);
+            let name = node.config.cluster.node_name(peer);
             match change {
                 PeerChange::Presence(presence) => {
                     tracing::info!(peer = name, ?presence, "peer reachability changed");
                     let links = node
+                        .peers
                         .heartbeats
                         .get()
                         .map(|beats| beats.link_states_to(peer))
@@ -188,7 +189,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                         peer,
                         since.filter(|_| presence != Presence::Reachable),
                     );
-                    node.dispatch_heartbeat_event(peer, PeerUpdate::Presence(presence));
+                    node.modules
+                        .dispatch_heartbeat_event(peer, PeerUpdate::Presence(presence));
                     if presence == Presence::Reachable {
                         node.console.push_now.notify_one();
                     }
@@ -203,15 +205,15 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                 }
                 PeerChange::Restarted => {
                     tracing::info!(peer = name, "the peer's daemon has restarted");
-                    node.outboxes.resend_state(peer);
+                    node.peers.outboxes.resend_state(peer);
                 }
                 PeerChange::Rebooted => tracing::warn!(peer = name, "the peer has rebooted"),
                 PeerChange::StateVersion(_) => {}
             }
         }
-        HeartbeatEvent::Steady { node: peer, steady } => {
-            node.dispatch_heartbeat_event(peer, PeerUpdate::Steady(steady))
-        }
+        HeartbeatEvent::Steady { node: peer, steady } => node
+            .modules
+            .dispatch_heartbeat_event(peer, PeerUpdate::Steady(steady)),
         HeartbeatEvent::Stall(stall) => {
             tracing::warn!(
                 late_ms = stall.late.as_millis() as u64,
@@ -234,17 +236,18 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
 /// Stops serving all modules, because node `by` reports that this server was replaced.
 fn stop_serving_after_being_replaced(node: &Node, by: NodeId, serial: u32) {
     let text = net::format_replaced_server_message(node.name(), serial);
-    tracing::error!(by = node.cluster.node_name(by), "{text}");
-    node.replaced.record(serial, &text);
-    for name in node.modules.read().keys() {
+    tracing::error!(by = node.config.cluster.node_name(by), "{text}");
+    node.peers.replaced.record(serial, &text);
+    for name in node.modules.handles.read().keys() {
         node.status_store.log_notice(name, &text, "replaced");
     }
-    node.send_to_all_modules(|| ModuleMessage::Replaced(text.clone()));
+    node.modules
+        .send_to_all(|| ModuleMessage::Replaced(text.clone()));
 }
 
 /// Reports that a replaced server has reappeared.
 fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
-    let name = node.cluster.node_name(of);
+    let name = node.config.cluster.node_name(of);
     let text = format!(
         "the old server that used to be {name} is online again, but it was replaced on {}, so its \
          connections are refused and its data is not used",
@@ -252,6 +255,7 @@ fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
     );
     let affected: Vec<String> = node
         .modules
+        .handles
         .read()
         .values()
         .filter(|handle| handle.module.nodes.contains(&of))

@@ -97,7 +97,7 @@ pub fn start_http_server(
     node: &Arc<Node>,
     protected: Option<TlsEndpoint>,
 ) -> io::Result<HttpServer> {
-    let node_addresses = node.cluster.nodes[usize::from(node.local_id.0)]
+    let node_addresses = node.config.cluster.nodes[usize::from(node.config.local_id.0)]
         .networks
         .iter()
         .map(|network| network.bind);
@@ -108,7 +108,7 @@ pub fn start_http_server(
     let mut addresses: Vec<IpAddr> = node_addresses.chain(loopback).collect();
     addresses.sort_unstable();
     addresses.dedup();
-    let public = bind_listeners(&addresses, node.cluster.ports.http)?;
+    let public = bind_listeners(&addresses, node.config.cluster.ports.http)?;
     let protected = protected
         .map(|protected| {
             bind_listeners(&addresses, protected.port()).map(|listeners| (listeners, protected))
@@ -124,7 +124,7 @@ pub fn start_http_server(
     if let Err(err) = start_console(node, &addresses, http.runtime.as_ref()) {
         tracing::error!(
             %err,
-            port = node.cluster.ports.console,
+            port = node.config.cluster.ports.console,
             "failed to start the console: change `console` in [ports] of cluster.toml"
         );
     }
@@ -136,10 +136,10 @@ fn start_console(
     addresses: &[IpAddr],
     runtime: Option<&tokio::runtime::Runtime>,
 ) -> io::Result<()> {
-    let Some(runtime) = runtime.filter(|_| node.cluster.ports.console != 0) else {
+    let Some(runtime) = runtime.filter(|_| node.config.cluster.ports.console != 0) else {
         return Ok(());
     };
-    let listeners = bind_listeners(addresses, node.cluster.ports.console)?;
+    let listeners = bind_listeners(addresses, node.config.cluster.ports.console)?;
     let console = console::Console::new(node).map_err(io::Error::other)?;
     let _entered = runtime.enter();
     let routes = console::build_router(console.clone());
@@ -432,10 +432,10 @@ impl ResponseSource for NodeSource {
     fn collect_metrics(&self) -> Metrics {
         let node = &self.node;
         Metrics {
-            version: node.version.clone(),
-            cluster: node.cluster.name.clone(),
+            version: node.config.version.clone(),
+            cluster: node.config.cluster.name.clone(),
             node: node.name().to_owned(),
-            quorum: node.quorum().name().to_owned(),
+            quorum: node.config.quorum().name().to_owned(),
             modules: collect_all_module_metrics(node),
             peers: collect_peer_metrics(node),
             connections: self.port_slots.connection_stats().to_vec(),
@@ -444,7 +444,7 @@ impl ResponseSource for NodeSource {
 }
 
 fn collect_all_module_metrics(node: &Arc<Node>) -> Vec<ModuleMetrics> {
-    let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
+    let handles: Vec<ModuleHandle> = node.modules.list();
     let held = node.addresses.held_addresses().ok();
     let held = held.as_deref();
     // Query the engines concurrently, so that a stuck one does not delay the others.
@@ -472,8 +472,10 @@ fn spawn_engine_query<'scope, 'env>(
         return None;
     }
     let work = move || {
-        catch_panic(|| operator::engine_status(node, &handle.module, limits::ENGINE_TIMEOUT))
-            .flatten()
+        catch_panic(|| {
+            operator::engine_status(&node.config, &handle.module, limits::ENGINE_TIMEOUT)
+        })
+        .flatten()
     };
     std::thread::Builder::new()
         .name("figures".into())
@@ -496,7 +498,7 @@ fn collect_module_metrics(
         addresses: held.map_or_else(Vec::new, |held| collect_address_metrics(handle, held)),
         replicates: handle.module.kind == ModuleKind::Mirror,
         engine,
-        farm: node.farm_status(name),
+        farm: node.modules.farm_status(name),
         snapshot,
     })
 }
@@ -528,14 +530,15 @@ fn collect_address_metrics(handle: &ModuleHandle, held: &[AddressStatus]) -> Vec
 }
 
 fn collect_peer_metrics(node: &Node) -> Vec<PeerMetrics> {
-    let Some(heartbeats) = node.heartbeats.get() else {
+    let Some(heartbeats) = node.peers.heartbeats.get() else {
         return Vec::new();
     };
     let others = node
+        .config
         .cluster
         .nodes
         .iter()
-        .filter(|member| member.id != node.local_id);
+        .filter(|member| member.id != node.config.local_id);
     let peer = |member: &cluster_config::NodeConfig| {
         let links = heartbeats.link_states_to(member.id);
         let networks = links

@@ -1,7 +1,7 @@
 //! The state of this node's replicated directories, and the processes that still use them. The
 //! state comes from the engine while it runs, and is read from disk otherwise.
 
-use super::super::node::Node;
+use super::super::node::LocalConfig;
 use super::{
     AVAILABILITY_POLL_INTERVAL, FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL,
     Mirror,
@@ -53,14 +53,14 @@ pub struct LocalReplica {
 }
 
 impl LocalReplica {
-    pub fn new(node: &Node, module: &Module) -> LocalReplica {
+    pub fn new(config: &LocalConfig, module: &Module) -> LocalReplica {
         LocalReplica {
             directories: module.directory_options(),
             identity: None,
-            state: node.paths.state.clone(),
-            run: node.paths.run.clone(),
+            state: config.paths.state.clone(),
+            run: config.paths.run.clone(),
             module: module.name.clone(),
-            boot: node.boot.clone(),
+            boot: config.boot.clone(),
             durable: module.ack == fsrepl::engine::options::Ack::Disk,
             conflict_copies: Vec::new(),
             unavailable: None,

@@ -163,7 +163,7 @@ impl Mirror {
             }
             Effect::QueryQuorum => {
                 if let (Some(poller), Some(set)) =
-                    (self.node.quorum_poller(), self.disk.replica_set_id())
+                    (self.node.quorum.poller.as_ref(), self.disk.replica_set_id())
                 {
                     poller.query_now(set, &self.mailbox);
                 }
@@ -388,8 +388,10 @@ impl Mirror {
     }
 
     fn report_forced_promotion_to_witness(&mut self, next: Generation) {
-        let (Some(witness), Some(set)) = (self.node.witness_client(), self.disk.replica_set_id())
-        else {
+        let (Some(witness), Some(set)) = (
+            self.node.quorum.witness_client(),
+            self.disk.replica_set_id(),
+        ) else {
             return;
         };
         let current = witness.send_request(set, &WitnessRequest::Query, WITNESS_OVERRIDE_TIMEOUT);
@@ -405,7 +407,7 @@ impl Mirror {
         };
         let force = WitnessRequest::Force {
             version,
-            by: self.node.local_id,
+            by: self.node.config.local_id,
             next,
         };
         match witness.send_request(set, &force, WITNESS_OVERRIDE_TIMEOUT) {
@@ -494,7 +496,7 @@ impl Mirror {
             session,
             message: lease_message,
         };
-        self.node.outboxes.send(self.peer, message);
+        self.node.peers.outboxes.send(self.peer, message);
     }
 
     /// Feeds the quorum poller's cached response to the controller, but only while the quorum holds
@@ -511,7 +513,9 @@ impl Mirror {
         };
         if let Some((response, age)) = self
             .node
-            .quorum_poller()
+            .quorum
+            .poller
+            .as_ref()
             .and_then(|poller| poller.subscribe(set, &self.mailbox))
         {
             self.feed_input_to_controller(Input::Quorum(response.into(), age));
@@ -519,12 +523,17 @@ impl Mirror {
     }
 
     fn send_to_witness(&self, request: WitnessRequest) {
-        let (Some(witness), Some(set)) = (self.node.witness_client(), self.disk.replica_set_id())
-        else {
+        let (Some(witness), Some(set)) = (
+            self.node.quorum.witness_client(),
+            self.disk.replica_set_id(),
+        ) else {
             return;
         };
-        let (mailbox, timeout) = (self.mailbox.clone(), self.node.cluster.profile.witness_away);
-        self.node.outboxes.spawn_job(move || {
+        let (mailbox, timeout) = (
+            self.mailbox.clone(),
+            self.node.config.cluster.profile.witness_away,
+        );
+        self.node.peers.outboxes.spawn_job(move || {
             if let Ok(reply) = witness.send_request(set, &request, timeout) {
                 // The reply shows the witness's record as this request has just written it, so
                 // timestamp it with the current time instead of the time of the request.

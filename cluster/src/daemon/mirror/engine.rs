@@ -2,7 +2,7 @@
 
 use super::super::mailbox::ModuleMessage;
 use super::{APP_KILL_TIMEOUT, Mirror};
-use crate::daemon::node::runs_different_binary;
+use crate::daemon::warnings::runs_different_binary;
 use crate::engine::{Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
 use crate::module::systemd::Systemd;
 use cluster_core::controller::{EngineReport, Input};
@@ -22,7 +22,7 @@ impl Mirror {
         }
         let spec = self.build_engine_spec(role);
         let (id, on_event) = self.create_event_handler();
-        let engine = Engine::start(&self.node.paths, &spec, on_event)
+        let engine = Engine::start(&self.node.config.paths, &spec, on_event)
             .map_err(|failure| failure.to_string())?;
         self.engine_outdated = false;
         self.register_engine_pid(engine.pid());
@@ -71,19 +71,24 @@ impl Mirror {
             schema: SPEC_SCHEMA,
             module: module.name.clone(),
 
-            cluster: node.cluster.name.clone(),
-            me: node.local_id,
-            me_serial: node.cluster.node_serial(node.local_id),
-            me_name: node.cluster.node_name(node.local_id).to_owned(),
+            cluster: node.config.cluster.name.clone(),
+            me: node.config.local_id,
+            me_serial: node.config.cluster.node_serial(node.config.local_id),
+            me_name: node
+                .config
+                .cluster
+                .node_name(node.config.local_id)
+                .to_owned(),
             peer: self.peer,
-            peer_name: node.cluster.node_name(self.peer).to_owned(),
-            peer_addresses: node.control_addresses_of(self.peer, |_| true),
+            peer_name: node.config.cluster.node_name(self.peer).to_owned(),
+            peer_addresses: node.config.control_addresses_of(self.peer, |_| true),
             replication_addresses: node
+                .config
                 .control_addresses_of(self.peer, |network| network.replication),
-            key_file: node.cluster.key_file.clone(),
-            quorum: node.quorum(),
-            fence: node.cluster.fence_agent_if_no_quorum().cloned(),
-            profile: node.cluster.profile,
+            key_file: node.config.cluster.key_file.clone(),
+            quorum: node.config.quorum(),
+            fence: node.config.cluster.fence_agent_if_no_quorum().cloned(),
+            profile: node.config.cluster.profile,
             directories: module.directory_options(),
             ack: module.ack,
             low_latency: module.low_latency,
@@ -100,12 +105,13 @@ impl Mirror {
     fn write_quorum_to_engine_spec(&self) {
         let (module, fence) = (
             &self.module.name,
-            self.node.cluster.fence_agent_if_no_quorum(),
+            self.node.config.cluster.fence_agent_if_no_quorum(),
         );
-        if let Err(cause) = self
-            .node
-            .paths
-            .update_quorum(module, &self.node.quorum(), fence)
+        if let Err(cause) =
+            self.node
+                .config
+                .paths
+                .update_quorum(module, &self.node.config.quorum(), fence)
             && cause.kind() != std::io::ErrorKind::NotFound
         {
             tracing::warn!(
@@ -122,7 +128,8 @@ impl Mirror {
     pub(super) fn reattach_engine_and_application(&mut self) {
         self.write_quorum_to_engine_spec();
         let (id, on_event) = self.create_event_handler();
-        let Some((engine, view)) = Engine::reattach(&self.node.paths, &self.module.name, on_event)
+        let Some((engine, view)) =
+            Engine::reattach(&self.node.config.paths, &self.module.name, on_event)
         else {
             return self.stop_leftover_processes();
         };
@@ -241,7 +248,7 @@ impl Mirror {
             return;
         };
         let module = self.module.name.clone();
-        self.node.outboxes.spawn_job(move || {
+        self.node.peers.outboxes.spawn_job(move || {
             if let Err(cause) = engine.send_request(&Request::ConnectNow {}) {
                 tracing::debug!(
                     module,

@@ -7,10 +7,10 @@ use cluster_core::failover::Event;
 impl Mirror {
     /// Fences the peer before a promotion, if an agent is configured, and waits for the result.
     pub(super) fn fence_peer(&mut self) -> Result<(), String> {
-        let Some(config) = &self.node.cluster.fence else {
+        let Some(config) = &self.node.config.cluster.fence else {
             return Ok(());
         };
-        let peer = self.node.cluster.node_name(self.peer).to_owned();
+        let peer = self.node.config.cluster.node_name(self.peer).to_owned();
         let result = match &self.fencer {
             Some(fencer) => fencer
                 .fence_now(
@@ -71,7 +71,10 @@ impl Mirror {
 
     fn log_peer_fenced(&mut self) {
         self.fence_contact = None;
-        let text = format!("{} was fenced", self.node.cluster.node_name(self.peer));
+        let text = format!(
+            "{} was fenced",
+            self.node.config.cluster.node_name(self.peer)
+        );
         self.status_store
             .log_notice(&self.module.name, &text, "peer_fenced");
     }

@@ -185,7 +185,7 @@ impl Mirror {
         let name = self.module.name.clone();
         if self.engine.is_some() {
             return control::call_engine(
-                &self.node.paths.run,
+                &self.node.config.paths.run,
                 &name,
                 &Request::KeptRestore { dry_run },
                 mirror::RESTORE_TIMEOUT,

@@ -23,7 +23,7 @@ mod stale;
 pub use data::LocalReplica;
 
 use super::mailbox::ModuleMessage;
-use super::node::{Node, build_state_event};
+use super::node::{LocalConfig, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
 use crate::api::status::{CanFailOver, ModuleState, Service};
@@ -124,12 +124,12 @@ impl Mirror {
             .nodes
             .iter()
             .copied()
-            .find(|&id| id != node.local_id)
-            .unwrap_or(node.local_id);
+            .find(|&id| id != node.config.local_id)
+            .unwrap_or(node.config.local_id);
         let machine = Machine::new(
-            node.local_id,
-            node.cluster.node_name(peer),
-            build_failover_policy(node, module),
+            node.config.local_id,
+            node.config.cluster.node_name(peer),
+            build_failover_policy(&node.config, module),
             node.time_since_daemon_start(),
         );
         let engine_pids: Arc<Mutex<Vec<u32>>> = Arc::default();
@@ -169,24 +169,27 @@ impl Mirror {
             mailbox,
             controller: Controller::new(
                 machine,
-                node.local_id,
+                node.config.local_id,
                 peer,
-                node.heartbeats.get().map_or(0, HeartbeatService::epoch),
+                node.peers
+                    .heartbeats
+                    .get()
+                    .map_or(0, HeartbeatService::epoch),
             ),
-            disk: LocalReplica::new(node, module),
+            disk: LocalReplica::new(&node.config, module),
             engine: None,
             engine_pids,
             engine_outdated: false,
             view: None,
             last_id: 0,
             pending_promotion: None,
-            fencer: node.cluster.fence_agent_if_no_quorum().map(|fence| {
-                let peer = (peer, node.cluster.node_name(peer));
+            fencer: node.config.cluster.fence_agent_if_no_quorum().map(|fence| {
+                let peer = (peer, node.config.cluster.node_name(peer));
                 Fencer::new(
                     fence.clone(),
-                    &node.paths.run,
+                    &node.config.paths.run,
                     &module.name,
-                    node.local_id,
+                    node.config.local_id,
                     peer,
                 )
             }),
@@ -260,9 +263,9 @@ impl Mirror {
         if !self.controller.has_no_pending_timer() {
             return TICK;
         }
-        match self.node.quorum().kind() {
+        match self.node.config.quorum().kind() {
             cluster_core::quorum::QuorumKind::None => IDLE_TICK.1,
-            _ => (self.node.cluster.profile.witness_poll_interval * 2)
+            _ => (self.node.config.cluster.profile.witness_poll_interval * 2)
                 .clamp(IDLE_TICK.0, IDLE_TICK.1),
         }
     }
@@ -365,11 +368,13 @@ impl Mirror {
         snapshot.unreached = unreached;
         if let Some(cause) = self
             .node
-            .quorum_poller()
+            .quorum
+            .poller
+            .as_ref()
             .filter(|_| peer_is_serving)
             .and_then(QuorumPoller::failure_reason)
         {
-            let quorum_name = self.node.quorum().description();
+            let quorum_name = self.node.config.quorum().description();
             snapshot.can_fail_over = CanFailOver::not_possible(
                 &format!("the secondary cannot query {quorum_name}: {cause}"),
                 CanFailOver::CANNOT_REQUEST,
@@ -387,10 +392,10 @@ impl Mirror {
 }
 
 /// Builds the failover policy from the configuration.
-pub fn build_failover_policy(node: &Node, module: &Module) -> Policy {
-    let kind = node.quorum().kind();
-    let mut policy = Policy::new(kind, node.cluster.profile);
-    policy.arbitrates_by_fencing = node.cluster.fence_agent_if_no_quorum().is_some();
+pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
+    let kind = config.quorum().kind();
+    let mut policy = Policy::new(kind, config.cluster.profile);
+    policy.arbitrates_by_fencing = config.cluster.fence_agent_if_no_quorum().is_some();
     policy.is_async = module.ack == Ack::Async;
     policy.preferred = module.preferred;
     policy.failback = module.failback;

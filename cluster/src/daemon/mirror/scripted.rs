@@ -48,7 +48,7 @@ impl ScriptedAddresses {
         let worker = Worker {
             shared: shared.clone(),
             addresses,
-            environment: parts::build_script_environment(node, module),
+            environment: parts::build_script_environment(&node.config, module),
             inputs: inputs.clone(),
         };
         std::thread::Builder::new()

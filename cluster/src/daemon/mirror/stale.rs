@@ -42,7 +42,7 @@ pub(super) struct StaleGuard {
 
 impl StaleGuard {
     pub(super) fn new(node: &Arc<Node>, module: &Arc<Module>) -> StaleGuard {
-        let (config, paths) = (&node.config, &node.paths);
+        let (config, paths) = (&node.config.dir, &node.config.paths);
         StaleGuard {
             module: module.clone(),
             status_store: node.status_store.clone(),

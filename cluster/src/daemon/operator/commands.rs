@@ -1,7 +1,7 @@
 //! Operator commands for modules.
 
 use super::super::mailbox::{ModuleMessage, Refusal};
-use super::super::node::{ModuleHandle, Node};
+use super::super::node::{LocalConfig, ModuleHandle, Node};
 use super::super::status_store::DesiredState;
 use super::{build_refusal_failure, build_usage_failure, first_start};
 use crate::api::{
@@ -48,18 +48,21 @@ pub fn route_command(
     let named = args
         .node
         .as_deref()
-        .map(|name| operator::find_node(node, name))
+        .map(|name| operator::find_node(&node.config, name))
         .transpose()?;
     if let Some(id) = named.filter(|id| !handle.module.nodes.contains(id)) {
         return Err(build_usage_failure(
             operation(),
-            format!("it is not configured on {}", node.cluster.node_name(id)),
+            format!(
+                "it is not configured on {}",
+                node.config.cluster.node_name(id)
+            ),
             "specify one of its nodes",
         ));
     }
     let target = match (request, named) {
         (_, Some(id)) => Target::One(id),
-        (Request::Promote(_), None) => Target::One(node.local_id),
+        (Request::Promote(_), None) => Target::One(node.config.local_id),
         (Request::Restart(_) | Request::Swap(_), None) => {
             match operator::find_primary(node, module) {
                 Some(id) => Target::One(id),
@@ -110,7 +113,7 @@ pub fn route_command(
             .module
             .preferred
             .filter(|_| handle.module.failback)
-            .map(|id| node.cluster.node_name(id));
+            .map(|id| node.config.cluster.node_name(id));
         response.chain = predict_command_steps(&status, request, &response.nodes, failback_node);
         response.last_time = describe_last_outage(&status, &response.nodes);
     }
@@ -122,7 +125,7 @@ fn run_command_on_node(
     id: NodeId,
     request: &Request,
 ) -> Result<NodeOutcome, Failure> {
-    let name = node.cluster.node_name(id);
+    let name = node.config.cluster.node_name(id);
     let outcome: NodeOutcome =
         control::decode_response(name, operator::execute_request_on_node(node, id, request)?)?;
     Ok(NodeOutcome {
@@ -155,13 +158,18 @@ fn start_module_on_other_node(
     });
     // Send the command to every node, even if one fails.
     failed.fold(None, |_, (id, err)| {
-        Some(build_node_failure(node, id, &start, &err))
+        Some(build_node_failure(&node.config, id, &start, &err))
     })
 }
 
-fn build_node_failure(node: &Node, id: NodeId, request: &Request, err: &Failure) -> NodeFailure {
+fn build_node_failure(
+    config: &LocalConfig,
+    id: NodeId,
+    request: &Request,
+    err: &Failure,
+) -> NodeFailure {
     NodeFailure {
-        node: node.cluster.node_name(id).to_owned(),
+        node: config.cluster.node_name(id).to_owned(),
         error: err.to_string(),
         verb: request.command_name(),
     }
@@ -190,9 +198,9 @@ fn run_command_on_all_nodes(
         match run_command_on_node(node, id, &request) {
             Ok(outcome) => response.nodes.push(outcome),
             Err(err) => {
-                response.failed = Some(build_node_failure(node, id, &request, &err));
+                response.failed = Some(build_node_failure(&node.config, id, &request, &err));
                 failure = Some(Failure {
-                    operation: format!("{} ({})", err.operation, node.cluster.node_name(id)),
+                    operation: format!("{} ({})", err.operation, node.config.cluster.node_name(id)),
                     ..err
                 });
             }
@@ -290,7 +298,8 @@ pub fn run_local_command(
             reason: cause,
             required_accept: required,
         })) => {
-            let kept = required.map(|_| operator::status::local_conflict_copies(node, &handle));
+            let kept =
+                required.map(|_| operator::status::local_conflict_copies(&node.config, &handle));
             let has_snapshot = kept
                 .as_ref()
                 .and_then(|kept| kept.consistent.as_ref())
@@ -369,7 +378,7 @@ pub fn restore_pre_resync_snapshot(
 /// Stops all modules cleanly before the machine shuts down. Other nodes take over, and the desired
 /// state is left unchanged.
 pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
-    let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
+    let handles: Vec<ModuleHandle> = node.modules.list();
     for handle in &handles {
         let (sender, _) = bounded(1);
         let _ = handle
@@ -420,8 +429,11 @@ pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
             advice,
         ));
     }
-    let local = &node.cluster.nodes[usize::from(node.local_id.0)];
-    let address = SocketAddr::new(local.networks[0].advertise, node.cluster.ports.console);
+    let local = &node.config.cluster.nodes[usize::from(node.config.local_id.0)];
+    let address = SocketAddr::new(
+        local.networks[0].advertise,
+        node.config.cluster.ports.console,
+    );
     let url = format!(
         "https://{address}/#{}",
         node.console
@@ -444,6 +456,7 @@ pub fn find_farm_servers_for_client(
 ) -> Result<ClientOwners, Failure> {
     let operation = "cannot determine which farm server handles the client";
     let farm = node
+        .modules
         .farms
         .lock()
         .get(module)

@@ -7,7 +7,7 @@
 //! previous server. The replicas then record that the peer's disk has changed, so the new server
 //! gets a full initial copy and the old data is never used.
 
-use super::super::node::Node;
+use super::super::node::{LocalConfig, Node};
 use super::build_refusal_failure;
 use crate::api::{
     ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles,
@@ -38,8 +38,8 @@ fn build_config_failure(operation: &str, err: impl std::fmt::Display) -> Failure
 }
 
 /// Returns the transferable files of this node's configuration.
-pub fn collect_config_files(node: &Node) -> Result<ConfigFiles, Failure> {
-    let files = cluster_config::push::pack_config_dir(&node.config)
+pub fn collect_config_files(config: &LocalConfig) -> Result<ConfigFiles, Failure> {
+    let files = cluster_config::push::pack_config_dir(&config.dir)
         .map_err(|err| build_config_failure("cannot read the configuration", err))?;
     Ok(ConfigFiles {
         schema: SCHEMA,
@@ -49,7 +49,7 @@ pub fn collect_config_files(node: &Node) -> Result<ConfigFiles, Failure> {
 
 /// Replaces this node's configuration and reloads it.
 pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
-    cluster_config::push::install_config(&node.config, files)
+    cluster_config::push::install_config(&node.config.dir, files)
         .map_err(|err| build_config_failure("cannot install the configuration", err))?;
     reload_config(node)
 }
@@ -59,8 +59,8 @@ fn other_nodes<'a>(
     node: &'a Node,
     only: Option<&'a str>,
 ) -> impl Iterator<Item = &'a cluster_config::NodeConfig> {
-    node.cluster.nodes.iter().filter(move |member| {
-        member.id != node.local_id && only.is_none_or(|name| name == member.name)
+    node.config.cluster.nodes.iter().filter(move |member| {
+        member.id != node.config.local_id && only.is_none_or(|name| name == member.name)
     })
 }
 
@@ -76,7 +76,7 @@ pub fn push_config(
     } else {
         Some(reload_config(node)?)
     };
-    let packed = collect_config_files(node)?.files;
+    let packed = collect_config_files(&node.config)?.files;
     let mut nodes = Vec::new();
     for member in other_nodes(node, only) {
         let response = if dry_run {
@@ -114,7 +114,7 @@ pub fn diff_config_with_nodes(
     node: &Arc<Node>,
     only: Option<&str>,
 ) -> Result<ConfigDiffResponse, Failure> {
-    let packed = collect_config_files(node)?.files;
+    let packed = collect_config_files(&node.config)?.files;
     let one = |member: &cluster_config::NodeConfig| {
         let diff = diff_config_with_node(node, member.id, &packed).map_or_else(
             |err| Diff::Unknown {
@@ -147,20 +147,21 @@ fn diff_config_with_node(
 pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
     let modules: Vec<Module> = node
         .modules
+        .handles
         .read()
         .values()
         .map(|handle| (*handle.module).clone())
         .collect();
     let facts = cluster_config::compare::collect_node_properties_for_comparison(
-        &node.cluster,
+        &node.config.cluster,
         &modules,
         node.name(),
-        &node.version,
+        &node.config.version,
     );
     NodeFacts {
-        // Do not use the digest in `node.cluster`: it dates from the daemon's start, and
+        // Do not use the digest in `node.config.cluster`: it dates from the daemon's start, and
         // `understudy node replace` may have edited `cluster.toml` since.
-        cluster: node.digest.read().clone(),
+        cluster: node.config.digest.read().clone(),
         ..facts
     }
 }
@@ -200,38 +201,42 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             hint,
         )
     };
-    let cluster = cluster_config::load_cluster(&node.config).map_err(invalid)?;
+    let cluster = cluster_config::load_cluster(&node.config.dir).map_err(invalid)?;
     let change = |file: &str, change: String| ConfigChange {
         file: file.to_owned(),
         change,
     };
     let mut changes: Vec<ConfigChange> =
-        cluster_config::reload::list_cluster_changes(&node.cluster, &cluster)
+        cluster_config::reload::list_cluster_changes(&node.config.cluster, &cluster)
             .iter()
             .map(|changed| change("cluster.toml", changed.to_string()))
             .collect();
     for member in &cluster.nodes {
         if node
+            .config
             .cluster
             .nodes
             .get(usize::from(member.id.0))
             .is_some_and(|known| known.name == member.name)
         {
-            node.serials.raise_server_serial(member.id, member.serial);
+            node.peers
+                .serials
+                .raise_server_serial(member.id, member.serial);
         }
     }
-    let names = cluster_config::load::list_module_names(&node.config)
+    let names = cluster_config::load::list_module_names(&node.config.dir)
         .map_err(|problem| invalid(vec![problem]))?;
     let mut loaded = Vec::new();
     for name in &names {
         loaded.push((
             name.clone(),
-            cluster_config::load_module(&node.config, name, &node.cluster).map_err(invalid)?,
+            cluster_config::load_module(&node.config.dir, name, &node.config.cluster)
+                .map_err(invalid)?,
         ));
     }
     for (name, module) in loaded {
         let file = format!("modules/{name}");
-        if let Some(handle) = node.module(&name) {
+        if let Some(handle) = node.modules.get(&name) {
             changes.extend(
                 registry::reload_module(node, &handle, module)
                     .into_iter()
@@ -245,6 +250,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
     }
     let gone: Vec<String> = node
         .modules
+        .handles
         .read()
         .keys()
         .filter(|name| !names.contains(name))
@@ -256,13 +262,14 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             registry::remove_module(node, name).to_string(),
         )
     }));
-    node.console.reload_users(&node.config);
+    node.console.reload_users(&node.config.dir);
     node.console.addresses_changed.notify_one();
     node.notify
         .configure_channels(&cluster.notify)
         .map_err(|err| build_config_failure("cannot configure notifications", err))?;
-    node.keys
-        .replace(crate::engine::load_key_ring(&node.cluster.key_file)?);
+    node.peers
+        .keys
+        .replace(crate::engine::load_key_ring(&node.config.cluster.key_file)?);
     Ok(ConfigChanges {
         schema: SCHEMA,
         changes,
@@ -282,18 +289,18 @@ pub fn replace_node(
     dry_run: bool,
 ) -> Result<NodeReplaceResponse, Failure> {
     let operation = format!("cannot replace node {name}");
-    let target = operator::find_node(node, name).map_err(|failure| Failure {
+    let target = operator::find_node(&node.config, name).map_err(|failure| Failure {
         operation: operation.clone(),
         ..failure
     })?;
-    if target == node.local_id {
+    if target == node.config.local_id {
         return Err(build_refusal_failure(
             operation,
             "a node cannot replace itself",
             "run the command on another node of the cluster",
         ));
     }
-    if let Some(message) = node.replaced.message() {
+    if let Some(message) = node.peers.replaced.message() {
         return Err(build_refusal_failure(
             operation,
             message,
@@ -302,11 +309,12 @@ pub fn replace_node(
     }
     refuse_if_node_reachable(node, target, &operation)?;
     let other_nodes: Vec<NodeId> = node
+        .config
         .cluster
         .nodes
         .iter()
         .map(|member| member.id)
-        .filter(|id| ![target, node.local_id].contains(id))
+        .filter(|id| ![target, node.config.local_id].contains(id))
         .collect();
     let offline: Vec<NodeId> = other_nodes
         .iter()
@@ -315,11 +323,11 @@ pub fn replace_node(
         .collect();
     if let Some(&id) = offline
         .iter()
-        .find(|&&id| have_common_mirror_module(node, id, target))
+        .find(|&&id| have_common_mirror_module(&node.config, id, target))
     {
         let err = format!(
             "its mirror peer {} has the only other copy of the data and is unreachable",
-            node.cluster.node_name(id)
+            node.config.cluster.node_name(id)
         );
         return Err(build_refusal_failure(
             operation,
@@ -327,10 +335,10 @@ pub fn replace_node(
             "start the daemon there, or check that its addresses are reachable",
         ));
     }
-    let serial = net::serial_for_replacement_server(node.serials.get(target));
+    let serial = net::serial_for_replacement_server(node.peers.serials.get(target));
     let unreachable = offline
         .iter()
-        .map(|&id| node.cluster.node_name(id).to_owned())
+        .map(|&id| node.config.cluster.node_name(id).to_owned())
         .collect();
     let mut response = NodeReplaceResponse {
         schema: SCHEMA,
@@ -365,6 +373,7 @@ fn responds_to_ping(node: &Node, id: NodeId) -> bool {
 /// Refuses to replace a reachable server, because it could be serving.
 fn refuse_if_node_reachable(node: &Node, target: NodeId, operation: &str) -> Result<(), Failure> {
     let is_reachable = node
+        .peers
         .heartbeats
         .get()
         .is_some_and(|heartbeats| heartbeats.node_reachability(target) == Presence::Reachable);
@@ -380,11 +389,11 @@ fn refuse_if_node_reachable(node: &Node, target: NodeId, operation: &str) -> Res
     Ok(())
 }
 
-fn have_common_mirror_module(node: &Node, one: NodeId, other: NodeId) -> bool {
-    let names = cluster_config::load::list_module_names(&node.config).unwrap_or_default();
+fn have_common_mirror_module(config: &LocalConfig, one: NodeId, other: NodeId) -> bool {
+    let names = cluster_config::load::list_module_names(&config.dir).unwrap_or_default();
     let modules = names
         .iter()
-        .filter_map(|name| cluster_config::load_module(&node.config, name, &node.cluster).ok());
+        .filter_map(|name| cluster_config::load_module(&config.dir, name, &config.cluster).ok());
     modules
         .filter(|module| module.kind == cluster_config::ModuleKind::Mirror)
         .any(|module| [one, other].iter().all(|id| module.nodes.contains(id)))
@@ -397,7 +406,7 @@ pub fn record_node_replacement(
     name: &str,
     serial: u32,
 ) -> Result<NodeReplaceResult, Failure> {
-    let target = operator::find_node(node, name)?;
+    let target = operator::find_node(&node.config, name)?;
     let operation = format!("cannot replace node {name} on {}", node.name());
     let failed = |err: String| {
         Failure::new(
@@ -410,27 +419,30 @@ pub fn record_node_replacement(
     // Setting the serial number changes the digest of `cluster.toml`. Record the new digest as
     // applied only if the file had no other unapplied changes, so that such changes still show as a
     // difference.
-    let current = cluster_config::load_cluster(&node.config)
-        .is_ok_and(|file| file.digest == *node.digest.read());
-    let cluster = cluster_config::edit::set_node_serial(&node.config, name, serial)
+    let current = cluster_config::load_cluster(&node.config.dir)
+        .is_ok_and(|file| file.digest == *node.config.digest.read());
+    let cluster = cluster_config::edit::set_node_serial(&node.config.dir, name, serial)
         .map_err(|err| failed(err.to_string()))?;
     if current {
-        node.digest.write().clone_from(&cluster.digest);
-        node.clients
+        node.config.digest.write().clone_from(&cluster.digest);
+        node.peers
+            .clients
             .keys()
-            .for_each(|&id| node.outboxes.resend_state(id));
+            .for_each(|&id| node.peers.outboxes.resend_state(id));
     }
-    node.serials
+    node.peers
+        .serials
         .raise_server_serial(target, cluster.node_serial(target));
-    if let Some(client) = node.clients.get(&target) {
+    if let Some(client) = node.peers.clients.get(&target) {
         client.close_idle_connections();
     }
     node.status_store.forget_node(target);
     let mirrors: Vec<ModuleHandle> = node
         .modules
+        .handles
         .read()
         .values()
-        .filter(|handle| handle.peer_of(node.local_id) == Some(target))
+        .filter(|handle| handle.peer_of(node.config.local_id) == Some(target))
         .cloned()
         .collect();
     let mut modules = Vec::new();

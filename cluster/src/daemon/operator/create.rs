@@ -1,7 +1,7 @@
 //! Creates a module from a template in one request. Every node validates it before it is written
 //! anywhere, because a browser cannot correct a file afterwards.
 
-use super::super::node::Node;
+use super::super::node::{LocalConfig, Node};
 use super::{build_refusal_failure, build_usage_failure, config};
 use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use crate::api::{Diff, Request, SCHEMA};
@@ -45,7 +45,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         )
     })?;
     let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
-    detect_template_values(template, &mut new.values, &node.config)?;
+    detect_template_values(template, &mut new.values, &node.config.dir)?;
     let mut report = ModuleCheckResult {
         schema: SCHEMA,
         values: new.values.clone(),
@@ -74,7 +74,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         ..new.clone()
     });
     let mut facts = Vec::new();
-    for member in &node.cluster.nodes {
+    for member in &node.config.cluster.nodes {
         let node_result: ModuleCheckResult = control::decode_response(
             &member.name,
             operator::execute_request_on_node(node, member.id, &trial)?,
@@ -141,8 +141,8 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
              nothing was changed",
         ));
     }
-    write_module(&node.config.join(MODULES_DIR).join(&new.name), &files)?;
-    let applied = if node.cluster.nodes.len() > 1 {
+    write_module(&node.config.dir.join(MODULES_DIR).join(&new.name), &files)?;
+    let applied = if node.config.cluster.nodes.len() > 1 {
         config::push_config(node, None, false).map(drop)
     } else {
         config::reload_config(node).map(drop)
@@ -160,6 +160,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     let stop = Request::ModulePrepare(new);
     let stopped = std::thread::scope(|threads| {
         let workers: Vec<_> = node
+            .config
             .cluster
             .nodes
             .iter()
@@ -186,32 +187,35 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
 
 /// Handles [`Request::ModulePrepare`] on this node. A dry run validates the new module; otherwise
 /// the application's existing services are stopped.
-pub fn prepare_module_on_node(node: &Node, new: &NewModule) -> Result<ModuleCheckResult, Failure> {
+pub fn prepare_module_on_node(
+    config: &LocalConfig,
+    new: &NewModule,
+) -> Result<ModuleCheckResult, Failure> {
     validate_module_name(&new.name)?;
     let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
     if !new.dry_run {
-        return disable_application_services(node, template, new);
+        return disable_application_services(config, template, new);
     }
-    if node.config.join(MODULES_DIR).join(&new.name).exists() {
+    if config.dir.join(MODULES_DIR).join(&new.name).exists() {
         return Err(build_refusal_failure(
             FAILED_OPERATION,
-            format!("{} already has a module {}", node.name(), new.name),
+            format!("{} already has a module {}", config.node_name(), new.name),
             "choose another name",
         ));
     }
     let files =
         templates::render_template(template, &new.values).map_err(template_error_to_failure)?;
-    let trial_dir = node
+    let trial_dir = config
         .paths
         .run
         .join(format!(".trial-{}", uuid::Uuid::new_v4()));
     let module_dir = trial_dir.join(&new.name);
     let checked = write_module(&module_dir, &files).map(|()| {
         validate_module_on_node(
-            node,
+            config,
             template,
             &new.values,
-            load_module_as_if_installed(&node.config, &module_dir.join(MODULE_FILE)),
+            load_module_as_if_installed(&config.dir, &module_dir.join(MODULE_FILE)),
         )
     });
     let _ = fs::remove_dir_all(trial_dir);
@@ -220,18 +224,22 @@ pub fn prepare_module_on_node(node: &Node, new: &NewModule) -> Result<ModuleChec
 
 /// Disables the application's own services, because the module starts the application from now on.
 fn disable_application_services(
-    node: &Node,
+    config: &LocalConfig,
     template: &Template,
     new: &NewModule,
 ) -> Result<ModuleCheckResult, Failure> {
     let checked = validate_module_on_node(
-        node,
+        config,
         template,
         &new.values,
-        load_module(&node.config, &new.name, &node.cluster),
+        load_module(&config.dir, &new.name, &config.cluster),
     );
     let failed = |unit: &str, err| {
-        build_refusal_failure(format!("cannot stop {unit} on {}", node.name()), err, "")
+        build_refusal_failure(
+            format!("cannot stop {unit} on {}", config.node_name()),
+            err,
+            "",
+        )
     };
     // Disable the distribution's main unit, but do not stop it: on Debian, stopping it would stop
     // all instances of the application.
@@ -289,7 +297,7 @@ fn build_form_field_problem(
 }
 
 fn validate_module_on_node(
-    node: &Node,
+    config: &LocalConfig,
     template: &Template,
     values: &Values,
     loaded: Result<Module, Vec<Problem>>,
@@ -297,20 +305,20 @@ fn validate_module_on_node(
     let mut checked = ModuleCheckResult::default();
     let mut add = |severity, text| {
         checked.findings.push(build_form_field_problem(
-            node.name(),
+            config.node_name(),
             severity,
             text,
             values,
         ))
     };
     let module = match loaded {
-        Ok(module) if module.nodes.contains(&node.local_id) => module,
+        Ok(module) if module.nodes.contains(&config.local_id) => module,
         Ok(_) => return checked,
         Err(problems) => {
             for one in problems {
                 // Name the file if the problem belongs to another module than the one being
                 // validated.
-                let location = if one.file.starts_with(&node.config) {
+                let location = if one.file.starts_with(&config.dir) {
                     format!("{}: ", one.file.display())
                 } else {
                     String::new()
@@ -352,7 +360,7 @@ fn validate_module_on_node(
                 .as_ref()
                 .and_then(|service| find_application_unit(&cgroups, service));
             match unit.map(|unit| NodeService {
-                node: node.name().to_owned(),
+                node: config.node_name().to_owned(),
                 unit: unit.to_owned(),
             }) {
                 Some(service) if checked.services.contains(&service) => {}
@@ -374,9 +382,9 @@ fn validate_module_on_node(
     // The configuration digests are not needed here, because the requesting node has already
     // compared the files themselves.
     let facts = collect_node_properties_for_comparison(
-        &node.cluster,
+        &config.cluster,
         &[module],
-        node.name(),
+        config.node_name(),
         env!("CARGO_PKG_VERSION"),
     );
     checked.facts = Some(NodeFacts {

@@ -1,6 +1,6 @@
 //! Forwards operator requests to a module's engine.
 
-use super::super::node::Node;
+use super::super::node::LocalConfig;
 use super::build_usage_failure;
 use cluster_config::Module;
 use fsrepl::engine::control::api::{AddressedRequest, Request, Status};
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Sends `request` to the engine of `module` on this node. `only` selects one directory by name or
 /// path. Conflict copies can be accessed without a running engine.
 pub fn forward_to_engine(
-    node: &Node,
+    config: &LocalConfig,
     module: &Module,
     request: &Request,
     only: Option<&str>,
@@ -57,7 +57,7 @@ pub fn forward_to_engine(
         request: request.clone(),
         directory: only.map(str::to_owned),
     };
-    match control::call_engine(&node.paths.run, &module.name, &addressed, timeout) {
+    match control::call_engine(&config.paths.run, &module.name, &addressed, timeout) {
         Err(failure) if failure.kind == FailureKind::Unreachable && works_offline => {
             let selected: Vec<_> = selected
                 .iter()
@@ -75,9 +75,13 @@ pub fn forward_to_engine(
 }
 
 /// Returns the status of the module's engine, or `None` if it does not respond.
-pub fn query_engine_status(node: &Node, module: &Module, timeout: Duration) -> Option<Status> {
+pub fn query_engine_status(
+    config: &LocalConfig,
+    module: &Module,
+    timeout: Duration,
+) -> Option<Status> {
     serde_json::from_value(
-        forward_to_engine(node, module, &Request::Status {}, None, timeout).ok()?,
+        forward_to_engine(config, module, &Request::Status {}, None, timeout).ok()?,
     )
     .ok()
 }

@@ -205,7 +205,9 @@ pub fn compare_node_data_for_first_start(
     target: Option<&str>,
 ) -> Result<FirstStartReport, Failure> {
     let handle = operator::find_module(node, module)?;
-    let target = target.map_or(Ok(node.local_id), |name| operator::find_node(node, name))?;
+    let target = target.map_or(Ok(node.config.local_id), |name| {
+        operator::find_node(&node.config, name)
+    })?;
     let Some(other) = handle.module.nodes.iter().copied().find(|id| *id != target) else {
         return Err(build_usage_failure(
             "cannot compare the nodes",
@@ -217,7 +219,7 @@ pub fn compare_node_data_for_first_start(
         module: module.to_owned(),
     };
     let query = |id: NodeId| {
-        if id == node.local_id {
+        if id == node.config.local_id {
             summarize_local_data(node, module)
         } else {
             operator::call_node_with_timeout(node, id, &request, REQUEST_TIMEOUT)
@@ -238,7 +240,7 @@ pub fn compare_node_data_for_first_start(
             }),
         )
     });
-    let names = [target, other].map(|id| node.cluster.node_name(id).to_owned());
+    let names = [target, other].map(|id| node.config.cluster.node_name(id).to_owned());
     let problem = source
         .as_ref()
         .ok()
@@ -287,7 +289,7 @@ pub fn validate_first_start_source(
                 .remote_status(*id)
                 .and_then(|other| Some(other.modules.get(module)?.snapshot.clone()))
         };
-        let status_entry = if *id == node.local_id {
+        let status_entry = if *id == node.config.local_id {
             node.status_store.local_module_status(module)
         } else {
             other()
@@ -304,7 +306,11 @@ pub fn validate_first_start_source(
     }
     require_confirmation_for_suspicious_source(
         module,
-        &compare_node_data_for_first_start(node, module, Some(node.cluster.node_name(target)))?,
+        &compare_node_data_for_first_start(
+            node,
+            module,
+            Some(node.config.cluster.node_name(target)),
+        )?,
         replace,
     )
 }

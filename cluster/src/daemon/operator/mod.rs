@@ -9,7 +9,7 @@ pub mod status;
 
 pub(super) use engine::query_engine_status as engine_status;
 
-use super::node::{ModuleHandle, Node};
+use super::node::{LocalConfig, ModuleHandle, Node};
 use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
 use crate::login::Users;
 use crate::net::Message;
@@ -48,7 +48,7 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
         return to_json(commands::route_command(node, &request, command)?);
     }
     if let Some(name) = request.target_node() {
-        return execute_request_on_node(node, find_node(node, name)?, &request);
+        return execute_request_on_node(node, find_node(&node.config, name)?, &request);
     }
     match request {
         Request::Engine(to) => route_engine_request(node, to),
@@ -79,7 +79,7 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
 /// Waits until the modules are loaded, except for a ping. The daemon serves its socket before that,
 /// so that a second daemon finds the socket in use.
 fn wait_until_modules_loaded(node: &Node, request: &Request) -> Result<(), Failure> {
-    if matches!(request, Request::Ping {}) || node.wait_until_modules_loaded() {
+    if matches!(request, Request::Ping {}) || node.modules.wait_until_loaded() {
         return Ok(());
     }
     let reason = format!("the daemon of {} is still starting", node.name());
@@ -111,10 +111,10 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::SummarizeLocalData { module } => {
             to_json(first_start::summarize_local_data(node, &module)?)
         }
-        Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(node, &new)?),
+        Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
-        Request::ConfigPack {} => to_json(config::collect_config_files(node)?),
+        Request::ConfigPack {} => to_json(config::collect_config_files(&node.config)?),
         Request::ConfigUnpack { files } => to_json(config::install_config(node, &files)?),
         Request::ConfigFactsHere {} => to_json(config::collect_local_config_summary(node)),
         Request::NodeReplaced { node: name, serial } => {
@@ -133,9 +133,9 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::Ping {} => to_json(Pong {
             schema: SCHEMA,
             node: node.name().to_owned(),
-            version: node.version.clone(),
+            version: node.config.version.clone(),
             pid: std::process::id(),
-            config_digest: node.digest.read().clone(),
+            config_digest: node.config.digest.read().clone(),
         }),
         other => Err(build_usage_failure(
             format!("cannot run the command `{}`", other.command_name()),
@@ -156,7 +156,7 @@ fn merge_received_console_users(node: &Node, text: &str) -> Result<(), Failure> 
     };
     let users: Users = serde_json::from_str(text).map_err(|cause| failed(cause.to_string()))?;
     node.console
-        .merge_users(&node.config, users)
+        .merge_users(&node.config.dir, users)
         .map_err(|cause| failed(cause.to_string()))
 }
 
@@ -168,10 +168,11 @@ pub fn send_console_users_to_peers(node: &Arc<Node>) -> Vec<String> {
     };
     node.console.needs_push.store(false, SeqCst);
     let others = node
+        .config
         .cluster
         .nodes
         .iter()
-        .filter(|member| member.id != node.local_id);
+        .filter(|member| member.id != node.config.local_id);
     let missing: Vec<String> = others
         .filter(|member| call_node::<Confirmed>(node, member.id, &request).is_err())
         .map(|member| member.name.clone())
@@ -216,7 +217,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds the failure for an unknown module.
 pub fn build_unknown_module_failure(node: &Node, module: &str) -> Failure {
-    let known: Vec<String> = node.modules.read().keys().cloned().collect();
+    let known: Vec<String> = node.modules.names();
     let hint = if known.is_empty() {
         "create one with `understudy module create`".to_owned()
     } else {
@@ -232,17 +233,19 @@ pub fn build_unknown_module_failure(node: &Node, module: &str) -> Failure {
 
 /// Returns the handle of a module on this node.
 pub fn find_module(node: &Node, module: &str) -> Result<ModuleHandle, Failure> {
-    node.module(module)
+    node.modules
+        .get(module)
         .ok_or_else(|| build_unknown_module_failure(node, module))
 }
 
 /// Resolves a node name.
-pub fn find_node(node: &Node, name: &str) -> Result<NodeId, Failure> {
-    node.cluster
+pub fn find_node(config: &LocalConfig, name: &str) -> Result<NodeId, Failure> {
+    config
+        .cluster
         .node(name)
         .map(|found| found.id)
         .ok_or_else(|| {
-            let names: Vec<&str> = node
+            let names: Vec<&str> = config
                 .cluster
                 .nodes
                 .iter()
@@ -272,9 +275,9 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
     request: &Request,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    let name = node.cluster.node_name(to);
+    let name = node.config.cluster.node_name(to);
     let operation = format!("cannot query {name}");
-    let Some(client) = node.clients.get(&to) else {
+    let Some(client) = node.peers.clients.get(&to) else {
         return Err(build_usage_failure(
             operation,
             "the request was addressed to the local node instead of another node",
@@ -347,7 +350,7 @@ pub fn execute_request_on_node(
     to: NodeId,
     request: &Request,
 ) -> Result<Value, Failure> {
-    if to == node.local_id {
+    if to == node.config.local_id {
         execute_request_locally(node, request.clone())
     } else {
         call_node(node, to, request)
@@ -362,9 +365,9 @@ pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
         .local_module_status(module)
         .is_some_and(|status_entry| is_serving(&status_entry.state))
     {
-        return Some(node.local_id);
+        return Some(node.config.local_id);
     }
-    let others = node.clients.keys().copied();
+    let others = node.peers.clients.keys().copied();
     others.into_iter().find(|&id| {
         node.status_store.remote_status(id).is_some_and(|other| {
             other
@@ -378,8 +381,8 @@ pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
 /// Sends a request to a module's engine on the specified node, or by default on the primary.
 pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value, Failure> {
     let target = match &to.node {
-        Some(name) => find_node(node, name)?,
-        None => find_primary(node, &to.module).unwrap_or(node.local_id),
+        Some(name) => find_node(&node.config, name)?,
+        None => find_primary(node, &to.module).unwrap_or(node.config.local_id),
     };
     execute_request_on_node(node, target, &Request::Engine(to))
 }
@@ -388,7 +391,7 @@ pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value
 pub fn send_request_to_local_engine(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
     let module = find_module(node, &to.module)?.module;
     let response = engine::forward_to_engine(
-        node,
+        &node.config,
         &module,
         &to.request,
         to.directory.as_deref(),

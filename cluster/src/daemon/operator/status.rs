@@ -3,11 +3,11 @@
 //! The status is assembled from the status store. Notifications about a module are sent by the node
 //! that serves it, or by the first reachable node if none does.
 
-use super::super::node::{ModuleHandle, Node};
+use super::super::node::{LocalConfig, ModuleHandle, Node};
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, TextFile, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::daemon::node;
+use crate::daemon::warnings;
 use crate::health::incidents::IncidentDebouncer;
 use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
@@ -49,7 +49,7 @@ pub struct StatusFingerprint {
 }
 
 pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
-    let farms: Vec<_> = node.farms.lock().values().cloned().collect();
+    let farms: Vec<_> = node.modules.farms.lock().values().cloned().collect();
     let mut nodes = build_node_statuses(node);
     reset_heartbeat_age_of_healthy_links(&mut nodes);
     // Cap the time since the last heartbeat, so that a long silence changes the fingerprint only
@@ -62,7 +62,7 @@ pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
         changes: node.status_store.change_count(),
         nodes,
         farms: farms.iter().map(|farm| farm.status()).collect(),
-        warnings: collect_local_warnings(node),
+        warnings: collect_local_warnings(&node.config),
         minute: node.time_since_daemon_start().as_secs() / 60,
     }
 }
@@ -77,10 +77,10 @@ pub fn reset_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
     up.for_each(|network| network.silence_seconds = 0.0);
 }
 
-fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
+fn collect_local_warnings(config: &LocalConfig) -> Vec<api::Warning> {
     [
-        node::collect_outdated_daemon_warnings(&node.paths.program),
-        node::collect_free_space_warnings(&node.paths.state, &node.paths.run),
+        warnings::collect_outdated_daemon_warnings(&config.paths.program),
+        warnings::collect_free_space_warnings(&config.paths.state, &config.paths.run),
     ]
     .concat()
 }
@@ -88,7 +88,7 @@ fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
 /// Returns the status of all modules, or of `only`, including details queried from the engines.
 pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
     build_status(node, only, |handle, stored| {
-        let engine = query_conflict_copies(node, handle);
+        let engine = query_conflict_copies(&node.config, handle);
         let copies = list_conflict_copies(node, handle, engine.as_ref());
         let local = engine.unwrap_or_else(|| read_resync_snapshot_status_from_disk(handle));
         let module = build_module_status(node, handle, stored);
@@ -97,7 +97,7 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
             consistent: local.consistent,
             peer_consistent: query_peer_resync_snapshot(node, &module),
             crash_consistent: local.crash_consistent,
-            lag: query_local_lag(node, handle, stored),
+            lag: query_local_lag(&node.config, handle, stored),
             ..module
         }
     })
@@ -109,16 +109,16 @@ fn build_status(
     module: impl Fn(&ModuleHandle, &PeerStatus) -> api::ModuleStatus,
 ) -> ClusterStatus {
     let (_, local_modules) = node.status_store.local_module_statuses_with_version();
-    let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
+    let handles: Vec<ModuleHandle> = node.modules.list();
     let wanted = handles
         .iter()
         .filter(|handle| only.is_none_or(|name| name == handle.module.name));
     let mut status = ClusterStatus {
         schema: SCHEMA,
-        cluster: node.cluster.name.clone(),
+        cluster: node.config.cluster.name.clone(),
         node: node.name().to_owned(),
-        version: node.version.clone(),
-        config_digest: node.digest.read().clone(),
+        version: node.config.version.clone(),
+        config_digest: node.config.digest.read().clone(),
         modules: wanted
             .filter_map(|handle| {
                 local_modules
@@ -128,7 +128,7 @@ fn build_status(
             .collect(),
         nodes: build_node_statuses(node),
         quorum: build_quorum_status(node),
-        warnings: collect_local_warnings(node),
+        warnings: collect_local_warnings(&node.config),
         findings: None,
     };
     status.findings = Some(health::collect_cluster_issues(&status));
@@ -144,7 +144,7 @@ fn build_status(
 
 /// Returns a module's status and health summary from memory.
 pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, HealthSummary)> {
-    let handle = node.module(name)?;
+    let handle = node.modules.get(name)?;
     let module = build_module_status(
         node,
         &handle,
@@ -158,11 +158,13 @@ pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, Heal
 }
 
 fn build_quorum_status(node: &Node) -> api::QuorumStatus {
-    let quorum = node.quorum();
+    let quorum = node.config.quorum();
     api::QuorumStatus {
         kind: quorum.name().into(),
         description: quorum.description().into(),
-        is_explicit: Some(node.cluster.quorum.is_some() || node.cluster.fence.is_some()),
+        is_explicit: Some(
+            node.config.cluster.quorum.is_some() || node.config.cluster.fence.is_some(),
+        ),
     }
 }
 
@@ -170,6 +172,7 @@ fn build_quorum_status(node: &Node) -> api::QuorumStatus {
 /// status before its first valid heartbeat, and that node counts as reachable.
 fn is_reachable(node: &Node, id: NodeId) -> bool {
     match node
+        .peers
         .heartbeats
         .get()
         .map_or(Presence::Unknown, |beats| beats.node_reachability(id))
@@ -177,19 +180,19 @@ fn is_reachable(node: &Node, id: NodeId) -> bool {
         Presence::Reachable => true,
         Presence::Lost => false,
         Presence::Unknown => {
-            id == node.local_id
+            id == node.config.local_id
                 || node
                     .status_store
                     .remote_status(id)
-                    .is_some_and(|remote| remote.at.elapsed() < node.cluster.profile.promote)
+                    .is_some_and(|remote| remote.at.elapsed() < node.config.cluster.profile.promote)
         }
     }
 }
 
 fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
     let one = |id: NodeId, name: &str| {
-        let is_local = id == node.local_id;
-        let beats = node.heartbeats.get();
+        let is_local = id == node.config.local_id;
+        let beats = node.peers.heartbeats.get();
         let links = beats
             .filter(|_| !is_local)
             .map(|beats| beats.link_states_to(id))
@@ -204,19 +207,20 @@ fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
             node: name.to_owned(),
             reachable: is_reachable(node, id),
             version: if is_local {
-                Some(node.version.clone())
+                Some(node.config.version.clone())
             } else {
                 other.as_ref().map(|other| other.version.clone())
             },
             config_digest: if is_local {
-                Some(node.digest.read().clone())
+                Some(node.config.digest.read().clone())
             } else {
                 other.map(|other| other.config_digest.clone())
             },
             networks: links.iter().map(network).collect(),
         }
     };
-    node.cluster
+    node.config
+        .cluster
         .nodes
         .iter()
         .map(|member| one(member.id, &member.name))
@@ -257,7 +261,7 @@ fn build_module_status(
             .map(|replicate| replicate.directory.clone())
             .collect(),
         directory_states: snapshot.directories.clone(),
-        farm: node.farm_status(&module.name),
+        farm: node.modules.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };
     if let Some(remote) = remote_primary_health_checks(node, &value) {
@@ -297,7 +301,7 @@ fn remote_primary_health_checks(
         .node;
     let other = node
         .status_store
-        .remote_status(node.cluster.node(name)?.id)?;
+        .remote_status(node.config.cluster.node(name)?.id)?;
     let checks = &other.modules.get(&module.name)?.snapshot.checks;
     Some(
         checks
@@ -326,7 +330,7 @@ fn build_module_state_on_node(
 ) -> ModuleOnNode {
     let other = node.status_store.remote_status(id);
     let reachable = is_reachable(node, id);
-    let snapshot = if id == node.local_id {
+    let snapshot = if id == node.config.local_id {
         Some(&local.snapshot)
     } else {
         other
@@ -355,20 +359,21 @@ fn build_module_state_on_node(
         .map(|snapshot| snapshot.config.clone())
         .filter(|config| !config.is_empty());
     let local_digest = || {
-        node.module(module)
+        node.modules
+            .get(module)
             .map_or_else(String::new, |handle| handle.module.digest.clone())
     };
     ModuleOnNode {
-        node: node.cluster.node_name(id).to_owned(),
+        node: node.config.cluster.node_name(id).to_owned(),
         last_reported,
         reachable,
         silent_since: node.status_store.unreachable_since(id).map(format_rfc3339),
-        version: if id == node.local_id {
-            Some(node.version.clone())
+        version: if id == node.config.local_id {
+            Some(node.config.version.clone())
         } else {
             other.as_ref().map(|other| other.version.clone())
         },
-        config_digest: if id == node.local_id {
+        config_digest: if id == node.config.local_id {
             Some(local_digest())
         } else {
             running.or_else(|| {
@@ -392,7 +397,7 @@ fn assess_failover_readiness(
 ) -> api::CanFailOver {
     let is_primary = |shown: &ModuleSnapshot| matches!(shown.state.as_str(), "PRIM" | "ALONE");
     let peer = handle
-        .peer_of(node.local_id)
+        .peer_of(node.config.local_id)
         .and_then(|id| node.status_store.remote_status(id));
     let remote = peer.and_then(|other| {
         other
@@ -420,7 +425,7 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
             .is_some_and(|shown| shown.snapshot.addressed)
     };
     let holder = if local.snapshot.addressed {
-        Some(node.local_id)
+        Some(node.config.local_id)
     } else {
         handle.module.nodes.iter().copied().find(|&id| {
             node.status_store
@@ -434,17 +439,17 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
         address: format!("{}/{}", address.address, address.prefix),
         interface: address.interface.clone(),
         script: address.script.is_some(),
-        node: holder.map(|id| node.cluster.node_name(id).to_owned()),
+        node: holder.map(|id| node.config.cluster.node_name(id).to_owned()),
     };
     handle.module.virtual_ips.iter().map(one).collect()
 }
 
-fn query_local_lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
+fn query_local_lag(config: &LocalConfig, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
     if !matches!(handle.module.ack, Ack::Fsync | Ack::Async) || local.snapshot.state != "PRIM" {
         return None;
     }
     let counters =
-        super::engine::query_engine_status(node, &handle.module, ENGINE_TIMEOUT)?.counters;
+        super::engine::query_engine_status(config, &handle.module, ENGINE_TIMEOUT)?.counters;
     Some(Lag {
         bytes: *counters.get("on_way_bytes")?,
         seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0,
@@ -454,13 +459,14 @@ fn query_local_lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Op
 /// Returns the replication lag of the module's primary, querying that node if it is remote.
 pub fn query_primary_lag(node: &Node, name: &str) -> Option<Lag> {
     let primary = node
+        .config
         .cluster
         .node(&module_health(node, name)?.0.primary_node()?.node)?
         .id;
     let request = crate::api::Request::Status {
         module: Some(name.to_owned()),
     };
-    let mut status = if primary == node.local_id {
+    let mut status = if primary == node.config.local_id {
         query_full_status(node, Some(name))
     } else {
         super::call_node_with_timeout(node, primary, &request, ENGINE_TIMEOUT).ok()?
@@ -469,12 +475,12 @@ pub fn query_primary_lag(node: &Node, name: &str) -> Option<Lag> {
 }
 
 /// Queries the local engine for its conflict copies.
-fn query_conflict_copies(node: &Node, handle: &ModuleHandle) -> Option<ConflictCopies> {
+fn query_conflict_copies(config: &LocalConfig, handle: &ModuleHandle) -> Option<ConflictCopies> {
     if handle.module.kind != ModuleKind::Mirror {
         return None;
     }
     let response = super::engine::forward_to_engine(
-        node,
+        config,
         &handle.module,
         &Request::ListConflictCopies {},
         None,
@@ -503,12 +509,12 @@ fn list_conflict_copies(
                 .map(|engine| engine.kept.clone())
                 .or_else(|| Some(node.status_store.local_module_status(name)?.kept))
         };
-        let copies = if id == node.local_id {
+        let copies = if id == node.config.local_id {
             local()
         } else {
             reported()
         };
-        let name = node.cluster.node_name(id).to_owned();
+        let name = node.config.cluster.node_name(id).to_owned();
         // Omit file names. They are application data, and the status reaches monitoring systems and
         // support bundles.
         copies
@@ -534,8 +540,8 @@ fn read_resync_snapshot_status_from_disk(handle: &ModuleHandle) -> ConflictCopie
 
 /// Returns the conflict copies and the pre-resync snapshot state of this node, whether or not an
 /// engine runs.
-pub(super) fn local_conflict_copies(node: &Node, handle: &ModuleHandle) -> ConflictCopies {
-    query_conflict_copies(node, handle)
+pub(super) fn local_conflict_copies(config: &LocalConfig, handle: &ModuleHandle) -> ConflictCopies {
+    query_conflict_copies(config, handle)
         .unwrap_or_else(|| read_resync_snapshot_status_from_disk(handle))
 }
 
@@ -556,7 +562,7 @@ fn query_peer_resync_snapshot(
         directory: None,
         request: Request::ListConflictCopies {},
     });
-    let id = node.cluster.node(&peer.node)?.id;
+    let id = node.config.cluster.node(&peer.node)?.id;
     let response: EngineResponse<ConflictCopies> =
         super::call_node_with_timeout(node, id, &request, ENGINE_TIMEOUT).ok()?;
     response.answer.consistent
@@ -573,9 +579,9 @@ pub fn collect_support_bundle(node: &Node) -> SupportBundle {
         text: serde_json::to_string_pretty(&query_full_status(node, None)).unwrap_or_default(),
     }];
     files.extend(support::collect_files(
-        &node.config,
-        &node.paths.state,
-        &node.paths.run,
+        &node.config.dir,
+        &node.config.paths.state,
+        &node.config.paths.run,
         MAX_TOTAL_TAIL_BYTES,
     ));
     SupportBundle {
@@ -608,7 +614,7 @@ pub fn spawn_health_notifier(node: &Arc<Node>) -> io::Result<()> {
 }
 
 fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, IncidentDebouncer>) {
-    let names: Vec<String> = node.modules.read().keys().cloned().collect();
+    let names: Vec<String> = node.modules.names();
     debouncers.retain(|name, _| names.contains(name));
     for name in names {
         let Some((module, summary)) = module_health(node, &name) else {
@@ -643,7 +649,7 @@ fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, Incident
         });
         if sender == Some(node.name()) {
             node.notify.queue_notification(&Notification {
-                cluster: node.cluster.name.clone(),
+                cluster: node.config.cluster.name.clone(),
                 node: node.name().to_owned(),
                 module: name,
                 incident,

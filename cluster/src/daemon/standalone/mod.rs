@@ -350,7 +350,7 @@ struct FarmMembership {
 impl FarmMembership {
     /// Creates and registers the membership. Returns `None` if `module` is not a farm.
     pub fn new(node: &Arc<Node>, module: &Arc<Module>) -> Option<Arc<FarmMembership>> {
-        let settings = module.build_farm_settings(&node.cluster)?;
+        let settings = module.build_farm_settings(&node.config.cluster)?;
         let drained = Mutex::new(node.status_store.desired_state(&module.name).drained);
         let (node, module) = (node.clone(), module.clone());
         let membership = Arc::new(FarmMembership {
@@ -363,6 +363,7 @@ impl FarmMembership {
         });
         membership
             .node
+            .modules
             .farms
             .lock()
             .insert(membership.module.name.clone(), membership.clone());
@@ -455,14 +456,14 @@ impl FarmMembership {
         let mut packet = vec![name.len() as u8];
         packet.extend_from_slice(name);
         packet.extend_from_slice(bytes);
-        let Some(beats) = self.node.heartbeats.get() else {
+        let Some(beats) = self.node.peers.heartbeats.get() else {
             return;
         };
         for &id in self
             .module
             .nodes
             .iter()
-            .filter(|&&id| id != self.node.local_id)
+            .filter(|&&id| id != self.node.config.local_id)
         {
             if let Err(err) = beats.send_farm_datagram(id, &packet) {
                 tracing::debug!(module = self.module.name, %err, "failed to send a farm heartbeat");
@@ -475,7 +476,7 @@ impl FarmMembership {
         let mut slot = self.farm.lock();
         let Some(farm) = slot.as_mut() else { return };
         if let Err(err) = farm.handle_heartbeat(
-            self.node.cluster.node_name(from),
+            self.node.config.cluster.node_name(from),
             bytes,
             self.node.time_since_daemon_start(),
         ) {
@@ -566,7 +567,7 @@ pub fn dispatch_farm_datagram(node: &Node, from: NodeId, packet: &[u8]) {
     };
     let Some(handle) = std::str::from_utf8(name)
         .ok()
-        .and_then(|name| node.module(name))
+        .and_then(|name| node.modules.get(name))
     else {
         return;
     };

@@ -188,13 +188,13 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
 
 /// Returns all addresses and names by which a browser can reach this node.
 fn list_own_addresses_and_host_names(node: &Node) -> BTreeSet<String> {
-    let local = &node.cluster.nodes[usize::from(node.local_id.0)];
+    let local = &node.config.cluster.nodes[usize::from(node.config.local_id.0)];
     let mut all: BTreeSet<String> = local
         .networks
         .iter()
         .map(|network| network.advertise.to_string())
         .collect();
-    for handle in node.modules.read().values() {
+    for handle in node.modules.handles.read().values() {
         all.extend(
             handle
                 .module
@@ -212,8 +212,8 @@ fn list_own_addresses_and_host_names(node: &Node) -> BTreeSet<String> {
 /// public and would expose the console.
 fn select_console_virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
     let (local, modules) = (
-        &node.cluster.nodes[usize::from(node.local_id.0)].networks,
-        node.modules.read(),
+        &node.config.cluster.nodes[usize::from(node.config.local_id.0)].networks,
+        node.modules.handles.read(),
     );
     let all = modules
         .values()
@@ -306,7 +306,7 @@ impl Console {
                 .for_each(|(_, serving)| serving.abort());
             open.retain(|ip, _| new.remove(ip));
             for ip in new {
-                let address = SocketAddr::new(ip, self.node.cluster.ports.console);
+                let address = SocketAddr::new(ip, self.node.config.cluster.ports.console);
                 match crate::net::listen_on_virtual_address(address)
                     .and_then(|listener| self.serve_on_listener(listener, &tls, &routes))
                 {
@@ -328,7 +328,7 @@ impl Console {
     /// not trigger a renewal, because that would disconnect open pages in browsers where the user
     /// accepted the certificate manually.
     pub async fn renew_certificate(self: Arc<Console>) {
-        let key = || self.node.keys.key_ring().key_for_new_connections().id;
+        let key = || self.node.peers.keys.key_ring().key_for_new_connections().id;
         let (mut issued_at, mut key_id) = (SystemTime::now(), key());
         loop {
             tokio::time::sleep(limits::RELOAD_INTERVAL).await;
@@ -407,7 +407,7 @@ impl Console {
 impl SessionAuth for Console {
     fn authenticate(&self, session: &str) -> Option<AuthenticatedUser> {
         login::verify_session(
-            &self.node.keys,
+            &self.node.peers.keys,
             &self.node.console.users(),
             session,
             SystemTime::now(),
@@ -463,14 +463,15 @@ fn issue_certificate(node: &Node) -> Result<Certificate, Box<dyn std::error::Err
         .into_iter()
         .collect();
     let nodes: Vec<&str> = node
+        .config
         .cluster
         .nodes
         .iter()
         .map(|member| member.name.as_str())
         .collect();
     certificate::issue_node_certificate(
-        &node.keys,
-        &node.cluster.name,
+        &node.peers.keys,
+        &node.config.cluster.name,
         &nodes,
         node.name(),
         &names,
@@ -701,7 +702,7 @@ async fn log_in(
             .redeem_login_link_token(&secret, node.time_since_daemon_start()),
         None => check_password(&console, from, users.clone(), given.name, given.password).await?,
     };
-    start_session(found, from, &node.keys, &users)
+    start_session(found, from, &node.peers.keys, &users)
 }
 
 fn start_session(
@@ -788,7 +789,10 @@ async fn get_current_user(
 ) -> Result<CurrentUser, HttpFailure> {
     let node = &console.node;
     let at = |member: &cluster_config::NodeConfig| {
-        let address = SocketAddr::new(member.networks[0].advertise, node.cluster.ports.console);
+        let address = SocketAddr::new(
+            member.networks[0].advertise,
+            node.config.cluster.ports.console,
+        );
         NodeConsole {
             node: member.name.clone(),
             url: format!("https://{address}/"),
@@ -798,7 +802,7 @@ async fn get_current_user(
         schema: SCHEMA,
         who: principal,
         node: node.name().to_owned(),
-        consoles: node.cluster.nodes.iter().map(at).collect(),
+        consoles: node.config.cluster.nodes.iter().map(at).collect(),
     })
 }
 
@@ -829,6 +833,7 @@ async fn list_events(
 fn collect_cluster_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
     let modules: Vec<_> = node
         .modules
+        .handles
         .read()
         .values()
         .map(|handle| handle.module.clone())
@@ -839,7 +844,7 @@ fn collect_cluster_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> V
         .filter(|module| only.is_none_or(|only| only == module.name))
     {
         for id in &module.nodes {
-            let name = node.cluster.node_name(*id).to_owned();
+            let name = node.config.cluster.node_name(*id).to_owned();
             let log = api::LogRequest {
                 module: module.name.clone(),
                 node: Some(name),
@@ -1165,7 +1170,7 @@ async fn update_users_on_all_nodes(
 ) -> Result<UsersChanged, HttpFailure> {
     let by = principal.name.clone();
     let changed = console.run_blocking(move |node| {
-        let users = node.console.update_users(&node.config, change)?;
+        let users = node.console.update_users(&node.config.dir, change)?;
         let names: Vec<String> = users
             .user
             .iter()
@@ -1199,8 +1204,8 @@ async fn send_test_notifications(
     let results = console
         .run_blocking(|node| {
             crate::health::notify::send_test_notification(
-                &node.cluster.notify,
-                &node.cluster.name,
+                &node.config.cluster.notify,
+                &node.config.cluster.name,
                 node.name(),
             )
         })
@@ -1232,6 +1237,7 @@ async fn collect_support_bundles(
             )
         };
         let results = node
+            .config
             .cluster
             .nodes
             .iter()

@@ -1,0 +1,118 @@
+//! The state that all parts of a daemon share. A function that needs only one part of [`Node`]
+//! takes that part.
+
+mod config;
+mod modules;
+mod peers;
+mod quorum;
+
+pub use config::LocalConfig;
+pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
+pub use peers::Peers;
+pub use quorum::QuorumAccess;
+
+use super::mailbox::ModuleSnapshot;
+use super::status_store::StatusStore;
+use crate::arbiter::{ArbiterSettings, ClusterArbiter};
+use crate::health::notify::Notifier;
+use crate::login::ConsoleAccess;
+use crate::module::events::{EventKind, LogEvent};
+use cluster_core::failover::AdvertisedState;
+use cluster_core::{Moment, NodeId};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use vip::manager::Manager;
+
+/// The shared state of a daemon.
+pub struct Node {
+    /// The configuration and identity of this node.
+    pub config: LocalConfig,
+    /// The virtual address manager.
+    pub addresses: Manager,
+    /// The published status of modules and nodes.
+    pub status_store: Arc<StatusStore>,
+    /// Sends notifications.
+    pub notify: Notifier,
+    /// The modules that run on this node.
+    pub modules: Modules,
+    /// The console's users and logins.
+    pub console: ConsoleAccess,
+    /// The connections to the other nodes.
+    pub peers: Peers,
+    /// The connection to the quorum.
+    pub quorum: QuorumAccess,
+    /// The time at which this daemon started.
+    pub started_at: Instant,
+}
+
+impl Node {
+    /// Returns the time since this daemon started.
+    pub fn time_since_daemon_start(&self) -> Moment {
+        self.started_at.elapsed()
+    }
+
+    /// Returns this node's name.
+    pub fn name(&self) -> &str {
+        self.config.node_name()
+    }
+
+    /// Returns the arbiter for promoting this node in `module`. It retries without a timeout.
+    pub fn build_promotion_arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
+        let profile = cluster_core::heartbeat::Profile {
+            suspend_timeout: Duration::from_secs(365 * 86_400),
+            ..self.config.cluster.profile
+        };
+        ClusterArbiter::new(ArbiterSettings {
+            local: self.config.identity(),
+            peer,
+            module: module.to_owned(),
+            peer_addresses: self.config.control_addresses_of(peer, |_| true),
+            keys: self.peers.keys.clone(),
+            serials: self.peers.serials.clone(),
+            quorum: self.quorum.client.clone(),
+            profile,
+        })
+    }
+
+    /// Writes a module's state transition to the daemon's log and the module's event log.
+    pub fn log_transition(&self, module: &str, event: LogEvent) {
+        tracing::info!(
+            module,
+            state = event.state,
+            code = event.reason_code,
+            "{}",
+            event.reason
+        );
+        self.status_store.append_event(module, event);
+    }
+
+    /// Publishes a module's current status, and advertises any change to the other nodes.
+    pub fn publish_module_status(
+        &self,
+        module: &str,
+        snapshot: ModuleSnapshot,
+        advertised: Option<AdvertisedState>,
+    ) {
+        let Some(version) = self
+            .status_store
+            .publish_module_status(module, snapshot, advertised)
+        else {
+            return;
+        };
+        self.peers.outboxes.broadcast_state();
+        if let Some(heartbeats) = self.peers.heartbeats.get() {
+            heartbeats.set_state_version(version);
+        }
+    }
+}
+
+/// Builds the log event of a state transition.
+pub fn build_state_event(state: &str, reason: &str, code: &str, consequence: String) -> LogEvent {
+    LogEvent {
+        kind: EventKind::State,
+        state: state.to_owned(),
+        reason: reason.to_owned(),
+        reason_code: code.to_owned(),
+        consequence,
+    }
+}

@@ -1,0 +1,26 @@
+//! The daemon's connections to the other nodes.
+
+use crate::daemon::outbox::Outboxes;
+use crate::daemon::replaced::ReplacedNotice;
+use crate::net::heartbeats::HeartbeatService;
+use crate::net::{Client, Serials, SharedKeys};
+use cluster_core::NodeId;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+/// The channels to the other nodes, and the credentials that authenticate them.
+pub struct Peers {
+    /// The cluster's keys.
+    pub keys: SharedKeys,
+    /// The serial number of the current server of each node. The number is raised when a server is
+    /// replaced by a new one with the same node name.
+    pub serials: Serials,
+    /// Set if this server has been replaced by another one.
+    pub replaced: ReplacedNotice,
+    /// The RPC clients of the other nodes.
+    pub clients: BTreeMap<NodeId, Arc<Client>>,
+    /// The outgoing messages to other nodes.
+    pub outboxes: Outboxes,
+    /// The heartbeat service, once it has started.
+    pub heartbeats: OnceLock<HeartbeatService>,
+}
