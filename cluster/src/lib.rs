@@ -19,7 +19,6 @@ pub mod engine;
 pub mod fencer;
 pub mod health;
 pub mod invite;
-pub mod login;
 pub mod module;
 pub mod net;
 pub mod support;

@@ -8,6 +8,7 @@ use crate::args::{
 use crate::{engine, output, replica, stream};
 use cluster::daemon::{self, AfterExit, Options};
 use cluster::witness::WitnessServer;
+use cluster_console::WebConsole;
 use fsrepl::engine::options::{
     DirectoryOptions, EngineResult, Listen, MountOptions, ReceiveOptions,
 };
@@ -18,6 +19,7 @@ use signal_hook::iterator::Signals;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 pub fn run_mount(args: &MountArgs, global: &Global) -> EngineResult {
@@ -98,7 +100,7 @@ pub fn run_daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let json = global.json;
-    let after_exit = daemon::run(&options, move || {
+    let after_exit = daemon::run(&options, Arc::new(WebConsole::default()), move || {
         // Has an effect only if systemd is waiting for the notification.
         let _ = cluster::notify_systemd_ready();
         output::print_line(&if json {

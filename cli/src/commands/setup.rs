@@ -9,16 +9,16 @@ use crate::args::{
     NodeReplaceArgs, ShutdownArgs,
 };
 use crate::{engine, node, output};
-use cluster::api::console::SetupComplete;
 use cluster::api::setup::{NewCluster, Step};
 use cluster::api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
-use cluster::daemon::http::console::setup;
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
 use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::Systemd;
 use cluster_config::edit::render_cluster_template;
 use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
+use cluster_console::api::SetupComplete;
+use cluster_console::setup;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};

@@ -6,7 +6,6 @@
 //!
 //! Changes must only add fields. A field that an older version omits takes its default value.
 
-pub mod console;
 pub mod setup;
 pub mod status;
 

@@ -6,6 +6,7 @@
 //!
 //! - `rpc` and `outbox`: messages from and to other nodes
 //! - `operator` and `http`: requests from the command line and over HTTP
+//! - `console`: the interface to the web console
 //! - `status_store`: observed, desired and advertised state
 //! - `registry`: loading, starting and stopping modules
 //! - `mailbox`: messages for a module's thread
@@ -17,11 +18,12 @@
 //! - `quorum_poller`: monitoring of the quorum during normal operation
 //! - `replaced`: handling of a server that has been replaced by another of the same name
 
+pub mod console;
 pub mod http;
 mod mailbox;
 mod mirror;
 mod node;
-pub mod operator;
+mod operator;
 mod outbox;
 mod parts;
 mod quorum_poller;
@@ -33,21 +35,20 @@ pub mod status_store;
 mod warnings;
 
 pub use mailbox::{ModuleSnapshot, PeerStatus};
-pub use node::{ModuleHandle, Node};
 
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
 use crate::health::notify::Notifier;
-use crate::login::ConsoleAccess;
 use crate::module::output::OutputLine;
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
 use cluster_config::{Cluster, Problem};
 use cluster_core::NodeId;
+use console::{ConsoleHooks, ConsoleService};
 use crossbeam::channel::bounded;
 use fsrepl::engine::control::ControlServer;
 use fsrepl_types::report::{Failure, FailureKind};
-use node::{LocalConfig, Modules, Peers, QuorumAccess};
+use node::{LocalConfig, Modules, Node, Peers, QuorumAccess};
 use outbox::{NodeInfo, Outboxes};
 use quorum_poller::QuorumPoller;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -99,12 +100,16 @@ fn build_startup_failure(cause: impl std::fmt::Display) -> Failure {
 }
 
 /// Runs the daemon until it receives a signal, and returns what the process must do next. `ready`
-/// is called once commands are accepted.
+/// is called once commands are accepted. `console` is started just before that.
 ///
 /// # Errors
 /// The configuration, keys or certificate are unusable, a directory or port is unavailable, or
 /// another daemon is running.
-pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure> {
+pub fn run(
+    options: &Options,
+    console: Arc<dyn ConsoleService>,
+    ready: impl FnOnce(),
+) -> Result<AfterExit, Failure> {
     let cluster = load_config(&options.config)?;
     let local_id = find_local_node(&cluster, options.node.as_deref())?;
     // Load the certificate first, so that an unusable one does not leave the daemon half started.
@@ -121,7 +126,7 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
     }
     let stop = SignalHandler::install().map_err(build_startup_failure)?;
     let keys: SharedKeys = crate::engine::load_key_ring(&cluster.key_file)?.into();
-    let node = build_node(options, cluster, local_id, keys.clone())?;
+    let node = build_node(options, cluster, local_id, keys.clone(), console.clone())?;
     // Bind the control socket first, so that a second daemon fails before it changes anything.
     let handler_node = node.clone();
     let control = ControlServer::start(&socket_directory(&options.run), SOCKET, move |request| {
@@ -147,7 +152,8 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
     node.modules.mark_loaded();
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
     operator::status::spawn_health_notifier(&node).map_err(build_startup_failure)?;
-    let http = http::start_http_server(&node, http_security).map_err(build_startup_failure)?;
+    let http = http::start_http_server(&node, http_security, console.as_ref())
+        .map_err(build_startup_failure)?;
     tracing::info!(
         node = node.name(),
         cluster = node.config.cluster.name,
@@ -212,6 +218,7 @@ fn build_node(
     cluster: Cluster,
     local_id: NodeId,
     keys: SharedKeys,
+    console: Arc<dyn ConsoleHooks>,
 ) -> Result<Arc<Node>, Failure> {
     let paths = EnginePaths {
         program: options.program.clone(),
@@ -291,7 +298,7 @@ fn build_node(
         status_store,
         notify,
         modules: Modules::new(local_id),
-        console: ConsoleAccess::default(),
+        console,
         peers: Peers {
             keys,
             serials,
@@ -308,7 +315,7 @@ fn build_node(
         started_at: Instant::now(),
     };
     let node = Arc::new(node);
-    node.console.reload_users(&node.config.dir);
+    node.console.load_users(&node.config.dir);
     let _ = node_slot.set(Arc::downgrade(&node));
     Ok(node)
 }

@@ -192,7 +192,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                     node.modules
                         .dispatch_heartbeat_event(peer, PeerUpdate::Presence(presence));
                     if presence == Presence::Reachable {
-                        node.console.push_now.notify_one();
+                        node.console.handle_peer_reachable();
                     }
                 }
                 PeerChange::Link(network, state) => {

@@ -11,14 +11,15 @@ use crate::sockets::{
     run_protocol_with_tampered_stream, send_and_shut_down,
 };
 use base64::prelude::{BASE64_STANDARD, Engine};
-use cluster::api::{self, console, setup};
+use cluster::api::{self, setup};
 use cluster::daemon;
 use cluster::invite::{self, Code, exchange};
-use cluster::login::{self, AuthenticatedUser, Role, Users};
 use cluster::net::message::Preface;
 use cluster::net::secure::{MessageKind, SecureConnection};
 use cluster::net::{Message, NodeIdentity, SharedKeys};
 use cluster::witness::{self, EtcdSettings, WitnessClient, WitnessQuery};
+use cluster_console::api as console;
+use cluster_console::login::{self, AuthenticatedUser, Role, Users};
 use cluster_core::NodeId;
 use cluster_core::quorum::witness::{Witness, WitnessRequest};
 use fsrepl::engine::control::api as engine;

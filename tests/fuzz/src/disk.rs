@@ -11,10 +11,10 @@ use crate::input::{
 use crate::sandbox::{Scratch, open_dir, run_in_chroot};
 use cluster::daemon::status_store::DesiredState;
 use cluster::engine::EngineSpec;
-use cluster::login::Users;
 use cluster::module::application::StartRecord;
 use cluster::module::events::{self, EventLog, LogEvent};
 use cluster::witness::WitnessedCluster;
+use cluster_console::login::Users;
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::witness::WitnessRequest;
 use fsrepl::activity_log::{ActivityLog, Limits};

@@ -38,19 +38,5 @@ pub const MIN_TOKEN_CHARS: usize = 16;
 /// The maximum length of a token, which must fit into a request head.
 pub const MAX_TOKEN_CHARS: usize = 1024;
 
-/// The maximum number of connections to the console. A page uses one or two.
-pub const CONSOLE_CONNECTIONS: usize = 128;
-/// The maximum number of connections per client to the console port.
-pub const CONSOLE_PER_CLIENT: usize = 32;
 /// The maximum number of concurrent console requests that query engines, modules or other nodes.
 pub const CONSOLE_CONCURRENT_QUERIES: usize = 4;
-/// The timeout of a long poll by a console page. It is shorter than the lifetime of a connection.
-pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum size of a request body in bytes.
-pub const MAX_BODY_BYTES: usize = 64 << 10;
-/// The maximum number of events in one response.
-pub const MAX_EVENTS: u64 = 500;
-/// The age at which a certificate is renewed, long before it expires.
-pub const CERTIFICATE_RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
-/// The time allowed for setting up a server through the console.
-pub const SETUP_TIMEOUT: Duration = Duration::from_secs(3600);

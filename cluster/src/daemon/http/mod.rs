@@ -5,11 +5,11 @@
 //! mod.rs      listeners, connection deadlines, and the daemon as the data source
 //! routes.rs   routing and access control    metrics.rs  metrics and their encoding
 //! tls.rs      certificate and token         limits.rs   all limits
-//! console/    the web console, on a separate port with a login
 //! ```
+//!
+//! The web console runs on the same runtime, on a separate port. See [`super::console`].
 
-pub mod console;
-mod limits;
+pub mod limits;
 pub mod metrics;
 mod routes;
 #[cfg(test)]
@@ -19,12 +19,14 @@ mod tls;
 pub use routes::ResponseSource;
 pub use tls::TlsEndpoint;
 
+use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use super::operator;
 use crate::api::Request;
+use axum::Router;
 use axum_server::Server;
 use axum_server::accept::Accept;
-use axum_server::tls_rustls::RustlsAcceptor;
+use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
 use cluster_config::ModuleKind;
 use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control::api::Status;
@@ -93,9 +95,10 @@ impl ConnectionSlots {
 ///
 /// # Errors
 /// Fails if an address cannot be bound. The error names the address.
-pub fn start_http_server(
+pub(super) fn start_http_server(
     node: &Arc<Node>,
     protected: Option<TlsEndpoint>,
+    console: &dyn ConsoleService,
 ) -> io::Result<HttpServer> {
     let node_addresses = node.config.cluster.nodes[usize::from(node.config.local_id.0)]
         .networks
@@ -121,7 +124,7 @@ pub fn start_http_server(
     };
     let http = serve_plain_and_tls(public, protected, Arc::new(source), &port_slots)?;
     // A failure of the console does not affect the other servers.
-    if let Err(err) = start_console(node, &addresses, http.runtime.as_ref()) {
+    if let Err(err) = start_console(node, console, &addresses, http.runtime.as_ref()) {
         tracing::error!(
             %err,
             port = node.config.cluster.ports.console,
@@ -133,6 +136,7 @@ pub fn start_http_server(
 
 fn start_console(
     node: &Arc<Node>,
+    console: &dyn ConsoleService,
     addresses: &[IpAddr],
     runtime: Option<&tokio::runtime::Runtime>,
 ) -> io::Result<()> {
@@ -140,20 +144,8 @@ fn start_console(
         return Ok(());
     };
     let listeners = bind_listeners(addresses, node.config.cluster.ports.console)?;
-    let console = console::Console::new(node).map_err(io::Error::other)?;
     let _entered = runtime.enter();
-    let routes = console::build_router(console.clone());
-    for listener in listeners {
-        runtime.spawn(run_server_and_exit_on_panic(
-            listener.local_addr()?,
-            console.serve_on_listener(listener, &console.tls, &routes)?,
-        ));
-    }
-    runtime.spawn(console.clone().listen_on_virtual_addresses(routes));
-    runtime.spawn(console.clone().renew_certificate());
-    runtime.spawn(console.clone().push_user_accounts_to_peers());
-    runtime.spawn(console.run_status_feed());
-    Ok(())
+    console.start(DaemonHandle::new(node.clone()), listeners)
 }
 
 fn bind_listeners(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
@@ -233,7 +225,34 @@ pub fn serve_plain_and_tls(
     })
 }
 
-fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
+/// Returns a server for `routes` over TLS, with the limits of all HTTP servers. Its connections
+/// occupy `slots`, and handlers can extract the client's `SocketAddr`. Must be called within a
+/// Tokio runtime.
+///
+/// # Errors
+/// Fails if the listener cannot be used.
+pub fn serve_tls(
+    listener: TcpListener,
+    tls: &RustlsConfig,
+    slots: &Arc<PortSlots>,
+    routes: &Router,
+) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
+    let tls = RustlsAcceptor::new(tls.clone()).handshake_timeout(limits::HANDSHAKE_TIMEOUT);
+    let limiter = LimitingAcceptor {
+        slots: slots.clone(),
+        trust_on_response: false,
+    };
+    let service = routes
+        .clone()
+        .into_make_service_with_connect_info::<SocketAddr>();
+    Ok(build_server(listener, tls.acceptor(limiter))?.serve(service))
+}
+
+/// Creates the runtime of the HTTP servers.
+///
+/// # Errors
+/// Fails if its threads cannot be started.
+pub fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     // A panic caused by an untrusted request must fail only that request.
     builder.on_thread_start(fsrepl::panics::make_thread_panics_nonfatal);
@@ -260,7 +279,8 @@ fn build_server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<Sock
     Ok(server)
 }
 
-async fn run_server_and_exit_on_panic(
+/// Runs the server of the listener at `address`. Exits the process if the server panics.
+pub async fn run_server_and_exit_on_panic(
     address: SocketAddr,
     serving: impl Future<Output = io::Result<()>> + Send + 'static,
 ) {

@@ -2,11 +2,13 @@
 //! takes that part.
 
 mod config;
+mod console;
 mod modules;
 mod peers;
 mod quorum;
 
 pub use config::LocalConfig;
+pub use console::ConsoleHooks;
 pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
 pub use peers::Peers;
 pub use quorum::QuorumAccess;
@@ -15,7 +17,6 @@ use super::mailbox::ModuleSnapshot;
 use super::status_store::StatusStore;
 use crate::arbiter::{ArbiterSettings, ClusterArbiter};
 use crate::health::notify::Notifier;
-use crate::login::ConsoleAccess;
 use crate::module::events::{EventKind, LogEvent};
 use cluster_core::failover::AdvertisedState;
 use cluster_core::{Moment, NodeId};
@@ -35,8 +36,8 @@ pub struct Node {
     pub notify: Notifier,
     /// The modules that run on this node.
     pub modules: Modules,
-    /// The console's users and logins.
-    pub console: ConsoleAccess,
+    /// The web console.
+    pub console: Arc<dyn ConsoleHooks>,
     /// The connections to the other nodes.
     pub peers: Peers,
     /// The connection to the quorum.

@@ -420,31 +420,18 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
 
 /// Implements `understudy console`: returns a login link for one browser.
 pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
-    let fingerprint = node.console.fingerprint.lock().clone();
-    if fingerprint.is_empty() {
-        let advice = "see the daemon's log, and `console` in [ports] of cluster.toml";
-        return Err(build_refusal_failure(
-            "cannot open the web console",
-            "it is disabled or failed to start on this node",
-            advice,
-        ));
-    }
     let local = &node.config.cluster.nodes[usize::from(node.config.local_id.0)];
     let address = SocketAddr::new(
         local.networks[0].advertise,
         node.config.cluster.ports.console,
     );
-    let url = format!(
-        "https://{address}/#{}",
-        node.console
-            .login
-            .create_login_link_token(node.time_since_daemon_start())
-    );
-    Ok(ConsoleLink {
-        schema: SCHEMA,
-        url,
-        fingerprint,
-        authority: format!("https://{address}/authority.pem"),
+    node.console.create_login_link(address).ok_or_else(|| {
+        let advice = "see the daemon's log, and `console` in [ports] of cluster.toml";
+        build_refusal_failure(
+            "cannot open the web console",
+            "it is disabled or failed to start on this node",
+            advice,
+        )
     })
 }
 

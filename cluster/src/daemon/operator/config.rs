@@ -262,8 +262,8 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             registry::remove_module(node, name).to_string(),
         )
     }));
-    node.console.reload_users(&node.config.dir);
-    node.console.addresses_changed.notify_one();
+    node.console.load_users(&node.config.dir);
+    node.console.handle_modules_reloaded();
     node.notify
         .configure_channels(&cluster.notify)
         .map_err(|err| build_config_failure("cannot configure notifications", err))?;

@@ -11,7 +11,6 @@ pub(super) use engine::query_engine_status as engine_status;
 
 use super::node::{LocalConfig, ModuleHandle, Node};
 use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
-use crate::login::Users;
 use crate::net::Message;
 use cluster_core::NodeId;
 use fsrepl::engine::control::api::Confirmed;
@@ -20,7 +19,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 /// Builds the failure for a request that is refused in the current state.
@@ -127,7 +125,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::Shutdown {} => to_json(commands::stop_all_modules(node)?),
         Request::Console {} => to_json(commands::create_console_login_link(node)?),
         Request::Users { text } => {
-            merge_received_console_users(node, &text)?;
+            node.console.merge_users(&node.config.dir, &text)?;
             to_json(Confirmed { schema: SCHEMA })
         }
         Request::Ping {} => to_json(Pong {
@@ -143,44 +141,6 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
             "send it to the daemon of the local node",
         )),
     }
-}
-
-fn merge_received_console_users(node: &Node, text: &str) -> Result<(), Failure> {
-    let failed = |cause: String| {
-        Failure::new(
-            FailureKind::Failed,
-            "cannot store the console's users",
-            cause,
-            "check the configuration directory",
-        )
-    };
-    let users: Users = serde_json::from_str(text).map_err(|cause| failed(cause.to_string()))?;
-    node.console
-        .merge_users(&node.config.dir, users)
-        .map_err(|cause| failed(cause.to_string()))
-}
-
-/// Sends the console's users to the other nodes. Returns the names of those that could not be
-/// updated, which are retried later.
-pub fn send_console_users_to_peers(node: &Arc<Node>) -> Vec<String> {
-    let request = Request::Users {
-        text: json!(node.console.users()).to_string(),
-    };
-    node.console.needs_push.store(false, SeqCst);
-    let others = node
-        .config
-        .cluster
-        .nodes
-        .iter()
-        .filter(|member| member.id != node.config.local_id);
-    let missing: Vec<String> = others
-        .filter(|member| call_node::<Confirmed>(node, member.id, &request).is_err())
-        .map(|member| member.name.clone())
-        .collect();
-    node.console
-        .needs_push
-        .fetch_or(!missing.is_empty(), SeqCst);
-    missing
 }
 
 /// Returns a module's events on this node: the last `count`, or those after number `after`, waiting

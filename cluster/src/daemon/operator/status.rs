@@ -37,7 +37,7 @@ pub fn cached_status(node: &Node) -> ClusterStatus {
     })
 }
 
-/// A cheap fingerprint of the inputs of [`cached_status`]. While it is unchanged, so is the status.
+/// A cheap fingerprint of the inputs of the cached status. While it is unchanged, so is the status.
 #[derive(PartialEq)]
 pub struct StatusFingerprint {
     changes: u64,

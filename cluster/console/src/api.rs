@@ -1,9 +1,9 @@
 //! The request and response types of the console's HTTP API. The routes and their required roles
-//! are declared in `daemon/http/console/mod.rs`.
+//! are declared in `routes/mod.rs`.
 
-use super::{SupportBundle, status};
 use crate::login::{AuthenticatedUser, Role};
-use crate::module::events::Entry;
+use cluster::api::{SupportBundle, status};
+use cluster::module::events::Entry;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -151,7 +151,7 @@ pub struct SetupComplete {
     pub schema: u32,
     /// The link to the daemon's console, which uses a different certificate. It is null on a
     /// witness, which has no console.
-    pub link: Option<super::ConsoleLink>,
+    pub link: Option<cluster::api::ConsoleLink>,
     /// Whether the new daemon or witness was started by systemd. If false, it exits together with
     /// `understudy console`.
     pub at_boot: bool,

@@ -4,19 +4,22 @@
 //! temporary key and certificate. When the setup is complete, it releases the port to the daemon.
 //! See docs/adr/0054.
 
-use super::super::{LimitingAcceptor, build_server, limits};
-use super::requests::{ApiRouter, Call, SessionAuth};
-use super::{HttpFailure, add_static_page_routes, certificate, run_with_permit, start_session};
-use crate::api::console::{Credentials, CurrentUser, LoginResponse, NoParams, SetupComplete};
-use crate::api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
-use crate::api::{ConsoleLink, SCHEMA};
-use crate::invite::guest::{self, JoinOptions, Joined};
-use crate::invite::host::{Host, InvitationEvent};
-use crate::invite::{self, InvitedAs};
+use crate::api::{Credentials, CurrentUser, LoginResponse, NoParams, SetupComplete};
+use crate::assets::add_static_page_routes;
+use crate::blocking::run_with_permit;
 use crate::login::{self, AuthenticatedUser, Authenticator, Role, Users};
-use crate::net::SharedKeys;
+use crate::response::HttpFailure;
+use crate::router::{ApiRouter, Call};
+use crate::session::{SessionAuth, start_session};
+use crate::{build_openapi_description, certificate, limits};
 use axum::http::Method;
-use axum_server::tls_rustls::RustlsAcceptor;
+use cluster::api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
+use cluster::api::{ConsoleLink, SCHEMA};
+use cluster::daemon::http;
+use cluster::invite::guest::{self, JoinOptions, Joined};
+use cluster::invite::host::{Host, InvitationEvent};
+use cluster::invite::{self, InvitedAs};
+use cluster::net::SharedKeys;
 use cluster_config::Ports;
 use crossbeam::channel::{Sender, bounded};
 use fsrepl::engine::options::EngineResult;
@@ -38,7 +41,7 @@ const FAILED_OPERATION: &str = "cannot set up this server";
 /// The callback that performs `understudy init`.
 type Init = Box<dyn Fn(NewCluster) -> EngineResult + Send + Sync>;
 
-pub(super) struct SetupConsole {
+pub(crate) struct SetupConsole {
     config: PathBuf,
     run: PathBuf,
     init: Init,
@@ -145,7 +148,7 @@ pub fn serve_setup_console(
         }),
         start: start_sender,
     });
-    let runtime = super::super::build_runtime().map_err(setup_failure)?;
+    let runtime = http::build_runtime().map_err(setup_failure)?;
     let _entered = runtime.enter();
     // These two routes need no OpenAPI summary, because the daemon's API already documents them.
     let entry = ApiRouter::default()
@@ -157,23 +160,16 @@ pub fn serve_setup_console(
             "",
             get_current_user,
         );
-    let service = add_static_page_routes(add_setup_routes(entry).routes, console.clone())
-        .into_make_service_with_connect_info::<SocketAddr>();
-    let tls = RustlsAcceptor::new(
-        certificate
-            .build_reloadable_config()
-            .map_err(setup_failure)?,
-    )
-    .handshake_timeout(limits::HANDSHAKE_TIMEOUT);
-    let gate = LimitingAcceptor {
-        slots: console.slots.clone(),
-        trust_on_response: false,
-    };
-    let listening = runtime.spawn(
-        build_server(listener, tls.acceptor(gate))
-            .map_err(setup_failure)?
-            .serve(service),
+    let routes = add_static_page_routes(
+        add_setup_routes(entry).routes,
+        build_openapi_description(),
+        console.clone(),
     );
+    let tls = certificate
+        .build_reloadable_config()
+        .map_err(setup_failure)?;
+    let listening = runtime
+        .spawn(http::serve_tls(listener, &tls, &console.slots, &routes).map_err(setup_failure)?);
     let url = format!(
         "https://{address}/#{}",
         console.login.create_login_link_token(Duration::ZERO)
@@ -206,7 +202,7 @@ pub fn serve_setup_console(
     let _ = runtime.block_on(listening);
     let started = start(console.state.lock().joined.take());
     let _ = browser.send(started.clone());
-    // Every connection ends within `limits::CONNECTION_LIFETIME`.
+    // Every connection ends within `http::limits::CONNECTION_LIFETIME`.
     while console.slots.open_count() > 0 {
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -226,7 +222,7 @@ impl State {
         match outcome {
             Err(failure)
                 if failure.kind == FailureKind::TimedOut
-                    && since.elapsed() < crate::net::limits::INVITATION_LIFETIME =>
+                    && since.elapsed() < cluster::net::limits::INVITATION_LIFETIME =>
             {
                 return;
             }
@@ -262,7 +258,7 @@ impl SessionAuth for SetupConsole {
     }
 }
 
-pub(super) fn add_setup_routes(before: ApiRouter<SetupConsole>) -> ApiRouter<SetupConsole> {
+pub(crate) fn add_setup_routes(before: ApiRouter<SetupConsole>) -> ApiRouter<SetupConsole> {
     let admin = Some(Role::Admin);
     before
         .add_route(

@@ -1,13 +1,15 @@
 //! Authentication for the console: users and passwords, single-use login links, and sessions that
-//! are valid on every node. The only I/O is on the users file.
+//! are valid on every node. The only I/O is on the users file and its distribution to other nodes.
 //!
 //! A session token is a text with a MAC derived from the cluster key, so every node can verify it
 //! without storing it. The MAC also covers the user's password hash, so changing the password or
 //! removing the user ends the user's sessions on all nodes.
 
-use crate::net::SharedKeys;
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
+use cluster::api::Request;
+use cluster::daemon::console::DaemonHandle;
+use cluster::net::SharedKeys;
 use cluster_config::is_valid_name;
 use cluster_core::Moment;
 use fsrepl::durable;
@@ -84,6 +86,25 @@ const LINK_USER: &str = "root";
 /// The key derivation context of session MACs.
 const MAC_CONTEXT: &str = "understudy console session 1";
 
+/// The reason why the users cannot be changed.
+#[derive(Debug, thiserror::Error)]
+pub enum UserError {
+    #[error("`{0}` is not a valid user name: use letters, digits, `.`, `_` and `-`")]
+    InvalidName(String),
+    #[error("the password is too short: it needs at least {MIN_PASSWORD_CHARS} characters")]
+    PasswordTooShort,
+    #[error("a new user needs a password")]
+    PasswordMissing,
+    #[error("the limit of {MAX_USERS} users is reached")]
+    TooManyUsers,
+    /// The password cannot be hashed.
+    #[error(transparent)]
+    Hash(#[from] argon2::password_hash::Error),
+    /// The users file cannot be written.
+    #[error(transparent)]
+    Store(#[from] io::Error),
+}
+
 impl Users {
     /// Loads the users from a configuration directory. A missing file means no users.
     ///
@@ -116,35 +137,29 @@ impl Users {
     /// are `None`.
     ///
     /// # Errors
-    /// Returns a message for the user if the name or password is invalid or the user limit is
-    /// reached.
+    /// Fails if the name or password is invalid or the user limit is reached.
     pub fn add_or_update(
         &mut self,
         name: &str,
         role: Option<Role>,
         password: Option<&str>,
-    ) -> Result<(), String> {
+    ) -> Result<(), UserError> {
         if !is_valid_name(name) || name == LINK_USER {
-            return Err(format!(
-                "`{name}` is not a valid user name: use letters, digits, `.`, `_` and `-`"
-            ));
+            return Err(UserError::InvalidName(name.to_owned()));
         }
         let password = match (password, self.find_user(name)) {
             (Some(text), _) if text.chars().count() < MIN_PASSWORD_CHARS => {
-                return Err(format!(
-                    "the password is too short: it needs at least {} characters",
-                    MIN_PASSWORD_CHARS
-                ));
+                return Err(UserError::PasswordTooShort);
             }
             (Some(text), _) => hash_password(text)?,
             (None, Some(user)) => user.password.clone(),
-            (None, None) => return Err("a new user needs a password".into()),
+            (None, None) => return Err(UserError::PasswordMissing),
         };
         let role = role
             .or_else(|| Some(self.find_user(name)?.role))
             .unwrap_or(Role::Viewer);
         if self.user.len() >= MAX_USERS && self.find_user(name).is_none() {
-            return Err(format!("the limit of {} users is reached", MAX_USERS));
+            return Err(UserError::TooManyUsers);
         }
         self.user.retain(|user| user.name != name);
         self.user.push(User {
@@ -157,11 +172,10 @@ impl Users {
     }
 }
 
-fn hash_password(password: &str) -> Result<String, String> {
-    Argon2::default()
-        .hash_password(password.as_bytes())
-        .map(|hash| hash.to_string())
-        .map_err(|err| err.to_string())
+fn hash_password(password: &str) -> Result<String, UserError> {
+    Ok(Argon2::default()
+        .hash_password(password.as_bytes())?
+        .to_string())
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {
@@ -170,10 +184,9 @@ fn unix_seconds(time: SystemTime) -> u64 {
         .as_secs()
 }
 
-/// The daemon's state for access to the console.
+/// This node's copy of the users, and the state of their distribution to the other nodes.
 #[derive(Default)]
-pub struct ConsoleAccess {
-    pub login: Authenticator,
+pub(crate) struct UserStore {
     /// Cached in memory, so that no request waits for the disk.
     users: RwLock<Users>,
     /// True if another node may have an older version of the user accounts.
@@ -182,21 +195,16 @@ pub struct ConsoleAccess {
     /// arrive, nobody can log in with a password on a new node, and a node that was offline still
     /// accepts removed users.
     pub push_now: tokio::sync::Notify,
-    /// Signals that the virtual addresses to listen on, or their certificate, may have changed.
-    pub addresses_changed: tokio::sync::Notify,
-    /// The SHA-256 fingerprint of the certificate presented to browsers. Empty if this node does
-    /// not serve the console.
-    pub fingerprint: Mutex<String>,
 }
 
-impl ConsoleAccess {
+impl UserStore {
     /// Returns the current users.
-    pub fn users(&self) -> Users {
+    pub fn current(&self) -> Users {
         self.users.read().clone()
     }
 
     /// Loads the users from the configuration directory. If that fails, the current users are kept.
-    pub fn reload_users(&self, config: &Path) {
+    pub fn reload(&self, config: &Path) {
         self.needs_push.store(true, SeqCst);
         match Users::load(config) {
             Ok(users) => *self.users.write() = users,
@@ -214,16 +222,16 @@ impl ConsoleAccess {
     ///
     /// # Errors
     /// Returns the error of `change`, or the cause if the file cannot be written.
-    pub fn update_users(
+    pub fn update(
         &self,
         config: &Path,
-        change: impl FnOnce(&mut Users) -> Result<(), String>,
-    ) -> Result<Users, String> {
+        change: impl FnOnce(&mut Users) -> Result<(), UserError>,
+    ) -> Result<Users, UserError> {
         let mut users = self.users.write();
         let mut next = users.clone();
         change(&mut next)?;
         next.number += 1;
-        next.store(config).map_err(|err| err.to_string())?;
+        next.store(config)?;
         self.needs_push.store(true, SeqCst);
         users.clone_from(&next);
         Ok(next)
@@ -234,7 +242,7 @@ impl ConsoleAccess {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn merge_users(&self, config: &Path, received: Users) -> io::Result<()> {
+    pub fn merge(&self, config: &Path, received: Users) -> io::Result<()> {
         let mut users = self.users.write();
         if received > *users {
             received.store(config)?;
@@ -244,6 +252,18 @@ impl ConsoleAccess {
             self.push_now.notify_one();
         }
         Ok(())
+    }
+
+    /// Sends the users to the other nodes. Returns the names of those that could not be updated,
+    /// which are retried later.
+    pub fn send_to_peers(&self, daemon: &DaemonHandle) -> Vec<String> {
+        let request = Request::Users {
+            text: serde_json::json!(self.current()).to_string(),
+        };
+        self.needs_push.store(false, SeqCst);
+        let missing = daemon.send_to_peers(&request);
+        self.needs_push.fetch_or(!missing.is_empty(), SeqCst);
+        missing
     }
 }
 
@@ -551,30 +571,48 @@ mod tests {
         );
     }
 
+    #[test]
+    fn rejected_change_reports_its_cause_and_keeps_the_users() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), UserStore::default());
+        let add = |name: &str, password| {
+            let change = |users: &mut Users| users.add_or_update(name, None, password);
+            store.update(dir.path(), change).unwrap_err()
+        };
+        assert!(matches!(add("a b", None), UserError::InvalidName(name) if name == "a b"));
+        assert!(matches!(add("anna", None), UserError::PasswordMissing));
+        assert_eq!(
+            add("anna", Some("short")).to_string(),
+            "the password is too short: it needs at least 8 characters"
+        );
+        let unwritable = store.update(&dir.path().join("missing"), |_| Ok(()));
+        assert!(matches!(unwritable, Err(UserError::Store(_))));
+        assert_eq!(store.current(), Users::default());
+    }
+
     /// Regression test: a node that was offline when a user was removed restored that user.
     #[test]
     fn newest_user_list_wins_on_all_nodes() {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let (one, other) = (ConsoleAccess::default(), ConsoleAccess::default());
+        let (one, other) = (UserStore::default(), UserStore::default());
         let created = one
-            .update_users(dirs[0].path(), |users| {
+            .update(dirs[0].path(), |users| {
                 users.add_or_update("anna", Some(Role::Admin), Some("long enough"))
             })
             .unwrap();
-        other.merge_users(dirs[1].path(), created.clone()).unwrap();
-        one.update_users(dirs[0].path(), |users| {
+        other.merge(dirs[1].path(), created.clone()).unwrap();
+        one.update(dirs[0].path(), |users| {
             users.user.clear();
             Ok(())
         })
         .unwrap();
         one.needs_push.store(false, SeqCst);
-        one.merge_users(dirs[0].path(), other.users()).unwrap();
+        one.merge(dirs[0].path(), other.current()).unwrap();
         assert!(
-            one.users().user.is_empty() && one.needs_push.load(SeqCst),
+            one.current().user.is_empty() && one.needs_push.load(SeqCst),
             "receiving an older version must trigger sending the newer one"
         );
-        other.merge_users(dirs[1].path(), one.users()).unwrap();
-        assert_eq!(other.users(), one.users());
-        assert_eq!(Users::load(dirs[1].path()).unwrap(), one.users());
+        other.merge(dirs[1].path(), one.current()).unwrap();
+        assert_eq!(other.current(), one.current());
+        assert_eq!(Users::load(dirs[1].path()).unwrap(), one.current());
     }
 }

@@ -2,9 +2,9 @@
 //! from the cluster key, so a browser needs to import it only once. That authority signs each
 //! node's certificate, which lists the node's addresses.
 
-use crate::net::SharedKeys;
 use aws_lc_rs::{agreement, signature};
 use axum_server::tls_rustls::RustlsConfig;
+use cluster::net::SharedKeys;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SerialNumber,
@@ -13,11 +13,28 @@ use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use std::error::Error;
+use std::num::ParseIntError;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-type CertResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+/// The cause of a failure to create a certificate or its TLS configuration.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("failed to derive a key from the cluster key")]
+    KeyDerivation,
+    #[error(transparent)]
+    Cryptography(#[from] aws_lc_rs::error::Unspecified),
+    #[error(transparent)]
+    KeyRejected(#[from] aws_lc_rs::error::KeyRejected),
+    #[error(transparent)]
+    Date(#[from] ParseIntError),
+    #[error(transparent)]
+    Generation(#[from] rcgen::Error),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+}
+
+type CertResult<T> = Result<T, CertificateError>;
 
 /// The validity period. Browsers reject longer ones.
 const VALIDITY: Duration = Duration::from_secs(397 * 86_400);
@@ -59,7 +76,7 @@ fn derive_authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
         )?;
         return Ok(KeyPair::try_from(pair.to_pkcs8v1()?.as_ref())?);
     }
-    Err("failed to derive a key from the cluster key".into())
+    Err(CertificateError::KeyDerivation)
 }
 
 /// Returns the year, month and day of `time`.

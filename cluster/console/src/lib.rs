@@ -1,0 +1,47 @@
+//! The web console and its API. It offers this node's command-line functions to browsers and
+//! scripts, on a separate port with TLS and a login.
+//!
+//! The daemon does not depend on this crate. The command line passes a [`WebConsole`] to
+//! [`cluster::daemon::run`], and the console reaches the daemon only through
+//! [`cluster::daemon::console::DaemonHandle`]. HTTP requests are translated to [`cluster::api`]
+//! requests and are routed to the affected nodes like those of the command line.
+//!
+//! ```text
+//! service.rs      startup, and events from the daemon
+//! state.rs        the state shared by requests and tasks
+//! tasks.rs        virtual addresses, certificate renewal, distribution of users
+//! routes/         the routes and their handlers; their types are in api.rs
+//! router.rs       the declaration of a route, from which openapi.rs generates the description
+//! session.rs      authorisation; users, passwords and tokens are in login.rs
+//! feed.rs         the status for long polls
+//! certificate.rs  self-managed TLS certificates
+//! assets.rs       the static page in ../web/
+//! setup.rs        the same page on a server that has no cluster or daemon yet
+//! ```
+
+pub mod api;
+mod assets;
+mod blocking;
+mod certificate;
+mod feed;
+mod limits;
+pub mod login;
+mod openapi;
+mod response;
+mod router;
+mod routes;
+mod service;
+mod session;
+pub mod setup;
+mod state;
+mod tasks;
+
+pub use service::WebConsole;
+
+/// Returns the OpenAPI description of the daemon's console and of the setup console.
+fn build_openapi_description() -> serde_json::Value {
+    let daemon = routes::build_api_routes().openapi;
+    setup::add_setup_routes(router::ApiRouter::continuing(daemon))
+        .openapi
+        .into_document()
+}

@@ -1,0 +1,166 @@
+//! Declares each console request once, with its method, path, required role, input and output. Both
+//! the routes and the OpenAPI description are generated from these declarations.
+
+use crate::login::{AuthenticatedUser, Role};
+use crate::openapi::OpenApi;
+use crate::response::{
+    HttpFailure, HttpResult, build_http_failure, json_response, not_found_failure,
+};
+use crate::session::SessionAuth;
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{ConnectInfo, FromRequest, Path, Query, Request, State};
+use axum::http::Method;
+use axum::routing::{MethodFilter, on};
+use fsrepl_types::report::{Failure, FailureKind};
+use schemars::JsonSchema;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// An authorised request.
+pub struct Call<P, T, S> {
+    pub console: Arc<S>,
+    /// The authenticated user. The name is empty on routes that need no login.
+    pub principal: AuthenticatedUser,
+    pub from: IpAddr,
+    /// The path parameters.
+    pub path_params: P,
+    /// The query of a GET request, or the body of a POST request.
+    pub input: T,
+}
+
+/// A set of routes and their OpenAPI description.
+pub struct ApiRouter<S> {
+    pub routes: Router<Arc<S>>,
+    pub openapi: OpenApi,
+}
+
+impl<S: SessionAuth> Default for ApiRouter<S> {
+    fn default() -> Self {
+        ApiRouter::continuing(OpenApi::default())
+    }
+}
+
+impl<S: SessionAuth> ApiRouter<S> {
+    /// Returns a router that has no routes and adds to an existing description, so that one
+    /// document can cover the routes of two servers.
+    pub fn continuing(openapi: OpenApi) -> Self {
+        ApiRouter {
+            routes: Router::new(),
+            openapi,
+        }
+    }
+
+    /// Adds a route. `role` is the minimum role, or `None` if no login is needed.
+    pub fn add_route<P, T, A, F>(
+        mut self,
+        method: &Method,
+        path: &'static str,
+        role: Option<Role>,
+        summary: &str,
+        handle: impl Fn(Call<P, T, S>) -> F + Clone + Send + Sync + 'static,
+    ) -> Self
+    where
+        P: DeserializeOwned + JsonSchema + Send + 'static,
+        T: DeserializeOwned + JsonSchema + Send + 'static,
+        A: Serialize + JsonSchema,
+        F: Future<Output = Result<A, HttpFailure>> + Send + 'static,
+    {
+        let known_fields = Arc::new(
+            self.openapi
+                .add_operation::<P, T, A>(method, path, role, summary),
+        );
+        let handler = async move |State(console): State<Arc<S>>,
+                                  ConnectInfo(from): ConnectInfo<SocketAddr>,
+                                  path_params: Result<Path<P>, PathRejection>,
+                                  request: Request|
+                    -> HttpResult {
+            let from = from.ip();
+            // Authenticate first, so that an unauthenticated client learns nothing and its input is
+            // never parsed.
+            let principal = match role {
+                Some(role) => console.authorize(request.headers(), from, role)?,
+                None => AuthenticatedUser {
+                    name: String::new(),
+                    role: Role::Viewer,
+                },
+            };
+            let Path(path_params) = path_params.map_err(|_| not_found_failure())?;
+            let input = parse_input(request, &known_fields).await?;
+            json_response(
+                &handle(Call {
+                    console,
+                    principal,
+                    from,
+                    path_params,
+                    input,
+                })
+                .await?,
+            )
+        };
+        let filter = MethodFilter::try_from(method.clone())
+            .expect("the route should use a standard HTTP method");
+        self.routes = self.routes.route(path, on(filter, handler));
+        self
+    }
+}
+
+/// Parses the query or body of a request.
+async fn parse_input<T: DeserializeOwned>(
+    request: Request,
+    known_fields: &BTreeSet<String>,
+) -> Result<T, HttpFailure> {
+    if request.method() != Method::POST {
+        let Query(input) = Query::try_from_uri(request.uri()).map_err(|cause| {
+            Failure::new(
+                FailureKind::Usage,
+                "invalid request",
+                cause.body_text(),
+                "see docs/console.md",
+            )
+        })?;
+        return Ok(input);
+    }
+    let body = Bytes::from_request(request, &()).await;
+    let body = body.map_err(|cause| {
+        build_http_failure(
+            cause.status(),
+            "cannot read the request",
+            cause.body_text(),
+            "send a smaller request",
+        )
+    })?;
+    // Reject unknown fields, so that a misspelt `dryrun` does not execute the command.
+    if let Some(unknown) = parse_body::<Map<String, Value>>(&body)?
+        .keys()
+        .find(|name| !known_fields.contains(*name))
+    {
+        let cause = format!("unknown field `{unknown}`");
+        return Err(Failure::new(
+            FailureKind::Usage,
+            "invalid request",
+            cause,
+            "see docs/console.md; nothing was done",
+        )
+        .into());
+    }
+    parse_body(&body)
+}
+
+fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
+    let body = if body.is_empty() { b"{}" } else { body };
+    serde_json::from_slice(body).map_err(|err| {
+        Failure::new(
+            FailureKind::Usage,
+            "invalid request",
+            err.to_string(),
+            "see docs/console.md",
+        )
+        .into()
+    })
+}

@@ -1,0 +1,200 @@
+//! Handlers for logins, certificates and users.
+
+use super::ConsoleCall;
+use crate::api::{
+    Credentials, CurrentUser, Fingerprint, LoginResponse, NewUser, NoParams, NodeConsole, UserList,
+    UserParam, UsersChanged,
+};
+use crate::blocking::run_with_permit;
+use crate::login::{AuthenticatedUser, Authenticator, UserError, Users};
+use crate::response::{HttpFailure, build_http_failure};
+use crate::router::Call;
+use crate::session::start_session;
+use crate::state::Console;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use cluster::api::SCHEMA;
+use fsrepl_types::report::{Failure, FailureKind};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+pub async fn log_in(
+    Call {
+        console,
+        from,
+        input: given,
+        ..
+    }: ConsoleCall<NoParams, Credentials>,
+) -> Result<LoginResponse, HttpFailure> {
+    let (from, access) = (from.to_canonical(), &console.access);
+    let users = access.users.current();
+    let found = match given.link {
+        // Link tokens cannot be guessed, so they are not rate-limited.
+        Some(secret) => access.login.redeem_login_link_token(&secret, access.now()),
+        None => check_password(&console, from, users.clone(), given.name, given.password).await?,
+    };
+    start_session(found, from, console.daemon.keys(), &users)
+}
+
+/// Verifies a password. Checks are serialised and failures back off, so guessing cannot starve
+/// authenticated users.
+async fn check_password(
+    console: &Arc<Console>,
+    from: IpAddr,
+    users: Users,
+    name: String,
+    password: String,
+) -> Result<Option<AuthenticatedUser>, HttpFailure> {
+    let access = console.access.clone();
+    let verified = run_with_permit(&console.login_permits, move || {
+        let (login, now) = (&access.login, access.now());
+        let wait = login.remaining_backoff(from, now);
+        if !wait.is_zero() {
+            return Err(wait);
+        }
+        let found = Authenticator::verify_password(&users, &name, &password);
+        if found.is_none() {
+            login.record_failure(from, now);
+        }
+        Ok(found)
+    });
+    verified.await?.map_err(|wait| {
+        let reason = format!("too many failed attempts from {from}");
+        build_http_failure(
+            StatusCode::TOO_MANY_REQUESTS,
+            "cannot log in",
+            reason,
+            &format!("try again in {} s", wait.as_secs() + 1),
+        )
+    })
+}
+
+pub async fn get_authority_certificate(State(console): State<Arc<Console>>) -> Response {
+    (
+        [(header::CONTENT_TYPE, "application/x-x509-ca-cert")],
+        console.certificate.read().authority.clone(),
+    )
+        .into_response()
+}
+
+pub async fn get_certificate_fingerprint(
+    Call { console, .. }: ConsoleCall<NoParams, NoParams>,
+) -> Result<Fingerprint, HttpFailure> {
+    let fingerprint = console.certificate.read().fingerprint();
+    Ok(Fingerprint {
+        schema: SCHEMA,
+        fingerprint,
+    })
+}
+
+pub async fn get_current_user(
+    Call {
+        console, principal, ..
+    }: ConsoleCall<NoParams, NoParams>,
+) -> Result<CurrentUser, HttpFailure> {
+    let daemon = &console.daemon;
+    let at = |member: &cluster_config::NodeConfig| {
+        let address = SocketAddr::new(member.networks[0].advertise, daemon.cluster().ports.console);
+        NodeConsole {
+            node: member.name.clone(),
+            url: format!("https://{address}/"),
+        }
+    };
+    Ok(CurrentUser {
+        schema: SCHEMA,
+        who: principal,
+        node: daemon.node_name().to_owned(),
+        consoles: daemon.cluster().nodes.iter().map(at).collect(),
+    })
+}
+
+pub async fn list_users(
+    Call { console, .. }: ConsoleCall<NoParams, NoParams>,
+) -> Result<UserList, HttpFailure> {
+    let users = console
+        .access
+        .users
+        .current()
+        .user
+        .into_iter()
+        .map(|user| AuthenticatedUser {
+            name: user.name,
+            role: user.role,
+        })
+        .collect();
+    Ok(UserList {
+        schema: SCHEMA,
+        users,
+    })
+}
+
+pub async fn add_or_update_user(
+    Call {
+        console,
+        principal,
+        input: new,
+        ..
+    }: ConsoleCall<NoParams, NewUser>,
+) -> Result<UsersChanged, HttpFailure> {
+    update_users_on_all_nodes(&console, &principal, move |users| {
+        users.add_or_update(
+            &new.name,
+            new.role,
+            new.password.as_deref().filter(|secret| !secret.is_empty()),
+        )
+    })
+    .await
+}
+
+pub async fn remove_user(
+    Call {
+        console,
+        principal,
+        path_params,
+        ..
+    }: ConsoleCall<UserParam, NoParams>,
+) -> Result<UsersChanged, HttpFailure> {
+    update_users_on_all_nodes(&console, &principal, move |users| {
+        users.user.retain(|user| user.name != path_params.name);
+        Ok(())
+    })
+    .await
+}
+
+/// Changes the users on this node and then on the others. An unreachable node is updated when it
+/// returns.
+async fn update_users_on_all_nodes(
+    console: &Arc<Console>,
+    principal: &AuthenticatedUser,
+    change: impl FnOnce(&mut Users) -> Result<(), UserError> + Send + 'static,
+) -> Result<UsersChanged, HttpFailure> {
+    let (by, access) = (principal.name.clone(), console.access.clone());
+    let changed = console.run_blocking(move |daemon| {
+        let users = access.users.update(daemon.config_dir(), change)?;
+        let names: Vec<String> = users
+            .user
+            .iter()
+            .map(|user| format!("{} {:?}", user.name, user.role))
+            .collect();
+        tracing::info!(
+            by,
+            number = users.number,
+            ?names,
+            "the console's users were changed"
+        );
+        Ok(access.users.send_to_peers(daemon))
+    });
+    let unreachable = changed.await?.map_err(|err: UserError| {
+        Failure::new(
+            FailureKind::Usage,
+            "cannot change the users",
+            err.to_string(),
+            "correct the values and try again",
+        )
+    })?;
+    Ok(UsersChanged {
+        schema: SCHEMA,
+        unreachable,
+    })
+}

@@ -1,0 +1,155 @@
+//! The routes of the daemon's console, and the roles that they require.
+
+mod access;
+mod diagnostics;
+mod modules;
+
+use crate::login::Role;
+use crate::router::{ApiRouter, Call};
+use crate::state::Console;
+use axum::Router;
+use axum::http::Method;
+use axum::routing::get;
+use std::sync::Arc;
+
+type ConsoleCall<P, T> = Call<P, T, Console>;
+
+/// Returns the routes of the console port, except for the static files.
+pub fn build_router() -> Router<Arc<Console>> {
+    build_api_routes()
+        .routes
+        .route("/authority.pem", get(access::get_authority_certificate))
+}
+
+/// Declares the console's API.
+pub fn build_api_routes() -> ApiRouter<Console> {
+    let (viewer, operator, admin) = (Some(Role::Viewer), Some(Role::Operator), Some(Role::Admin));
+    ApiRouter::default()
+        .add_route(
+            &Method::POST,
+            "/api/v1/login",
+            None,
+            "Returns a session token for a name and password, or for a login link",
+            access::log_in,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/me",
+            viewer,
+            "Returns the current user and the console URLs of all nodes",
+            access::get_current_user,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/certificate",
+            viewer,
+            "Returns the fingerprint of this node's certificate",
+            access::get_certificate_fingerprint,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/status",
+            viewer,
+            "Returns the cluster status as soon as its version number differs from `after`",
+            diagnostics::poll_status,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/events",
+            viewer,
+            "Returns the events of all nodes, oldest first",
+            diagnostics::list_events,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/modules/{module}/sides",
+            viewer,
+            "Describes each node's data before the first start",
+            modules::get_node_data_before_first_start,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/modules/{module}/{verb}",
+            operator,
+            "Runs a module command; `promote` requires the admin role",
+            modules::run_module_command,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/modules/{module}/kept",
+            viewer,
+            "Lists the conflict copies on all nodes",
+            modules::list_conflict_copies,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/modules/{module}/lag",
+            viewer,
+            "Returns the replication lag: acknowledged writes that are still in flight",
+            modules::get_replication_lag,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/modules/{module}/whose",
+            viewer,
+            "Returns the farm server to which a client is assigned",
+            modules::find_server_assigned_to_client,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/templates",
+            admin,
+            "Lists the module templates and their parameters",
+            modules::list_templates,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/modules",
+            admin,
+            "Validates a module from a template on all nodes, and creates it",
+            modules::create_module,
+        )
+        // Only administrators may see the differences, because configuration files contain secrets.
+        .add_route(
+            &Method::GET,
+            "/api/v1/differences",
+            admin,
+            "Returns the differences between the nodes' configurations",
+            diagnostics::get_config_differences,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/users",
+            admin,
+            "Lists the console's users",
+            access::list_users,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/users",
+            admin,
+            "Adds or updates a user",
+            access::add_or_update_user,
+        )
+        .add_route(
+            &Method::DELETE,
+            "/api/v1/users/{name}",
+            admin,
+            "Removes a user",
+            access::remove_user,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/notices",
+            operator,
+            "Sends a test notification on all channels",
+            diagnostics::send_test_notifications,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/support",
+            admin,
+            "Returns the support bundles of all nodes",
+            diagnostics::collect_support_bundles,
+        )
+}

@@ -1,0 +1,260 @@
+//! Handlers that query, create and control a module.
+
+use super::ConsoleCall;
+use crate::api::{
+    ClientParam, ConflictCopyList, LagResponse, ModuleCommandParams, ModuleParam, NoParams,
+    SourceParam, Verb,
+};
+use crate::blocking::run_with_permit;
+use crate::login::{AuthenticatedUser, Role};
+use crate::response::{HttpFailure, decode_response};
+use crate::router::Call;
+use crate::session::require_role;
+use cluster::api::setup::{ModuleCheckResult, NewModule, Templates};
+use cluster::api::status::ClusterStatus;
+use cluster::api::{self, Request, SCHEMA};
+use cluster::daemon::console::DaemonHandle;
+use cluster::module::events::{EventKind, LogEvent};
+use fsrepl::engine::control::{self, api as engine};
+use fsrepl::engine::options::Ack;
+use serde_json::json;
+use std::net::IpAddr;
+
+/// Describes each node's data before the module's first start. File names are application data, so
+/// they are shown only to administrators, who have root-equivalent access anyway.
+pub async fn get_node_data_before_first_start(
+    Call {
+        console,
+        principal,
+        path_params,
+        input,
+        ..
+    }: ConsoleCall<ModuleParam, SourceParam>,
+) -> Result<api::FirstStartReport, HttpFailure> {
+    let mut found: api::FirstStartReport = console
+        .execute_request(Request::InspectFirstStart {
+            module: path_params.module,
+            node: input.node,
+        })
+        .await?;
+    if principal.role < Role::Admin {
+        found
+            .sides
+            .iter_mut()
+            .filter_map(|side| side.has.as_mut())
+            .for_each(|has| has.newest_files.clear());
+    }
+    Ok(found)
+}
+
+/// Lists a module's conflict copies on all nodes. File names are shown only to administrators.
+pub async fn list_conflict_copies(
+    Call {
+        console,
+        principal,
+        path_params,
+        ..
+    }: ConsoleCall<ModuleParam, NoParams>,
+) -> Result<ConflictCopyList, HttpFailure> {
+    let status: ClusterStatus = console
+        .execute_request(Request::Status {
+            module: Some(path_params.module.clone()),
+        })
+        .await?;
+    let module = status.module(&path_params.module).ok_or_else(|| {
+        console
+            .daemon
+            .build_unknown_module_failure(&path_params.module)
+    })?;
+    let mut kept = module.kept.clone();
+    if principal.role < Role::Admin {
+        kept.iter_mut().for_each(|tree| tree.renamed_in.clear());
+        return Ok(ConflictCopyList {
+            schema: SCHEMA,
+            kept,
+        });
+    }
+    for node in module
+        .nodes
+        .iter()
+        .filter(|on| on.reachable)
+        .map(|on| Some(on.node.clone()))
+    {
+        let to = api::EngineRequest {
+            module: path_params.module.clone(),
+            node: node.clone(),
+            directory: None,
+            request: engine::Request::ListConflictCopies {},
+        };
+        // If a node does not respond, keep the list from its last status.
+        if let Ok(remote) = console
+            .execute_request::<api::EngineResponse<engine::ConflictCopies>>(Request::Engine(to))
+            .await
+        {
+            kept.retain(|tree| tree.node != node);
+            kept.extend(
+                remote
+                    .answer
+                    .kept
+                    .into_iter()
+                    .map(|tree| engine::ConflictCopyInfo {
+                        node: node.clone(),
+                        ..tree
+                    }),
+            );
+        }
+    }
+    Ok(ConflictCopyList {
+        schema: SCHEMA,
+        kept,
+    })
+}
+
+/// Returns a module's replication lag. It is not part of the status feed, because it would change
+/// the status at every poll.
+pub async fn get_replication_lag(
+    Call {
+        console,
+        path_params,
+        ..
+    }: ConsoleCall<ModuleParam, NoParams>,
+) -> Result<LagResponse, HttpFailure> {
+    let ahead = matches!(
+        console.daemon.find_module(&path_params.module)?.ack,
+        Ack::Fsync | Ack::Async
+    );
+    let daemon = console.daemon.clone();
+    let lag = if ahead {
+        run_with_permit(&console.lag_permits, move || {
+            daemon.query_primary_lag(&path_params.module)
+        })
+        .await?
+    } else {
+        None
+    };
+    Ok(LagResponse {
+        schema: SCHEMA,
+        ahead,
+        lag,
+    })
+}
+
+pub async fn find_server_assigned_to_client(
+    Call {
+        console,
+        path_params,
+        input,
+        ..
+    }: ConsoleCall<ModuleParam, ClientParam>,
+) -> Result<api::ClientOwners, HttpFailure> {
+    console
+        .execute_request(Request::Whose {
+            module: path_params.module,
+            client: input.client,
+        })
+        .await
+}
+
+pub async fn list_templates(_: ConsoleCall<NoParams, NoParams>) -> Result<Templates, HttpFailure> {
+    Ok(Templates {
+        schema: SCHEMA,
+        templates: cluster_config::templates::all_templates(),
+    })
+}
+
+pub async fn create_module(
+    Call {
+        console,
+        principal,
+        from,
+        input: new,
+        ..
+    }: ConsoleCall<NoParams, NewModule>,
+) -> Result<ModuleCheckResult, HttpFailure> {
+    let created = console.run_blocking(move |daemon| {
+        if new.dry_run {
+            return daemon.create_module(new);
+        }
+        // Log here, because a module whose creation fails has no log of its own. The values are
+        // omitted, because they may be secrets.
+        tracing::info!(
+            by = principal.name,
+            %from,
+            module = ?new.name,
+            template = ?new.template,
+            stop = ?new.stop,
+            "module creation requested"
+        );
+        let (module, command) = (
+            new.name.clone(),
+            format!("creation of the module from template {}", new.template),
+        );
+        daemon
+            .create_module(new)
+            .inspect(|_| log_command(daemon, &module, &principal, &command, from))
+    });
+    Ok(created.await??)
+}
+
+/// Runs a module command as the command line would. With `dry_run`, only returns the predicted
+/// effects.
+pub async fn run_module_command(
+    Call {
+        console,
+        principal,
+        from,
+        path_params,
+        input,
+    }: ConsoleCall<ModuleCommandParams, api::ModuleCommand>,
+) -> Result<api::CommandResponse, HttpFailure> {
+    let ModuleCommandParams { module, verb } = path_params;
+    // Commands that can lose data require the admin role.
+    if verb == Verb::Promote {
+        require_role(&principal, Role::Admin)?;
+    }
+    let command = api::ModuleCommand {
+        module: module.clone(),
+        ..input
+    };
+    let request: Request = control::parse_request(json!({ "verb": verb, "args": command }))?;
+    let verb = request.command_name();
+    let switched = command.on.map_or("", |on| if on { " on" } else { " off" });
+    let response = console.run_blocking(move |daemon| {
+        if !command.dry_run {
+            log_command(
+                daemon,
+                &module,
+                &principal,
+                &format!("{verb}{switched}"),
+                from,
+            );
+        }
+        daemon.execute(request)
+    });
+    decode_response(response.await??)
+}
+
+fn log_command(
+    daemon: &DaemonHandle,
+    module: &str,
+    principal: &AuthenticatedUser,
+    command: &str,
+    from: IpAddr,
+) {
+    let reason = format!(
+        "console user {} requested {command}, from {}",
+        principal.name,
+        from.to_canonical()
+    );
+    let (state, consequence) = (String::new(), String::new());
+    daemon.append_event(
+        module,
+        LogEvent {
+            kind: EventKind::Command,
+            state,
+            reason,
+            reason_code: "ordered".into(),
+            consequence,
+        },
+    );
+}

@@ -1,0 +1,86 @@
+//! Connects the console to the daemon.
+
+use crate::assets::add_static_page_routes;
+use crate::login::Users;
+use crate::state::{Console, ConsoleAccess};
+use crate::{build_openapi_description, routes, tasks};
+use cluster::api::{ConsoleLink, SCHEMA};
+use cluster::daemon::console::{ConsoleHooks, ConsoleService, DaemonHandle};
+use cluster::daemon::http;
+use fsrepl_types::report::{Failure, FailureKind};
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::sync::Arc;
+
+/// The web console, to be passed to [`cluster::daemon::run`].
+#[derive(Default)]
+pub struct WebConsole {
+    access: Arc<ConsoleAccess>,
+}
+
+impl ConsoleService for WebConsole {
+    fn start(&self, daemon: DaemonHandle, listeners: Vec<TcpListener>) -> io::Result<()> {
+        let console = tasks::issue_certificate(&daemon)
+            .and_then(|certificate| Console::new(daemon, self.access.clone(), certificate))
+            .map_err(io::Error::other)?;
+        let routes = add_static_page_routes(
+            routes::build_router(),
+            build_openapi_description(),
+            console.clone(),
+        );
+        for listener in listeners {
+            tokio::spawn(http::run_server_and_exit_on_panic(
+                listener.local_addr()?,
+                http::serve_tls(listener, &console.tls, &console.slots, &routes)?,
+            ));
+        }
+        tokio::spawn(console.clone().listen_on_virtual_addresses(routes));
+        tokio::spawn(console.clone().renew_certificate());
+        tokio::spawn(console.clone().push_user_accounts_to_peers());
+        tokio::spawn(async move { console.feed.run(&console.daemon).await });
+        Ok(())
+    }
+}
+
+impl ConsoleHooks for WebConsole {
+    fn load_users(&self, config: &Path) {
+        self.access.users.reload(config);
+    }
+
+    fn merge_users(&self, config: &Path, text: &str) -> Result<(), Failure> {
+        let failed = |cause: String| {
+            Failure::new(
+                FailureKind::Failed,
+                "cannot store the console's users",
+                cause,
+                "check the configuration directory",
+            )
+        };
+        let users: Users = serde_json::from_str(text).map_err(|cause| failed(cause.to_string()))?;
+        let merged = self.access.users.merge(config, users);
+        merged.map_err(|cause| failed(cause.to_string()))
+    }
+
+    fn handle_peer_reachable(&self) {
+        self.access.users.push_now.notify_one();
+    }
+
+    fn handle_modules_reloaded(&self) {
+        self.access.addresses_changed.notify_one();
+    }
+
+    fn create_login_link(&self, address: SocketAddr) -> Option<ConsoleLink> {
+        let fingerprint = self.access.fingerprint.lock().clone();
+        if fingerprint.is_empty() {
+            return None;
+        }
+        let token = self.access.login.create_login_link_token(self.access.now());
+        Some(ConsoleLink {
+            schema: SCHEMA,
+            url: format!("https://{address}/#{token}"),
+            fingerprint,
+            authority: format!("https://{address}/authority.pem"),
+        })
+    }
+}

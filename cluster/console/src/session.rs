@@ -1,0 +1,91 @@
+//! Starts sessions and authorises requests. The tokens are created and verified in `login`.
+
+use crate::api::LoginResponse;
+use crate::login::{self, AuthenticatedUser, Role, Users};
+use crate::response::{HttpFailure, build_http_failure};
+use axum::http::{HeaderMap, StatusCode, header};
+use cluster::api::SCHEMA;
+use fsrepl_net::connection_limiter::PortSlots;
+use serde_json::json;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+/// The server state that authenticates requests.
+pub trait SessionAuth: Send + Sync + 'static {
+    /// Returns the user of a session token, or `None` if the token is invalid.
+    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser>;
+    fn connection_slots(&self) -> &Arc<PortSlots>;
+
+    /// Returns the request's user if that user has at least `role`. An unauthenticated client
+    /// learns nothing else.
+    fn authorize(
+        &self,
+        headers: &HeaderMap,
+        from: IpAddr,
+        role: Role,
+    ) -> Result<AuthenticatedUser, HttpFailure> {
+        let session = headers
+            .get(header::AUTHORIZATION)
+            .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        let principal = session.and_then(|session| self.authenticate(session));
+        let hint = "log in; running `understudy console` as root creates a login link";
+        let principal = principal.ok_or_else(|| {
+            build_http_failure(
+                StatusCode::UNAUTHORIZED,
+                "access denied",
+                "authentication is required",
+                hint,
+            )
+        })?;
+        self.connection_slots().trust_addresses([from]);
+        require_role(&principal, role)?;
+        Ok(principal)
+    }
+}
+
+/// Fails with status 403 unless `principal` has at least `role`.
+pub fn require_role(principal: &AuthenticatedUser, role: Role) -> Result<(), HttpFailure> {
+    if principal.role >= role {
+        return Ok(());
+    }
+    let needed = json!(role);
+    let reason = format!(
+        "user {} does not have the required role {}",
+        principal.name,
+        needed.as_str().unwrap_or_default()
+    );
+    Err(build_http_failure(
+        StatusCode::FORBIDDEN,
+        "permission denied",
+        reason,
+        "ask an administrator",
+    ))
+}
+
+/// Starts a session for the user that a login has `found`, or fails with status 401.
+pub fn start_session(
+    found: Option<AuthenticatedUser>,
+    from: IpAddr,
+    keys: &cluster::net::SharedKeys,
+    users: &Users,
+) -> Result<LoginResponse, HttpFailure> {
+    let principal = found.ok_or_else(|| {
+        tracing::warn!(%from, "failed login at the console");
+        let hint = "check the name and password; a link works once and expires after ten \
+             minutes, and `understudy console` creates a new one";
+        build_http_failure(
+            StatusCode::UNAUTHORIZED,
+            "cannot log in",
+            "the name, password or login link is not valid",
+            hint,
+        )
+    })?;
+    tracing::info!(%from, name = principal.name, "logged in at the console");
+    let token = login::create_session(keys, users, &principal, SystemTime::now());
+    Ok(LoginResponse {
+        schema: SCHEMA,
+        who: principal,
+        token,
+    })
+}

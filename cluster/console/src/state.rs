@@ -1,0 +1,129 @@
+//! The state of the daemon's console.
+
+use crate::blocking::run_with_permit;
+use crate::certificate::{Certificate, CertificateError};
+use crate::feed::StatusFeed;
+use crate::limits;
+use crate::login::{self, AuthenticatedUser, Authenticator, UserStore};
+use crate::response::{HttpFailure, decode_response};
+use crate::session::SessionAuth;
+use axum_server::tls_rustls::RustlsConfig;
+use cluster::api::Request;
+use cluster::daemon::console::DaemonHandle;
+use cluster::daemon::http;
+use cluster_core::Moment;
+use fsrepl_net::connection_limiter::PortSlots;
+use parking_lot::{Mutex, RwLock};
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+use tokio::sync::{Notify, Semaphore};
+
+/// The state that exists even if this node does not serve the console: such a node still stores the
+/// users that it receives.
+pub struct ConsoleAccess {
+    pub login: Authenticator,
+    pub users: UserStore,
+    /// Signals that the virtual addresses to listen on, or their certificate, may have changed.
+    pub addresses_changed: Notify,
+    /// The SHA-256 fingerprint of the certificate presented to browsers. Empty if this node does
+    /// not serve the console.
+    pub fingerprint: Mutex<String>,
+    created_at: Instant,
+}
+
+impl Default for ConsoleAccess {
+    fn default() -> ConsoleAccess {
+        ConsoleAccess {
+            login: Authenticator::default(),
+            users: UserStore::default(),
+            addresses_changed: Notify::new(),
+            fingerprint: Mutex::default(),
+            created_at: Instant::now(),
+        }
+    }
+}
+
+impl ConsoleAccess {
+    /// Returns the time for the expiry of login links and for the login backoff.
+    pub fn now(&self) -> Moment {
+        self.created_at.elapsed()
+    }
+}
+
+/// The state shared by all requests.
+pub struct Console {
+    pub daemon: DaemonHandle,
+    pub access: Arc<ConsoleAccess>,
+    pub feed: StatusFeed,
+    pub certificate: RwLock<Certificate>,
+    pub tls: RustlsConfig,
+    pub slots: Arc<PortSlots>,
+    request_permits: Arc<Semaphore>,
+    /// Serialises password checks, so that guessing cannot starve authenticated users.
+    pub login_permits: Arc<Semaphore>,
+    /// Serialises queries for the replication lag. Browser pages send them automatically and an
+    /// engine may hang, so they must not delay commands.
+    pub lag_permits: Arc<Semaphore>,
+}
+
+impl Console {
+    /// Creates this node's console, which presents `certificate`.
+    ///
+    /// # Errors
+    /// Fails if rustls rejects the certificate's key, which is not expected.
+    pub fn new(
+        daemon: DaemonHandle,
+        access: Arc<ConsoleAccess>,
+        certificate: Certificate,
+    ) -> Result<Arc<Console>, CertificateError> {
+        let tls = certificate.build_reloadable_config()?;
+        *access.fingerprint.lock() = certificate.fingerprint();
+        Ok(Arc::new(Console {
+            daemon,
+            access,
+            feed: StatusFeed::default(),
+            certificate: RwLock::new(certificate),
+            tls,
+            slots: PortSlots::new(limits::CONSOLE_CONNECTIONS, limits::CONSOLE_PER_CLIENT),
+            request_permits: Arc::new(Semaphore::new(http::limits::CONSOLE_CONCURRENT_QUERIES)),
+            login_permits: Arc::new(Semaphore::new(1)),
+            lag_permits: Arc::new(Semaphore::new(1)),
+        }))
+    }
+
+    /// Runs blocking work on a separate thread.
+    pub async fn run_blocking<T: Send + 'static>(
+        self: &Arc<Console>,
+        work: impl FnOnce(&DaemonHandle) -> T + Send + 'static,
+    ) -> Result<T, HttpFailure> {
+        let daemon = self.daemon.clone();
+        run_with_permit(&self.request_permits, move || work(&daemon)).await
+    }
+
+    /// Executes an API request as the command line would, on a separate thread.
+    pub async fn execute_request<A: DeserializeOwned>(
+        self: &Arc<Console>,
+        request: Request,
+    ) -> Result<A, HttpFailure> {
+        decode_response(
+            self.run_blocking(move |daemon| daemon.execute(request))
+                .await??,
+        )
+    }
+}
+
+impl SessionAuth for Console {
+    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser> {
+        login::verify_session(
+            self.daemon.keys(),
+            &self.access.users.current(),
+            session,
+            SystemTime::now(),
+        )
+    }
+
+    fn connection_slots(&self) -> &Arc<PortSlots> {
+        &self.slots
+    }
+}

@@ -1,0 +1,147 @@
+//! The interface between the daemon and the web console, which is in the `cluster-console` crate.
+//! The daemon calls the console through [`ConsoleService`], and the console calls the daemon
+//! through [`DaemonHandle`].
+
+pub use super::node::ConsoleHooks;
+pub use super::operator::status::{StatusFingerprint, reset_heartbeat_age_of_healthy_links};
+
+use super::node::Node;
+use super::operator;
+use crate::api::Request;
+use crate::api::setup::{ModuleCheckResult, NewModule};
+use crate::api::status::ClusterStatus;
+use crate::module::events::LogEvent;
+use crate::net::SharedKeys;
+use cluster_config::{Cluster, Module, NodeConfig};
+use fsrepl::engine::control::api::{Confirmed, Lag};
+use fsrepl_types::report::Failure;
+use serde_json::Value;
+use std::io;
+use std::net::TcpListener;
+use std::path::Path;
+use std::sync::Arc;
+
+/// A web console that the daemon starts.
+pub trait ConsoleService: ConsoleHooks {
+    /// Starts serving on `listeners`. The daemon calls this once, after the modules are loaded and
+    /// before it reports that it is ready, unless the console is disabled or its port is in use.
+    ///
+    /// The call is made within the Tokio runtime of the daemon's HTTP servers. Tasks spawned on it
+    /// end when the daemon stops. Only those tasks may keep `daemon`: the daemon owns the service,
+    /// so a handle in the service would form a reference cycle.
+    ///
+    /// # Errors
+    /// The daemon logs an error and continues without the console.
+    fn start(&self, daemon: DaemonHandle, listeners: Vec<TcpListener>) -> io::Result<()>;
+}
+
+/// The console's access to a running daemon. Clones refer to the same daemon.
+#[derive(Clone)]
+pub struct DaemonHandle {
+    node: Arc<Node>,
+}
+
+/// Queries that return immediately.
+impl DaemonHandle {
+    pub(super) fn new(node: Arc<Node>) -> DaemonHandle {
+        DaemonHandle { node }
+    }
+
+    /// Returns the cluster configuration with which the daemon started.
+    pub fn cluster(&self) -> &Cluster {
+        &self.node.config.cluster
+    }
+
+    /// Returns this node's entry in the cluster configuration.
+    pub fn local_node(&self) -> &NodeConfig {
+        &self.cluster().nodes[usize::from(self.node.config.local_id.0)]
+    }
+
+    /// Returns this node's name.
+    pub fn node_name(&self) -> &str {
+        self.node.name()
+    }
+
+    /// Returns the configuration directory.
+    pub fn config_dir(&self) -> &Path {
+        &self.node.config.dir
+    }
+
+    /// Returns the cluster's keys, which a reload may replace.
+    pub fn keys(&self) -> &SharedKeys {
+        &self.node.peers.keys
+    }
+
+    /// Returns the configuration of each module on this node, ordered by name.
+    pub fn modules(&self) -> Vec<Arc<Module>> {
+        let handles = self.node.modules.list();
+        handles.into_iter().map(|handle| handle.module).collect()
+    }
+
+    /// Returns the configuration of a module.
+    ///
+    /// # Errors
+    /// Fails if this node has no such module.
+    pub fn find_module(&self, name: &str) -> Result<Arc<Module>, Failure> {
+        operator::find_module(&self.node, name).map(|handle| handle.module)
+    }
+
+    /// Builds the failure for an unknown module, which lists the known ones.
+    pub fn build_unknown_module_failure(&self, name: &str) -> Failure {
+        operator::build_unknown_module_failure(&self.node, name)
+    }
+}
+
+/// Operations that may block on the disk, an engine or another node. Do not call them from
+/// asynchronous tasks.
+impl DaemonHandle {
+    /// Executes a request as if it came from the local command line, and returns the response that
+    /// the request's variant documents.
+    ///
+    /// # Errors
+    /// Returns the failure that the command line would print.
+    pub fn execute(&self, request: Request) -> Result<Value, Failure> {
+        operator::dispatch_request(&self.node, request)
+    }
+
+    /// Sends a request that returns [`Confirmed`] to each other node in turn. Returns the names of
+    /// the nodes that did not confirm it.
+    pub fn send_to_peers(&self, request: &Request) -> Vec<String> {
+        let members = self.cluster().nodes.iter();
+        members
+            .filter(|member| member.id != self.node.config.local_id)
+            .filter(|member| {
+                operator::call_node::<Confirmed>(&self.node, member.id, request).is_err()
+            })
+            .map(|member| member.name.clone())
+            .collect()
+    }
+
+    /// Validates a module from a template on all nodes, and creates it unless it is a dry run.
+    ///
+    /// # Errors
+    /// Fails if a node cannot be queried or the module cannot be created.
+    pub fn create_module(&self, new: NewModule) -> Result<ModuleCheckResult, Failure> {
+        operator::create::create_module(&self.node, new)
+    }
+
+    /// Appends an event to a module's log on this node.
+    pub fn append_event(&self, module: &str, event: LogEvent) {
+        self.node.status_store.append_event(module, event);
+    }
+
+    /// Returns the replication lag of a module, or `None` unless an in-sync primary responds.
+    pub fn query_primary_lag(&self, module: &str) -> Option<Lag> {
+        operator::status::query_primary_lag(&self.node, module)
+    }
+
+    /// Returns the status without querying engines or other nodes.
+    pub fn cached_status(&self) -> ClusterStatus {
+        operator::status::cached_status(&self.node)
+    }
+
+    /// Returns a cheap value that changes whenever [`DaemonHandle::cached_status`] does.
+    pub fn compute_status_fingerprint(&self) -> StatusFingerprint {
+        operator::status::compute_status_fingerprint(&self.node)
+    }
+}

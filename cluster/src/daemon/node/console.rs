@@ -1,0 +1,29 @@
+//! The events and requests that the daemon passes to the web console.
+
+use crate::api::ConsoleLink;
+use fsrepl_types::report::Failure;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// The daemon's calls to the web console. They come from any thread, also before the console has
+/// started and when it is disabled.
+pub trait ConsoleHooks: Send + Sync {
+    /// Loads the users from the configuration directory, at startup and on each reload.
+    fn load_users(&self, config: &Path);
+
+    /// Merges the users that another node has sent in a [`crate::api::Request::Users`].
+    ///
+    /// # Errors
+    /// Fails if `text` is invalid or the users cannot be stored.
+    fn merge_users(&self, config: &Path, text: &str) -> Result<(), Failure>;
+
+    /// Reports that another node has become reachable. Must not block.
+    fn handle_peer_reachable(&self);
+
+    /// Reports that the modules were reloaded, so their virtual addresses may have changed.
+    fn handle_modules_reloaded(&self);
+
+    /// Creates a single-use login link to the console at `address`. Returns `None` if the console
+    /// is not running.
+    fn create_login_link(&self, address: SocketAddr) -> Option<ConsoleLink>;
+}
