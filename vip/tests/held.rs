@@ -421,7 +421,7 @@ fn connections_to_released_address_are_reset() {
         }
         for _ in 0..2 {
             let count = manager.wait_event(|event| match event {
-                Event::Released { reset, .. } => Some(reset.clone()),
+                Event::Released { reset, .. } => Some(*reset),
                 _ => None,
             });
             assert_eq!(count, Some(Ok(1)));

@@ -348,14 +348,11 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
                 "address_restored",
             );
         }
-        AddressEvent::RestoreFailed {
-            held,
-            reason: cause,
-        } => {
+        AddressEvent::RestoreFailed { held, err } => {
             node.status_store.log_notice(
                 &held.module,
                 &format!(
-                    "failed to restore virtual address {} on {}: {cause}",
+                    "failed to restore virtual address {} on {}: {err}",
                     held.ip, held.interface
                 ),
                 "address_lost",

@@ -106,11 +106,15 @@ pub struct FarmHeartbeat {
 }
 
 /// The reason for rejecting a heartbeat.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum HeartbeatError {
     /// The data is not a heartbeat, is truncated, or is too large.
-    #[error("failed to decode a heartbeat of {0} bytes: {1}")]
-    Malformed(usize, String),
+    #[error("failed to decode a heartbeat of {len} bytes: {err}")]
+    Malformed {
+        len: usize,
+        #[source]
+        err: DecodeError,
+    },
     /// The sender uses a different format version.
     #[error(
         "received a heartbeat of version {0}, but this server uses version {VERSION}: run the \
@@ -122,6 +126,19 @@ pub enum HeartbeatError {
     Rejected(Member, &'static str),
 }
 
+/// The reason why data cannot be decoded as a heartbeat.
+#[derive(Debug, thiserror::Error)]
+pub enum DecodeError {
+    #[error("it is longer than {} bytes", limits::MAX_HEARTBEAT_LEN)]
+    TooLong,
+    #[error("invalid header")]
+    InvalidHeader,
+    #[error(transparent)]
+    MessagePack(#[from] rmp_serde::decode::Error),
+    #[error("{count} trailing bytes")]
+    TrailingBytes { count: usize },
+}
+
 impl FarmHeartbeat {
     /// Encodes the heartbeat as MessagePack.
     pub fn encode(&self) -> Vec<u8> {
@@ -130,26 +147,26 @@ impl FarmHeartbeat {
 
     /// Decodes a heartbeat from untrusted bytes.
     pub fn decode(bytes: &[u8]) -> Result<FarmHeartbeat, HeartbeatError> {
-        let unreadable = |cause: String| HeartbeatError::Malformed(bytes.len(), cause);
+        let unreadable = |err| HeartbeatError::Malformed {
+            len: bytes.len(),
+            err,
+        };
         if bytes.len() > limits::MAX_HEARTBEAT_LEN {
-            return Err(unreadable(format!(
-                "it is longer than {} bytes",
-                limits::MAX_HEARTBEAT_LEN
-            )));
+            return Err(unreadable(DecodeError::TooLong));
         }
         // A heartbeat is a short array (with a one-byte header) whose first element is the version.
         let version = match bytes {
             [0x90..=0x9f, version @ 0..=0x7f, ..] => *version,
-            _ => return Err(unreadable("invalid header".into())),
+            _ => return Err(unreadable(DecodeError::InvalidHeader)),
         };
         if version != VERSION {
             return Err(HeartbeatError::Version(version));
         }
         let mut rest = bytes;
         let heartbeat: FarmHeartbeat =
-            rmp_serde::from_read(&mut rest).map_err(|cause| unreadable(cause.to_string()))?;
+            rmp_serde::from_read(&mut rest).map_err(|err| unreadable(err.into()))?;
         if !rest.is_empty() {
-            return Err(unreadable(format!("{} trailing bytes", rest.len())));
+            return Err(unreadable(DecodeError::TrailingBytes { count: rest.len() }));
         }
         Ok(heartbeat)
     }
@@ -288,17 +305,17 @@ mod tests {
         bytes[1] = 9;
         assert!(matches!(
             FarmHeartbeat::decode(&bytes),
-            Err(HeartbeatError::Version(9) | HeartbeatError::Malformed(..))
+            Err(HeartbeatError::Version(9) | HeartbeatError::Malformed { .. })
         ));
         let mut small = FarmHeartbeat {
             version: 9,
             ..build_largest_heartbeat()
         };
         small.map = None;
-        assert_eq!(
+        assert!(matches!(
             FarmHeartbeat::decode(&small.encode()),
             Err(HeartbeatError::Version(9))
-        );
+        ));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use super::rules::LocalAddress;
 use super::settings::VirtualAddress;
 use crate::address::Address;
 use crate::announce;
-use futures_util::TryStreamExt;
+use crate::interface::{AddressError, Netlink};
 use pnet_base::MacAddr;
 use pnet_datalink::{Channel, Config, NetworkInterface};
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheInfo};
@@ -31,21 +31,39 @@ use std::time::{Duration, Instant};
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     /// There is no suitable interface for the address.
-    #[error("no usable interface for the address {ip} on this host: {reason}")]
+    #[error("no usable interface for the address {ip} on this host: {err}")]
     NoInterface {
         /// The virtual address.
         ip: IpAddr,
-        /// The cause, with a hint where there is one.
-        reason: String,
+        #[source]
+        err: InterfaceError,
     },
-    /// An rtnetlink request failed.
-    #[error("{operation}: {reason}")]
-    Kernel {
-        /// A description of the failed operation.
-        operation: String,
-        /// The underlying error.
-        reason: String,
+    /// The address could not be added.
+    #[error("failed to add {ip} to {interface}: {err}")]
+    Add {
+        /// The virtual address.
+        ip: IpAddr,
+        /// The name of the interface.
+        interface: String,
+        #[source]
+        err: AddressError,
     },
+    /// The address could not be removed.
+    #[error("failed to remove {ip} from {interface}: {err}")]
+    Remove {
+        /// The virtual address.
+        ip: IpAddr,
+        /// The name of the interface.
+        interface: String,
+        #[source]
+        err: AddressError,
+    },
+    /// The async runtime for an rtnetlink request could not be started.
+    #[error("failed to run the netlink request: {0}")]
+    Runtime(#[source] io::Error),
+    /// The thread that runs an rtnetlink request panicked.
+    #[error("failed to run the netlink request: the worker thread panicked")]
+    WorkerPanicked,
     /// Sending an announcement failed.
     #[error("failed to announce {ip} on {interface}: {err}")]
     Announce {
@@ -57,6 +75,22 @@ pub enum HostError {
     },
 }
 
+/// The reason why no interface of this host can carry a farm's virtual address.
+#[derive(Debug, thiserror::Error)]
+pub enum InterfaceError {
+    #[error("interface {name} does not exist")]
+    NotFound { name: String },
+    #[error("no interface has an address in its subnet; set `interface` in module.toml")]
+    NoMatch,
+    #[error("{name} has no MAC address")]
+    NoMac { name: String },
+    #[error(
+        "{name} has no address of its own in the same family (IPv4 or IPv6); the node needs one to \
+         resolve the MAC addresses of clients"
+    )]
+    NoHostAddress { name: String },
+}
+
 /// Finds the interface for a virtual address, its MAC address, and one of the host's own addresses
 /// on it. `virtual_ips` lists all virtual addresses, which never count as the host's own.
 pub fn resolve_local_address(
@@ -64,15 +98,15 @@ pub fn resolve_local_address(
     virtual_ips: &[IpAddr],
 ) -> Result<LocalAddress, HostError> {
     let interfaces = pnet_datalink::interfaces();
-    let no_interface = |cause: String| HostError::NoInterface {
+    let no_interface = |err| HostError::NoInterface {
         ip: address.ip,
-        reason: cause,
+        err,
     };
     let interface = match &address.interface {
         Some(name) => interfaces
             .iter()
             .find(|interface| interface.name == *name)
-            .ok_or_else(|| no_interface(format!("interface {name} does not exist")))?,
+            .ok_or_else(|| no_interface(InterfaceError::NotFound { name: name.clone() }))?,
         None => interfaces
             .iter()
             .find(|interface| {
@@ -80,17 +114,13 @@ pub fn resolve_local_address(
                     .iter()
                     .any(|host_ip| is_same_subnet(*host_ip, address.ip, address.prefix))
             })
-            .ok_or_else(|| {
-                no_interface(
-                    "no interface has an address in its subnet; set `interface` in module.toml"
-                        .to_owned(),
-                )
-            })?,
+            .ok_or_else(|| no_interface(InterfaceError::NoMatch))?,
     };
-    let mac = interface
-        .mac
-        .filter(|mac| !mac.is_zero())
-        .ok_or_else(|| no_interface(format!("{} has no MAC address", interface.name)))?;
+    let mac = interface.mac.filter(|mac| !mac.is_zero()).ok_or_else(|| {
+        no_interface(InterfaceError::NoMac {
+            name: interface.name.clone(),
+        })
+    })?;
     let host_ip = list_host_addresses(interface, address.ip, virtual_ips);
     let node_ip = host_ip
         .iter()
@@ -98,11 +128,9 @@ pub fn resolve_local_address(
         .or(host_ip.first())
         .copied();
     let node_ip = node_ip.ok_or_else(|| {
-        no_interface(format!(
-            "{} has no address of its own in the same family (IPv4 or IPv6); the node needs one \
-             to resolve the MAC addresses of clients",
-            interface.name
-        ))
+        no_interface(InterfaceError::NoHostAddress {
+            name: interface.name.clone(),
+        })
     })?;
     Ok(LocalAddress {
         ip: address.ip,
@@ -147,9 +175,10 @@ pub fn is_assigned(local: &LocalAddress) -> bool {
 
 /// Adds the address to its interface.
 pub fn add_address(local: &LocalAddress) -> Result<(), HostError> {
-    block_on_in_separate_thread(add_via_netlink(local))?.map_err(|cause| HostError::Kernel {
-        operation: format!("failed to add {} to {}", local.ip, local.interface),
-        reason: cause,
+    block_on_in_separate_thread(add_via_netlink(local))?.map_err(|err| HostError::Add {
+        ip: local.ip,
+        interface: local.interface.clone(),
+        err,
     })
 }
 
@@ -160,54 +189,35 @@ pub fn remove_address(local: &LocalAddress) -> Result<(), HostError> {
         prefix: host_prefix_len(local.ip),
         interface: local.interface.clone(),
     };
-    let failed = |cause: String| HostError::Kernel {
-        operation: format!("failed to remove {} from {}", local.ip, local.interface),
-        reason: cause,
-    };
-    block_on_in_separate_thread(async move {
-        address.remove().await.map_err(|cause| cause.to_string())
-    })?
-    .map_err(failed)
+    block_on_in_separate_thread(address.remove())?.map_err(|err| HostError::Remove {
+        ip: local.ip,
+        interface: local.interface.clone(),
+        err,
+    })
 }
 
 fn host_prefix_len(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 
-async fn add_via_netlink(local: &LocalAddress) -> Result<(), String> {
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(|cause| cause.to_string())?;
-    let connection_task = tokio::spawn(connection);
-    let result = async {
-        let mut links = std::pin::pin!(
-            handle
-                .link()
-                .get()
-                .match_name(local.interface.clone())
-                .execute()
-        );
-        let link = links
-            .try_next()
-            .await
-            .map_err(|cause| cause.to_string())?
-            .ok_or("the interface does not exist")?;
-        let mut request = handle
-            .address()
-            .add(link.header.index, local.ip, host_prefix_len(local.ip))
-            .replace();
-        if local.ip.is_ipv6() {
-            let message = request.message_mut();
-            message.header.flags.insert(AddressHeaderFlags::Nodad);
-            let mut lifetimes = CacheInfo::default();
-            (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
-            message
-                .attributes
-                .push(AddressAttribute::CacheInfo(lifetimes));
-        }
-        request.execute().await.map_err(|cause| cause.to_string())
-    };
-    let result = result.await;
-    connection_task.abort();
-    result
+async fn add_via_netlink(local: &LocalAddress) -> Result<(), AddressError> {
+    let netlink = Netlink::open()?;
+    let index = netlink.lookup_interface_index(&local.interface).await?;
+    let mut request = netlink
+        .handle
+        .address()
+        .add(index, local.ip, host_prefix_len(local.ip))
+        .replace();
+    if local.ip.is_ipv6() {
+        let message = request.message_mut();
+        message.header.flags.insert(AddressHeaderFlags::Nodad);
+        let mut lifetimes = CacheInfo::default();
+        (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
+        message
+            .attributes
+            .push(AddressAttribute::CacheInfo(lifetimes));
+    }
+    Ok(request.execute().await?)
 }
 
 /// Runs a future to completion on a separate thread, so that it can also be called from within an
@@ -215,22 +225,15 @@ async fn add_via_netlink(local: &LocalAddress) -> Result<(), String> {
 fn block_on_in_separate_thread<T: Send>(
     work: impl Future<Output = T> + Send,
 ) -> Result<T, HostError> {
-    let failed = |cause: String| HostError::Kernel {
-        operation: "failed to run the netlink request".to_owned(),
-        reason: cause,
-    };
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(|cause| cause.to_string())?;
+                .map_err(HostError::Runtime)?;
             Ok(runtime.block_on(work))
         });
-        thread
-            .join()
-            .unwrap_or_else(|_| Err("the worker thread panicked".to_owned()))
-            .map_err(failed)
+        thread.join().unwrap_or(Err(HostError::WorkerPanicked))
     })
 }
 

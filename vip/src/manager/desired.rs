@@ -92,27 +92,57 @@ impl fmt::Display for LossReason {
     }
 }
 
+/// The reason why an address cannot serve as a virtual address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidAddressReason {
+    #[error("the prefix length is missing: write ADDRESS/LENGTH, for example 10.0.0.100/24")]
+    MissingPrefix,
+    #[error("invalid IP address before the slash")]
+    MalformedIp,
+    #[error("invalid prefix length after the slash")]
+    MalformedPrefix,
+    #[error("the prefix length must be 1 to {max}")]
+    PrefixOutOfRange { max: u8 },
+    #[error(
+        "it is an unspecified (all-zero), multicast or loopback address: choose an address in the \
+         network that clients use"
+    )]
+    SpecialPurpose,
+    #[error("it is the broadcast address")]
+    Broadcast,
+    #[error("it is the address of the network itself")]
+    NetworkAddress,
+    #[error("it is the network's broadcast address")]
+    NetworkBroadcast,
+    #[error("it is IPv4-mapped: use IPv4 notation")]
+    Ipv4Mapped,
+    #[error("a link-local address does not identify a network: specify the interface")]
+    LinkLocalWithoutInterface,
+    #[error("module {module} lists it twice")]
+    Duplicate { module: String },
+}
+
 /// Parses CIDR notation, such as `10.0.0.100/24` or `fd00::64/64`.
 impl FromStr for DesiredAddress {
     type Err = VipError;
 
     fn from_str(text: &str) -> Result<DesiredAddress, VipError> {
-        let invalid = |reason: &str| VipError::InvalidAddress {
+        let invalid = |reason| VipError::InvalidAddress {
             address: text.to_owned(),
-            reason: reason.to_owned(),
+            reason,
         };
-        let (ip, prefix) = text.split_once('/').ok_or_else(|| {
-            invalid("the prefix length is missing: write ADDRESS/LENGTH, for example 10.0.0.100/24")
-        })?;
+        let (ip, prefix) = text
+            .split_once('/')
+            .ok_or_else(|| invalid(InvalidAddressReason::MissingPrefix))?;
         let ip = ip
             .parse()
-            .map_err(|_| invalid("invalid IP address before the slash"))?;
+            .map_err(|_| invalid(InvalidAddressReason::MalformedIp))?;
         let digits = !prefix.is_empty() && prefix.bytes().all(|byte| byte.is_ascii_digit());
         let prefix = prefix
             .parse()
             .ok()
             .filter(|_| digits)
-            .ok_or_else(|| invalid("invalid prefix length after the slash"))?;
+            .ok_or_else(|| invalid(InvalidAddressReason::MalformedPrefix))?;
         let desired = DesiredAddress {
             ip,
             prefix,
@@ -143,38 +173,32 @@ impl DesiredAddress {
         }
     }
 
-    fn find_validation_error(&self) -> Option<String> {
-        let bits = if self.ip.is_ipv4() { 32 } else { 128 };
-        if !(1..=bits).contains(&self.prefix) {
-            return Some(format!("the prefix length must be 1 to {bits}"));
+    fn find_validation_error(&self) -> Option<InvalidAddressReason> {
+        let max = if self.ip.is_ipv4() { 32 } else { 128 };
+        if !(1..=max).contains(&self.prefix) {
+            return Some(InvalidAddressReason::PrefixOutOfRange { max });
         }
         if self.ip.is_unspecified() || self.ip.is_multicast() || self.ip.is_loopback() {
-            return Some(
-                "it is an unspecified (all-zero), multicast or loopback address: choose an address \
-                 in the network that clients use"
-                    .into(),
-            );
+            return Some(InvalidAddressReason::SpecialPurpose);
         }
         let reason = match self.ip {
-            IpAddr::V4(ip) if ip.is_broadcast() => "it is the broadcast address",
+            IpAddr::V4(ip) if ip.is_broadcast() => InvalidAddressReason::Broadcast,
             IpAddr::V4(ip) if self.prefix < 31 && ip.to_bits() << self.prefix == 0 => {
-                "it is the address of the network itself"
+                InvalidAddressReason::NetworkAddress
             }
             IpAddr::V4(ip)
                 if self.prefix < 31
                     && ip.to_bits() | u32::MAX << (32 - self.prefix) == u32::MAX =>
             {
-                "it is the network's broadcast address"
+                InvalidAddressReason::NetworkBroadcast
             }
-            IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => {
-                "it is IPv4-mapped: use IPv4 notation"
-            }
+            IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() => InvalidAddressReason::Ipv4Mapped,
             IpAddr::V6(ip) if self.interface.is_none() && is_link_local(ip) => {
-                "a link-local address does not identify a network: specify the interface"
+                InvalidAddressReason::LinkLocalWithoutInterface
             }
             _ => return None,
         };
-        Some(reason.into())
+        Some(reason)
     }
 }
 
@@ -189,7 +213,9 @@ pub(super) fn validate_addresses(module: &str, desired: &[DesiredAddress]) -> Re
         if desired[..index].iter().any(|other| other.ip == address.ip) {
             return Err(VipError::InvalidAddress {
                 address: address.to_string(),
-                reason: format!("module {module} lists it twice"),
+                reason: InvalidAddressReason::Duplicate {
+                    module: module.to_owned(),
+                },
             });
         }
     }
@@ -228,12 +254,26 @@ impl RecordedAddress {
     }
 }
 
+/// The reason why the file that lists the held addresses cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("its version is {found}, but this program supports only {VERSION}")]
+    Version { found: u32 },
+}
+
 /// Returns the addresses recorded since this node booted.
 pub fn read_held_addresses_file(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
-    let failed = |err: &dyn std::fmt::Display| VipError::Record {
+    read_record(path).map_err(|err| VipError::ReadRecord {
         path: path.to_owned(),
-        reason: err.to_string(),
-    };
+        err,
+    })
+}
+
+fn read_record(path: &Path) -> Result<Vec<RecordedAddress>, RecordError> {
     let text = match fs::metadata(path).and_then(|metadata| {
         if metadata.len() > MAX_RECORD_BYTES {
             Err(io::ErrorKind::FileTooLarge.into())
@@ -243,7 +283,7 @@ pub fn read_held_addresses_file(path: &Path) -> Result<Vec<RecordedAddress>, Vip
     }) {
         Ok(text) => text,
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(err) => return Err(failed(&err)),
+        Err(err) => return Err(err.into()),
     };
     // The file is never flushed, because it is void after a reboot. A power failure may leave it
     // empty or filled with zeros.
@@ -254,21 +294,18 @@ pub fn read_held_addresses_file(path: &Path) -> Result<Vec<RecordedAddress>, Vip
     struct Head {
         version: u32,
     }
-    let head: Head = serde_json::from_slice(&text).map_err(|err| failed(&err))?;
+    let head: Head = serde_json::from_slice(&text)?;
     if head.version != VERSION {
-        return Err(failed(&format!(
-            "its version is {}, but this program supports only {VERSION}",
-            head.version
-        )));
+        return Err(RecordError::Version {
+            found: head.version,
+        });
     }
-    let file: RecordFile = serde_json::from_slice(&text).map_err(|err| failed(&err))?;
-    Ok(
-        if file.boot_id == read_boot_id().map_err(|err| failed(&err))? {
-            file.addresses
-        } else {
-            Vec::new()
-        },
-    )
+    let file: RecordFile = serde_json::from_slice(&text)?;
+    Ok(if file.boot_id == read_boot_id()? {
+        file.addresses
+    } else {
+        Vec::new()
+    })
 }
 
 /// Atomically replaces the file that lists the held addresses, or removes it if there are no
@@ -277,9 +314,9 @@ pub(super) fn write_held_addresses_file(
     path: &Path,
     addresses: Vec<RecordedAddress>,
 ) -> Result<(), VipError> {
-    replace_held_addresses_file(path, addresses).map_err(|err| VipError::Record {
+    replace_held_addresses_file(path, addresses).map_err(|err| VipError::WriteRecord {
         path: path.to_owned(),
-        reason: err.to_string(),
+        err,
     })
 }
 

@@ -11,16 +11,20 @@ mod worker;
 
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use desired::read_held_addresses_file;
-pub use desired::{AddressStatus, DesiredAddress, LossPolicy, LossReason};
+pub use desired::{
+    AddressStatus, DesiredAddress, InvalidAddressReason, LossPolicy, LossReason, RecordError,
+};
+pub use reset::ResetError;
 
 use crate::AddressError;
 use crate::address::Address;
 use crate::interface::{FindError, Netlink};
 use pnet_base::MacAddr;
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::mpsc as commands;
@@ -33,7 +37,7 @@ pub const PROBE_TIMEOUT: Duration = Duration::from_millis(10);
 const EVENT_QUEUE_CAPACITY: usize = 1024;
 
 /// An event concerning a virtual address.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum Event {
     /// The address was added to its interface and announced.
     Acquired(AddressStatus),
@@ -42,7 +46,7 @@ pub enum Event {
         held: AddressStatus,
         /// The number of TCP connections that were reset, or the reason why that failed. `None` if
         /// no reset was requested.
-        reset: Option<Result<usize, String>>,
+        reset: Option<Result<usize, ResetError>>,
     },
     /// Another host claims the address. This is repeated once a minute while the conflict lasts.
     ConflictDetected {
@@ -66,9 +70,20 @@ pub enum Event {
     RestoreFailed {
         /// The address to restore.
         held: AddressStatus,
-        /// The error from the kernel.
-        reason: String,
+        /// The cause of the failure.
+        err: Arc<RestoreError>,
     },
+}
+
+/// The reason why a lost address could not be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The packet socket could not be opened.
+    #[error("failed to announce it: {0}{hint}", hint = packet_socket_hint(.0))]
+    Announce(#[source] io::Error),
+    /// The address could not be added to its interface.
+    #[error(transparent)]
+    Add(#[from] AddressError),
 }
 
 /// An error from the address manager.
@@ -80,7 +95,7 @@ pub enum VipError {
         /// The address as it was specified.
         address: String,
         /// The problem and how to correct it.
-        reason: String,
+        reason: InvalidAddressReason,
     },
     #[error("cannot choose an interface for {ip}: {err}")]
     NoInterface {
@@ -101,12 +116,13 @@ pub enum VipError {
         module: String,
     },
     /// The packet socket could not be opened.
-    #[error("failed to announce the virtual IP on {interface}: {err} (CAP_NET_RAW is required)")]
+    #[error("failed to announce the virtual IP on {interface}: {err}{}", packet_socket_hint(.err))]
     Announce {
         /// The name of the interface.
         interface: String,
         /// The error from the kernel.
-        err: std::io::Error,
+        #[source]
+        err: io::Error,
     },
     /// Adding or removing the address failed.
     #[error("failed to add or remove {ip} on {interface}: {err}")]
@@ -122,21 +138,43 @@ pub enum VipError {
     /// The interfaces could not be listed.
     #[error("failed to list this node's interfaces: {0}")]
     ListInterfaces(#[source] AddressError),
-    /// The file that records the held addresses could not be read or written.
+    /// The file that records the held addresses could not be read.
     #[error(
-        "failed to access {path}, which lists this node's virtual addresses: {reason}; if the file \
-         is damaged, manually remove any addresses left by a dead daemon (ip address del), then \
+        "failed to read {path}, which lists this node's virtual addresses: {err}; if the file is \
+         damaged, manually remove any addresses left by a dead daemon (ip address del), then \
          delete the file"
     )]
-    Record {
+    ReadRecord {
         /// The path of the file.
         path: PathBuf,
-        /// A description of the failure.
-        reason: String,
+        /// The cause of the failure.
+        #[source]
+        err: RecordError,
     },
-    /// A thread or its runtime could not be started, or has exited.
-    #[error("the thread that manages the virtual addresses failed: {0}")]
-    Thread(String),
+    /// The file that records the held addresses could not be written.
+    #[error("failed to write {path}, which lists this node's virtual addresses: {err}")]
+    WriteRecord {
+        /// The path of the file.
+        path: PathBuf,
+        /// The error from the kernel.
+        #[source]
+        err: io::Error,
+    },
+    /// A thread or its runtime could not be started.
+    #[error("failed to start the thread that manages the virtual addresses: {0}")]
+    StartThread(#[source] io::Error),
+    /// The worker thread has exited.
+    #[error("the thread that manages the virtual addresses has exited; restart the daemon")]
+    WorkerExited,
+}
+
+/// Returns the hint to append to an error from opening a packet socket. It is empty unless
+/// permission was denied (`EPERM` or `EACCES`).
+fn packet_socket_hint(err: &io::Error) -> &'static str {
+    match err.kind() {
+        io::ErrorKind::PermissionDenied => " (CAP_NET_RAW is required)",
+        _ => "",
+    }
 }
 
 /// The manager of this node's virtual addresses; see the module documentation.
@@ -160,7 +198,6 @@ impl Manager {
         record: &Path,
         report: impl Fn(Event) + Send + 'static,
     ) -> Result<Manager, VipError> {
-        let thread_error = |err: std::io::Error| VipError::Thread(err.to_string());
         let (events, event_receiver) = mpsc::sync_channel(EVENT_QUEUE_CAPACITY);
         let (commands, command_receiver) = commands::unbounded_channel();
         let (started, start) = mpsc::channel();
@@ -170,14 +207,14 @@ impl Manager {
         std::thread::Builder::new()
             .name("vip-report".into())
             .spawn(move || event_receiver.into_iter().for_each(report))
-            .map_err(thread_error)?;
+            .map_err(VipError::StartThread)?;
         let work = move || {
             let runtime = match tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
             {
                 Ok(runtime) => runtime,
-                Err(err) => return drop(started.send(Err(thread_error(err)))),
+                Err(err) => return drop(started.send(Err(VipError::StartThread(err)))),
             };
             runtime.block_on(async {
                 match Worker::new(record, events) {
@@ -192,8 +229,8 @@ impl Manager {
         let worker = std::thread::Builder::new()
             .name("vip".into())
             .spawn(work)
-            .map_err(thread_error)?;
-        start.recv().map_err(|_| worker_exited_error())??;
+            .map_err(VipError::StartThread)?;
+        start.recv().map_err(|_| VipError::WorkerExited)??;
         Ok(Manager {
             commands,
             worker: Some(worker),
@@ -254,13 +291,13 @@ impl Manager {
                     .enable_all()
                     .build();
                 runtime
-                    .map_err(|err| VipError::Thread(err.to_string()))?
+                    .map_err(VipError::StartThread)?
                     .block_on(remove_stale_addresses(record, modules))
             };
             scope
                 .spawn(work)
                 .join()
-                .unwrap_or_else(|_| Err(worker_exited_error()))
+                .unwrap_or(Err(VipError::WorkerExited))
         })
     }
 
@@ -271,8 +308,8 @@ impl Manager {
         let (reply, response) = mpsc::channel();
         self.commands
             .send(command(reply))
-            .map_err(|_| worker_exited_error())?;
-        response.recv().map_err(|_| worker_exited_error())
+            .map_err(|_| VipError::WorkerExited)?;
+        response.recv().map_err(|_| VipError::WorkerExited)
     }
 }
 
@@ -285,10 +322,6 @@ impl Drop for Manager {
             let _ = worker.join();
         }
     }
-}
-
-fn worker_exited_error() -> VipError {
-    VipError::Thread("it has exited; restart the daemon".into())
 }
 
 async fn remove_stale_addresses(
@@ -337,4 +370,32 @@ async fn remove_stale_addresses(
         tracing::warn!("{err}");
     }
     failure.map_or(Ok(removed), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::io::Errno;
+
+    /// Regression test: every failure to open the packet socket was attributed to a missing
+    /// capability.
+    #[test]
+    fn announce_error_mentions_capability_only_if_permission_is_denied() {
+        for (errno, has_hint) in [
+            (Errno::PERM, true),
+            (Errno::ACCESS, true),
+            (Errno::MFILE, false),
+            (Errno::NODEV, false),
+        ] {
+            let acquire = VipError::Announce {
+                interface: "eth0".into(),
+                err: errno.into(),
+            };
+            let restore = RestoreError::Announce(errno.into());
+            for message in [acquire.to_string(), restore.to_string()] {
+                assert!(message.contains(&errno.to_string()), "{message}");
+                assert_eq!(message.contains("CAP_NET_RAW"), has_hint, "{message}");
+            }
+        }
+    }
 }

@@ -38,9 +38,24 @@ const SOURCE: std::ops::Range<usize> = 4..20;
 
 type SocketId = [u8; ID_LEN];
 
+/// The reason why the connections of an address were not all reset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ResetError {
+    #[error("failed to open the sock_diag socket: {0}")]
+    Open(#[source] Errno),
+    #[error("failed to list connections: {0}")]
+    List(#[source] Errno),
+    #[error("timed out after resetting {reset_count} connections")]
+    Timeout { reset_count: usize },
+    #[error("the kernel cannot reset connections, because it was built without INET_DIAG_DESTROY")]
+    Unsupported,
+    #[error("failed to reset a connection: {0}")]
+    Destroy(#[source] Errno),
+}
+
 /// Resets the connections whose local address is `ip` and returns their number. Listening sockets
 /// are not affected.
-pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, String> {
+pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, ResetError> {
     let deadline = Instant::now() + timeout;
     // An IPv6 socket that carries an IPv4 connection is listed under IPv6.
     let families: &[u8] = if ip.is_ipv4() {
@@ -50,28 +65,19 @@ pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, 
     };
     let mut reset_count = 0;
     for family in families {
-        let socket = DiagSocket::open()
-            .map_err(|err| format!("failed to open the sock_diag socket: {err}"))?;
+        let socket = DiagSocket::open().map_err(ResetError::Open)?;
         let found = socket
             .list_connections(*family, ip)
-            .map_err(|err| format!("failed to list connections: {err}"))?;
+            .map_err(ResetError::List)?;
         for id in found {
             if Instant::now() > deadline {
-                return Err(format!(
-                    "timed out after resetting {reset_count} connections"
-                ));
+                return Err(ResetError::Timeout { reset_count });
             }
             match socket.destroy_connection(*family, &id) {
                 Ok(()) => reset_count += 1,
                 Err(Errno::NOENT) => {}
-                Err(Errno::OPNOTSUPP) => {
-                    return Err(
-                        "the kernel cannot reset connections, because it was built without \
-                         INET_DIAG_DESTROY"
-                            .into(),
-                    );
-                }
-                Err(err) => return Err(format!("failed to reset a connection: {err}")),
+                Err(Errno::OPNOTSUPP) => return Err(ResetError::Unsupported),
+                Err(err) => return Err(ResetError::Destroy(err)),
             }
         }
     }

@@ -4,13 +4,14 @@
 use super::desired::{
     self, AddressStatus, DesiredAddress, LossPolicy, LossReason, RecordedAddress,
 };
-use super::{Event, PROBE_TIMEOUT, VipError, reset};
+use super::{Event, PROBE_TIMEOUT, RestoreError, VipError, reset};
 use crate::address::Address;
 use crate::announce::{AddressConflict, Announcer};
 use crate::interface::{Interface, Netlink, Snapshot};
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::mpsc::{Sender, SyncSender};
@@ -282,7 +283,11 @@ impl Worker {
         new_ips: &[IpAddr],
     ) -> Result<(), VipError> {
         for placement in placements {
-            self.ensure_announcer(&placement.interface, snapshot)?;
+            self.ensure_announcer(&placement.interface, snapshot)
+                .map_err(|err| VipError::Announce {
+                    interface: placement.interface.name.clone(),
+                    err,
+                })?;
         }
         for placement in placements
             .iter()
@@ -441,11 +446,7 @@ impl Worker {
     }
 
     /// Ensures that an Ethernet interface has an announcer with up-to-date interface state.
-    fn ensure_announcer(
-        &mut self,
-        interface: &Interface,
-        snapshot: &Snapshot,
-    ) -> Result<(), VipError> {
+    fn ensure_announcer(&mut self, interface: &Interface, snapshot: &Snapshot) -> io::Result<()> {
         let Some(mac) = interface.mac else {
             return Ok(());
         };
@@ -479,16 +480,12 @@ impl Worker {
                 );
             }
         };
-        let opened = Announcer::open(
+        let announcer = Announcer::open(
             interface,
             snapshot.list_mac_addresses(),
             link_local,
             Box::new(on_conflict),
-        );
-        let announcer = opened.map_err(|err| VipError::Announce {
-            interface: interface.name.clone(),
-            err,
-        })?;
+        )?;
         self.announcers.insert(interface.index, announcer);
         Ok(())
     }
@@ -555,7 +552,7 @@ impl Worker {
                 if !std::mem::replace(&mut entry.restore_failure_reported, true) {
                     self.emit_event(Event::RestoreFailed {
                         held,
-                        reason: err.to_string(),
+                        err: Arc::new(err),
                     });
                 }
                 Some(now + RESTORE_INTERVAL)
@@ -567,21 +564,16 @@ impl Worker {
         &mut self,
         position: usize,
         snapshot: &Snapshot,
-    ) -> Result<(), VipError> {
+    ) -> Result<(), RestoreError> {
         let address = self.entries[position].address.clone();
-        let failed = |err| VipError::Address {
-            ip: address.ip,
-            interface: address.interface.clone(),
-            err,
-        };
         let Some(interface) = snapshot.interface_by_name(&address.interface) else {
             return Ok(());
         };
-        self.ensure_announcer(interface, snapshot)?;
+        self.ensure_announcer(interface, snapshot)
+            .map_err(RestoreError::Announce)?;
         address
             .add_to_interface(&self.netlink, interface.index)
-            .await
-            .map_err(failed)?;
+            .await?;
         if let Some(announcer) = self.announcers.get(&interface.index) {
             announcer.announce(address.ip);
         }
