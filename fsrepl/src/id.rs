@@ -29,11 +29,18 @@ impl ObjectId {
     }
 }
 
-impl TryFrom<u64> for ObjectId {
-    type Error = String;
+/// A number that exceeds [`MAX_OBJECT_ID`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{number} is not a valid object ID")]
+pub struct InvalidObjectId {
+    pub number: u64,
+}
 
-    fn try_from(number: u64) -> Result<ObjectId, String> {
-        ObjectId::try_from_raw(number).ok_or_else(|| format!("{number} is not a valid object ID"))
+impl TryFrom<u64> for ObjectId {
+    type Error = InvalidObjectId;
+
+    fn try_from(number: u64) -> Result<ObjectId, InvalidObjectId> {
+        ObjectId::try_from_raw(number).ok_or(InvalidObjectId { number })
     }
 }
 

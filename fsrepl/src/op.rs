@@ -4,6 +4,8 @@
 use crate::id::{ObjectId, Timestamp};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub use rmp_serde::decode::Error as DecodeError;
+
 /// Frame kinds. The numbers are part of the wire format (docs/wire.md).
 pub mod kind {
     #![allow(missing_docs, reason = "the names describe the operations")]
@@ -130,8 +132,8 @@ pub fn encode<T: Serialize>(body: &T) -> Vec<u8> {
 }
 
 /// Decodes a MessagePack frame body.
-pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    rmp_serde::from_slice(body).map_err(|err| err.to_string())
+pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
+    rmp_serde::from_slice(body)
 }
 
 /// A file name or other byte string that need not be UTF-8.

@@ -20,6 +20,22 @@ pub struct Exclude {
     root: PathBuf,
 }
 
+/// The reason why exclude patterns cannot be compiled.
+#[derive(Debug, thiserror::Error)]
+pub enum ExcludeError {
+    #[error("`{pattern}` must begin with `/`, which stands for the replicated directory")]
+    NotAnchored { pattern: String },
+    #[error("`{pattern}`: {}", .err.kind())]
+    InvalidGlob {
+        pattern: String,
+        #[source]
+        err: globset::Error,
+    },
+    /// Each pattern is valid, but they cannot be combined into one matcher.
+    #[error(transparent)]
+    Combine(globset::Error),
+}
+
 /// One path component of a pattern.
 #[derive(Clone, Debug)]
 enum Segment {
@@ -53,19 +69,22 @@ impl Exclude {
     /// Compiles the patterns. Each must begin with `/`, which stands for the replicated directory.
     ///
     /// # Errors
-    /// Returns a description of the first pattern that is not anchored or is not a valid glob.
-    pub fn new(patterns: &[String]) -> Result<Exclude, String> {
+    /// Fails at the first pattern that is not anchored or is not a valid glob.
+    pub fn new(patterns: &[String]) -> Result<Exclude, ExcludeError> {
         let mut set = GlobSetBuilder::new();
         for pattern in patterns {
-            let anchored = pattern.strip_prefix('/').ok_or_else(|| {
-                format!(
-                    "`{pattern}` must begin with `/`, which stands for the replicated directory"
-                )
-            })?;
+            let anchored = pattern
+                .strip_prefix('/')
+                .ok_or_else(|| ExcludeError::NotAnchored {
+                    pattern: pattern.clone(),
+                })?;
             let glob = GlobBuilder::new(anchored).literal_separator(true).build();
-            set.add(glob.map_err(|err| format!("`{pattern}`: {}", err.kind()))?);
+            set.add(glob.map_err(|err| ExcludeError::InvalidGlob {
+                pattern: pattern.clone(),
+                err,
+            })?);
         }
-        let set = set.build().map_err(|err| err.to_string())?;
+        let set = set.build().map_err(ExcludeError::Combine)?;
         let segments = patterns
             .iter()
             .map(|pattern| split_pattern(pattern.trim_start_matches('/')))
@@ -267,6 +286,7 @@ mod tests {
         assert!(
             Exclude::new(&["x".into()])
                 .unwrap_err()
+                .to_string()
                 .contains("must begin with `/`")
         );
     }

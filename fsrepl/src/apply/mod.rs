@@ -19,7 +19,7 @@ pub use data::FilePosition;
 pub(crate) use data::failed_fallocate_may_have_zeroed;
 pub(crate) use data::flush_object;
 pub use dirs::read_directory;
-pub use exclude::Exclude;
+pub use exclude::{Exclude, ExcludeError};
 pub use meta::{ObjectStat, SetAttrRequest, list_xattr_names, read_xattrs};
 pub(crate) use meta::{build_create_body, update_owner_and_mode};
 pub use names::NewObject;

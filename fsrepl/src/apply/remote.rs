@@ -50,11 +50,30 @@ pub enum ApplyError {
     },
     /// The operation is invalid.
     #[error("invalid operation: {0}")]
-    ProtocolError(String),
+    ProtocolError(#[from] InvalidOperation),
     /// The operation was refused because it would overwrite changes that were made while
     /// replication was stopped. They must be saved in a conflict copy first.
     #[error("the affected directory was modified on this node while replication was stopped")]
     ModifiedOutOfBand,
+}
+
+/// The way in which an operation from the primary violates the protocol.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidOperation {
+    #[error(transparent)]
+    Body(op::DecodeError),
+    #[error("invalid file name")]
+    FileName,
+    #[error("`{META_DIR}` is a reserved name")]
+    ReservedName,
+    #[error("extended attribute name contains a NUL byte")]
+    XattrName,
+    #[error("unknown operation {kind}")]
+    UnknownKind { kind: u8 },
+    #[error("frame kind {kind} is not a resync operation")]
+    UnknownResyncKind { kind: u8 },
+    #[error("the primary completed the resync without sending object {id}")]
+    ObjectNotSent { id: ObjectId },
 }
 
 /// The objects that must be flushed to make an operation durable.
@@ -74,7 +93,7 @@ pub(crate) fn with_context<T>(operation: &'static str, result: Sys<T>) -> Result
 }
 
 fn decode_body<T: serde::de::DeserializeOwned>(op: &Incoming<'_>) -> Result<T, ApplyError> {
-    op::decode(op.body).map_err(ApplyError::ProtocolError)
+    op::decode(op.body).map_err(|err| InvalidOperation::Body(err).into())
 }
 
 /// Validates that `name` is a single path component, so that a hostile peer cannot escape from a
@@ -87,7 +106,7 @@ pub(crate) fn validate_path_component(name: &[u8]) -> Result<CString, ApplyError
         || name.len() > 255;
     match CString::new(name) {
         Ok(name) if !is_invalid => Ok(name),
-        _ => Err(ApplyError::ProtocolError("invalid file name".into())),
+        _ => Err(InvalidOperation::FileName.into()),
     }
 }
 
@@ -95,9 +114,7 @@ pub(crate) fn validate_path_component(name: &[u8]) -> Result<CString, ApplyError
 /// directory.
 pub(crate) fn validate_name_in(dir: ObjectId, name: &[u8]) -> Result<CString, ApplyError> {
     if dir == ObjectId::ROOT && name == META_DIR.as_bytes() {
-        return Err(ApplyError::ProtocolError(format!(
-            "`{META_DIR}` is a reserved name"
-        )));
+        return Err(InvalidOperation::ReservedName.into());
     }
     validate_path_component(name)
 }
@@ -116,9 +133,7 @@ pub fn apply_incoming_op(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSe
         kind::SETXATTR | kind::REMOVEXATTR => apply_xattr(objects, op),
         kind::FLAGS => apply_inode_flags(objects, op),
         kind::FSYNC => apply_fsync(objects, op),
-        other => Err(ApplyError::ProtocolError(format!(
-            "unknown operation {other}"
-        ))),
+        other => Err(InvalidOperation::UnknownKind { kind: other }.into()),
     }
 }
 

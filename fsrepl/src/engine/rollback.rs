@@ -18,6 +18,18 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use uuid::Uuid;
 
+/// The reason why the pre-resync snapshot cannot be activated for a session.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ActivateError {
+    #[error(
+        "failed to open the pre-resync snapshot: {0}; check the disk, or set `keep_budget` (or \
+         --keep-budget) to 0 to resync without the snapshot"
+    )]
+    Open(#[source] io::Error),
+    #[error("failed to remove an unusable pre-resync snapshot: {0}; check the disk")]
+    Discard(#[source] io::Error),
+}
+
 fn is_out_of_space(err: &io::Error) -> bool {
     matches!(
         err.kind(),
@@ -103,7 +115,7 @@ pub(super) fn activate_snapshot(
     objects: &Objects,
     meta_dir: &OwnedFd,
     budget: Option<u64>,
-) -> Result<(), String> {
+) -> Result<(), ActivateError> {
     let flush_tree = || {
         objects.write_pending_mtimes(0);
         crate::sys::syncfs(objects.root())
@@ -120,19 +132,12 @@ pub(super) fn activate_snapshot(
                 %err,
                 "failed to open the pre-resync snapshot; the resync runs without it"
             );
-            discard_snapshot_in_background(meta_dir).map_err(|err| {
-                format!("failed to remove an unusable pre-resync snapshot: {err}; check the disk")
-            })?;
+            discard_snapshot_in_background(meta_dir).map_err(ActivateError::Discard)?;
             None
         }
         // Fail instead of discarding the snapshot: the error may be transient, and the snapshot may
         // become the only usable copy.
-        Err(err) => {
-            return Err(format!(
-                "failed to open the pre-resync snapshot: {err}; check the disk, or set \
-                 `keep_budget` (or --keep-budget) to 0 to resync without the snapshot"
-            ));
-        }
+        Err(err) => return Err(ActivateError::Open(err)),
     };
     objects.set_snapshot_writer(writer.map(|writer| writer as Arc<dyn SnapshotWriter>));
     Ok(())

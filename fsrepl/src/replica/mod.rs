@@ -137,6 +137,7 @@ mod tests {
         assert!(
             read(u64::MAX - 1)
                 .unwrap_err()
+                .to_string()
                 .contains("is not a valid object ID")
         );
     }

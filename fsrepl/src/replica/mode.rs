@@ -24,18 +24,25 @@ pub enum Ack {
     Async,
 }
 
-impl std::str::FromStr for Ack {
-    type Err = String;
+/// A name that does not denote an acknowledgement mode.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown mode `{name}`: use `fsync`, `memory`, `disk` or `async`")]
+pub struct ParseAckError {
+    name: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl std::str::FromStr for Ack {
+    type Err = ParseAckError;
+
+    fn from_str(text: &str) -> Result<Self, ParseAckError> {
         match text {
             "memory" => Ok(Ack::Memory),
             "disk" => Ok(Ack::Disk),
             "fsync" => Ok(Ack::Fsync),
             "async" => Ok(Ack::Async),
-            _ => Err(format!(
-                "unknown mode `{text}`: use `fsync`, `memory`, `disk` or `async`"
-            )),
+            _ => Err(ParseAckError {
+                name: text.to_owned(),
+            }),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, wi
 use crate::apply::{Exclude, flush_object};
 use crate::event_flag::EventFlag;
 use crate::faults::inject_at;
-use crate::id::{ObjectId, Seq, Timestamp};
+use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
 use crate::limits::{
     APPLY_FLUSHERS, FLUSH_QUEUE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, RESYNC_WRITEBACK_BYTES,
 };
@@ -25,10 +25,12 @@ use crate::sys;
 use crossbeam::channel::{Receiver, Sender, bounded};
 use fsrepl_net::transport::{self, Link, TransportStatus};
 use fsrepl_net::wire::{Frame, FrameReader, Header, Sealer, WireError};
+use fsrepl_types::report::Failure;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::JoinHandle;
@@ -42,15 +44,29 @@ pub const CANNOT_FOLLOW: &str = "cannot_follow";
 pub trait SessionObserver: Send + Sync {
     /// Records that both replicas are equal and flushed to this disk, with all objects up to
     /// `high_water`. Called before the end of the resync is acknowledged.
-    fn record_in_sync(&self, high_water: &[ObjectId]) -> Result<(), String>;
+    fn record_in_sync(&self, high_water: &[ObjectId]) -> Result<(), RecordError>;
     /// Records checkpoint `number`: this disk has all earlier operations, with all objects up to
     /// `high_water`.
-    fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), String>;
+    fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), RecordError>;
     /// Records that the primary shut down cleanly. This disk has everything, with all objects up to
     /// `high_water`.
-    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), String>;
+    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), RecordError>;
     /// A flush has failed, so acknowledged writes may be missing from this disk.
     fn record_flush_failure(&self);
+}
+
+/// The reason why the secondary failed to update its durable state.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    #[error("the directory is not a replica yet")]
+    NotAReplica,
+    #[error("the replication connection was closed")]
+    SessionClosed,
+    #[error("failed to write the activity log: {0}")]
+    ActivityLog(#[source] io::Error),
+    /// The replica's metadata could not be written.
+    #[error(transparent)]
+    Store(#[from] Failure),
 }
 
 /// The reason why a session ended.
@@ -64,10 +80,60 @@ pub enum SessionEnd {
     Apply(#[from] ApplyError),
     /// The primary violated the protocol.
     #[error("invalid message from the primary: {0}")]
-    ProtocolError(String),
+    ProtocolError(#[from] ProtocolError),
     /// A flush on this node failed or could not be acknowledged.
     #[error("this node failed to complete a flush; see its log for the cause")]
     FlushFailed,
+}
+
+/// The way in which a frame from the primary violates the protocol.
+#[derive(Debug, thiserror::Error)]
+pub enum ProtocolError {
+    #[error(transparent)]
+    Body(op::DecodeError),
+    #[error("the directory index {index} is out of range")]
+    DirectoryIndex { index: usize },
+    #[error(transparent)]
+    ObjectId(#[from] InvalidObjectId),
+    #[error("{length} bytes at offset {offset} exceed the maximum file size")]
+    FileTooLarge { offset: u64, length: usize },
+    #[error("sequence numbers are exhausted")]
+    SequenceExhausted,
+    #[error("received operation {seq}, expected {expected}")]
+    OutOfSequence { seq: Seq, expected: Seq },
+    #[error("operation {seq} depends on operation {after}, which was never acknowledged")]
+    UnacknowledgedDependency { seq: Seq, after: Seq },
+    #[error("a resync operation came after the resync ended")]
+    ResyncAlreadyEnded,
+    #[error("the resync was declared complete before all directories had finished")]
+    ResyncIncomplete,
+    #[error("a flush request lists the wrong number of directories")]
+    DirectoryCount,
+}
+
+/// The reason why a flush request was not completed.
+#[derive(Debug, thiserror::Error)]
+enum FlushError {
+    /// The only directory could not be flushed.
+    #[error(transparent)]
+    Disk(Errno),
+    /// One of several directories could not be flushed.
+    #[error("{err} (directory {directory})")]
+    DirectoryDisk {
+        directory: String,
+        #[source]
+        err: Errno,
+    },
+    /// The object table could not be committed.
+    #[error(transparent)]
+    Commit(io::Error),
+    /// The objects that the primary no longer has could not be removed.
+    #[error(transparent)]
+    Purge(Errno),
+    #[error("the replication connection has already failed")]
+    SessionFailed,
+    #[error(transparent)]
+    Record(#[from] RecordError),
 }
 
 struct FrameWriter {
@@ -508,10 +574,10 @@ impl Session {
     fn flush_and_acknowledge(&self, job: &Flush) -> bool {
         let began = Instant::now();
         crate::faults::delay_flush(&self.directories[job.directory].name);
-        if let Err(reason) = self.perform_flush(job) {
-            tracing::error!(%reason, "failed to flush the local disk");
+        if let Err(err) = self.perform_flush(job) {
+            tracing::error!(reason = %err, "failed to flush the local disk");
             self.report_failure_to_primary(&format!(
-                "the secondary failed to flush its disk: {reason}"
+                "the secondary failed to flush its disk: {err}"
             ));
             self.close();
             return false;
@@ -521,7 +587,7 @@ impl Session {
         self.send_frame(kind::ACK, &job.seq.to_le_bytes()).is_ok()
     }
 
-    fn perform_flush(&self, job: &Flush) -> Result<(), String> {
+    fn perform_flush(&self, job: &Flush) -> Result<(), FlushError> {
         let (barrier, high_water) = match &job.scope {
             FlushScope::Objects(FlushSet::Nothing) | FlushScope::StartWriteback(..) => {
                 return Ok(());
@@ -537,16 +603,14 @@ impl Session {
         self.flush_file_systems()?;
         inject_at("flushed-all");
         for (directory, high_water) in self.directories.iter().zip(high_water) {
-            (directory.objects.table.commit(*high_water)).map_err(|err| err.to_string())?;
+            (directory.objects.table.commit(*high_water)).map_err(FlushError::Commit)?;
         }
         inject_at("committed");
         match barrier {
-            Barrier::InSync if self.has_failed() => {
-                Err("the replication connection has already failed".into())
-            }
+            Barrier::InSync if self.has_failed() => Err(FlushError::SessionFailed),
             Barrier::InSync => {
                 for purging in std::mem::take(&mut *self.purging.lock()) {
-                    purging.wait_for_removals().map_err(|err| err.to_string())?;
+                    purging.wait_for_removals().map_err(FlushError::Purge)?;
                 }
                 self.flush_file_systems()?;
                 inject_at("done-before-record");
@@ -555,13 +619,15 @@ impl Session {
                 self.synced.store(true, SeqCst);
                 Ok(())
             }
-            Barrier::CleanShutdown => self.observer.record_clean_shutdown(high_water),
+            Barrier::CleanShutdown => Ok(self.observer.record_clean_shutdown(high_water)?),
             Barrier::Checkpoint(0) => Ok(()),
-            Barrier::Checkpoint(number) => self.observer.record_checkpoint(high_water, number),
+            Barrier::Checkpoint(number) => {
+                Ok(self.observer.record_checkpoint(high_water, number)?)
+            }
         }
     }
 
-    fn flush_file_systems(&self) -> Result<(), String> {
+    fn flush_file_systems(&self) -> Result<(), FlushError> {
         let results = map_in_parallel(&self.directories, |directory| {
             directory.objects.write_pending_mtimes(0);
             sys::syncfs(directory.objects.root())
@@ -571,12 +637,15 @@ impl Session {
         })
     }
 
-    /// Records a failed flush of `directory`, and returns its description.
-    fn record_flush_failure(&self, directory: usize, err: Errno) -> String {
+    /// Records a failed flush of `directory`, and returns the error to report.
+    fn record_flush_failure(&self, directory: usize, err: Errno) -> FlushError {
         self.observer.record_flush_failure();
         match self.directories.as_slice() {
-            [_] => err.to_string(),
-            all => format!("{err} (directory {})", all[directory].name),
+            [_] => FlushError::Disk(err),
+            all => FlushError::DirectoryDisk {
+                directory: all[directory].name.clone(),
+                err,
+            },
         }
     }
 }
@@ -729,23 +798,19 @@ impl Applier<'_> {
         }
         let directory = usize::from(header.directory.get());
         if directory >= self.targets.len() {
-            return Err(SessionEnd::ProtocolError(format!(
-                "the directory index {directory} is out of range"
-            )));
+            return Err(ProtocolError::DirectoryIndex { index: directory }.into());
         }
         self.directory = directory;
         let seq = header.seq.get();
         let _span = tracing::debug_span!("operation", seq, kind = header.kind).entered();
         let applied = self.session.applied.load(SeqCst);
-        validate_sequence_number((seq, header.after.get()), applied, self.open, self.first)
-            .map_err(SessionEnd::ProtocolError)?;
+        validate_sequence_number((seq, header.after.get()), applied, self.open, self.first)?;
         self.first = false;
         let (object, offset) = validate_object_and_offset(
             header.object.get(),
             header.offset.get(),
             frame.payload.len(),
-        )
-        .map_err(SessionEnd::ProtocolError)?;
+        )?;
         let op = Incoming {
             kind: header.kind,
             flags: header.flags,
@@ -817,8 +882,6 @@ impl Applier<'_> {
         let objects = &self.session.directories[self.directory].objects;
         let target = &mut self.targets[self.directory];
         let stable = op.flags & op::STABLE != 0;
-        let resync_finished =
-            || SessionEnd::ProtocolError("a resync operation came after the resync ended".into());
         let touched = match op.kind {
             kind::SYNC_NAMES
             | kind::PARK
@@ -828,14 +891,14 @@ impl Applier<'_> {
             | kind::SYNC_GONE => {
                 target
                     .as_mut()
-                    .ok_or_else(resync_finished)?
+                    .ok_or(ProtocolError::ResyncAlreadyEnded)?
                     .apply_resync_op(objects, op)?;
                 FlushSet::Nothing
             }
             kind::SYNC_END => {
                 let purging = target
                     .take()
-                    .ok_or_else(resync_finished)?
+                    .ok_or(ProtocolError::ResyncAlreadyEnded)?
                     .complete_resync(objects)?;
                 self.session.purging.lock().push(purging);
                 FlushSet::Nothing
@@ -871,17 +934,13 @@ impl Applier<'_> {
         barrier: Barrier,
         body: &[u8],
     ) -> Result<FlushScope, SessionEnd> {
-        let high_water: Vec<ObjectId> = op::decode(body).map_err(SessionEnd::ProtocolError)?;
+        let high_water: Vec<ObjectId> = op::decode(body).map_err(ProtocolError::Body)?;
         if high_water.len() != self.targets.len() {
-            return Err(SessionEnd::ProtocolError(
-                "a flush request lists the wrong number of directories".into(),
-            ));
+            return Err(ProtocolError::DirectoryCount.into());
         }
         for target in self.targets.iter().flatten() {
             if matches!(barrier, Barrier::InSync) {
-                return Err(SessionEnd::ProtocolError(
-                    "the resync was declared complete before all directories had finished".into(),
-                ));
+                return Err(ProtocolError::ResyncIncomplete.into());
             }
             target.check_deferred_error()?;
         }
@@ -894,13 +953,11 @@ fn validate_object_and_offset(
     object: u64,
     offset: u64,
     length: usize,
-) -> Result<(ObjectId, u64), String> {
+) -> Result<(ObjectId, u64), ProtocolError> {
     let object = ObjectId::try_from(object)?;
     match offset.checked_add(length as u64) {
         Some(end) if end <= i64::MAX as u64 => Ok((object, offset)),
-        _ => Err(format!(
-            "{length} bytes at offset {offset} exceed the maximum file size"
-        )),
+        _ => Err(ProtocolError::FileTooLarge { offset, length }),
     }
 }
 
@@ -912,20 +969,18 @@ fn validate_sequence_number(
     applied: Seq,
     open: Option<Seq>,
     first: bool,
-) -> Result<(), String> {
+) -> Result<(), ProtocolError> {
     let next = applied
         .checked_add(1)
-        .ok_or("sequence numbers are exhausted")?;
+        .ok_or(ProtocolError::SequenceExhausted)?;
     let expected = open.unwrap_or(next);
     if seq != expected && !(first && seq > 0) {
-        return Err(format!("received operation {seq}, expected {expected}"));
+        return Err(ProtocolError::OutOfSequence { seq, expected });
     }
     // Check only an operation's first frame, because `applied` is not set until the last frame of
     // the session's first operation.
     if !first && open.is_none() && after > applied {
-        return Err(format!(
-            "operation {seq} depends on operation {after}, which was never acknowledged"
-        ));
+        return Err(ProtocolError::UnacknowledgedDependency { seq, after });
     }
     Ok(())
 }
@@ -940,8 +995,8 @@ mod tests {
     #[test]
     fn out_of_range_ids_and_offsets_are_rejected() {
         assert_eq!(
-            validate_object_and_offset(17, 4096, 10),
-            Ok((ObjectId(17), 4096))
+            validate_object_and_offset(17, 4096, 10).unwrap(),
+            (ObjectId(17), 4096)
         );
         assert!(
             validate_object_and_offset(17, i64::MAX as u64, 1).is_err()
@@ -956,15 +1011,9 @@ mod tests {
     /// Regression test: a session that began with a large write failed at its second frame.
     #[test]
     fn first_operation_may_span_several_frames() {
-        assert_eq!(validate_sequence_number((394, 393), 0, None, true), Ok(()));
-        assert_eq!(
-            validate_sequence_number((394, 393), 0, Some(394), false),
-            Ok(())
-        );
-        assert_eq!(
-            validate_sequence_number((395, 393), 394, None, false),
-            Ok(())
-        );
+        validate_sequence_number((394, 393), 0, None, true).unwrap();
+        validate_sequence_number((394, 393), 0, Some(394), false).unwrap();
+        validate_sequence_number((395, 393), 394, None, false).unwrap();
         for wrong in [
             ((396, 393), 394, None),
             ((395, 395), 394, None),

@@ -24,4 +24,4 @@ pub(crate) mod tests;
 
 pub use crate::apply::{Plan, Scope};
 pub use progress::{Progress, ResyncActivity, ResyncWatchdog};
-pub use source::{BulkChannel, ResyncError, ResyncSource, ResyncStream};
+pub use source::{BulkChannel, BulkError, ResyncError, ResyncSource, ResyncStream};

@@ -9,11 +9,13 @@ use crate::faults::inject_at;
 use crate::id::{IdSet, ObjectId, Seq, Timestamp};
 use crate::limits::RESYNC_WINDOW;
 use crate::objects::Kind;
-use crate::op::{Op, Query, QueryRequest, QueryResponse, QueryResult, kind};
+use crate::op::{DecodeError, Op, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::sys::Sys;
+use fsrepl_net::wire::WireError;
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::io::Errno;
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -29,19 +31,36 @@ pub enum ResyncError {
     Local(ObjectId, Errno),
     /// An error on the bulk connection.
     #[error("comparison with the secondary failed: {0}")]
-    Bulk(String),
+    Bulk(#[source] BulkError),
     /// Resending the object does not make it match. The next resync compares everything.
     #[error("object {0} still differs on the secondary after being resent repeatedly")]
     PersistentMismatch(ObjectId),
+}
+
+/// The reason why a query on the bulk connection failed.
+#[derive(Debug, thiserror::Error)]
+pub enum BulkError {
+    #[error("the replication connection was closed")]
+    SessionClosed,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Wire(#[from] WireError),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    #[error("expected a response, but received a frame of kind {kind}")]
+    UnexpectedFrame { kind: u8 },
+    #[error("the response does not match the query")]
+    UnexpectedResponse,
 }
 
 /// The bulk connection, which carries queries about the secondary's data. Responses arrive in the
 /// order of the queries.
 pub trait BulkChannel {
     /// Sends `query`. The secondary must not process it before it has applied operation `after`.
-    fn send(&mut self, query: &Query, after: Seq) -> Result<(), String>;
+    fn send(&mut self, query: &Query, after: Seq) -> Result<(), BulkError>;
     /// Blocks until the next response arrives or the session ends.
-    fn receive(&mut self) -> Result<QueryResponse, String>;
+    fn receive(&mut self) -> Result<QueryResponse, BulkError>;
 }
 
 /// The interface of the ordered replication stream that a resync uses.
@@ -574,7 +593,7 @@ impl<'a> ResyncSource<'a> {
 
 impl ResyncError {
     pub(super) fn unexpected_response() -> ResyncError {
-        ResyncError::Bulk("the response does not match the query".into())
+        ResyncError::Bulk(BulkError::UnexpectedResponse)
     }
 }
 

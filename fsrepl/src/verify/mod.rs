@@ -27,7 +27,7 @@ use crate::objects::Kind;
 use crate::op::{
     Bytes, ObjectDetails, PreserveError, Preserved, Query, QueryRequest, QueryResult, Selection,
 };
-use crate::resync::{BulkChannel, ResyncStream};
+use crate::resync::{BulkChannel, BulkError, ResyncStream};
 use crate::sys::Sys;
 use detail::{read_object_details, read_sorted_entries};
 use rustix::fd::AsFd;
@@ -95,12 +95,29 @@ impl VerifyProgress {
     }
 }
 
+/// The reason why the secondary cannot be queried.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    #[error(transparent)]
+    Bulk(#[from] BulkError),
+    /// The session continues, but its bulk connection has failed earlier.
+    #[error(
+        "the connection for resync and verify is closed; run `understudy resync NAME` to open a \
+         new one"
+    )]
+    NoBulkConnection,
+    #[error("the nodes are no longer in sync")]
+    NotInSync,
+    #[error("timed out waiting for the nodes to get in sync")]
+    SyncTimeout,
+}
+
 /// The reason why a verification did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// The secondary disconnected or sent an invalid response.
     #[error("failed to query the secondary: {0}")]
-    Peer(String),
+    Peer(#[from] PeerError),
     /// Reading from the local file system failed.
     #[error("failed to read {0} on this node: {1}")]
     Local(String, Errno),
@@ -432,7 +449,7 @@ impl<'a> Verifier<'a> {
     /// sent so far.
     fn send_query(&mut self, request: QueryRequest) -> Result<u64, VerifyError> {
         if !self.stream.flush_pending() {
-            return Err(VerifyError::Peer("the connection is closed".into()));
+            return Err(PeerError::Bulk(BulkError::SessionClosed).into());
         }
         self.last = NEXT_QUERY_NUMBER.fetch_add(1, Relaxed);
         let query = Query {
@@ -441,7 +458,7 @@ impl<'a> Verifier<'a> {
         };
         self.channel
             .send(&query, self.stream.last_seq())
-            .map_err(VerifyError::Peer)?;
+            .map_err(PeerError::Bulk)?;
         Ok(self.last)
     }
 
@@ -450,7 +467,7 @@ impl<'a> Verifier<'a> {
             if let Some(result) = self.responses.remove(&number) {
                 return Ok(result);
             }
-            let response = self.channel.receive().map_err(VerifyError::Peer)?;
+            let response = self.channel.receive().map_err(PeerError::Bulk)?;
             if response.number > self.last {
                 return Err(invalid_response_error());
             }
@@ -491,7 +508,7 @@ impl<'a> Verifier<'a> {
 }
 
 fn invalid_response_error() -> VerifyError {
-    VerifyError::Peer("the response does not match the query".into())
+    PeerError::Bulk(BulkError::UnexpectedResponse).into()
 }
 
 // Entry-by-entry comparison of one directory.

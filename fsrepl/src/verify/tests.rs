@@ -9,7 +9,7 @@ use crate::resync::tests::workload::{
     NO_CHANGES, create_file, create_file_with_content, create_object, link, mkdir, remove,
     set_or_remove_xattr, setattr, write,
 };
-use crate::resync::{BulkChannel, Plan};
+use crate::resync::{BulkChannel, BulkError, Plan};
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
@@ -362,7 +362,7 @@ struct BeforeContent<'a> {
 }
 
 impl BulkChannel for BeforeContent<'_> {
-    fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
+    fn send(&mut self, query: &Query, after: Seq) -> Result<(), BulkError> {
         let is_content = matches!(query.request, QueryRequest::Blocks { .. });
         if let Some(action) = self.action.take_if(|_| is_content) {
             action();
@@ -370,7 +370,7 @@ impl BulkChannel for BeforeContent<'_> {
         self.channel.send(query, after)
     }
 
-    fn receive(&mut self) -> Result<QueryResponse, String> {
+    fn receive(&mut self) -> Result<QueryResponse, BulkError> {
         self.channel.receive()
     }
 }

@@ -15,7 +15,9 @@ use fsrepl_types::identity::Identity;
 use fsrepl::objects::Objects;
 use fsrepl::op::{self, Op, QueryRequest, QueryResult, kind};
 use fsrepl::replica::primary::Primary;
-use fsrepl::replica::secondary::{Session, SessionDirectory, SessionEnd, SessionObserver};
+use fsrepl::replica::secondary::{
+    RecordError, Session, SessionDirectory, SessionEnd, SessionObserver,
+};
 
 use fsrepl::replica::{Ack, Hello, Refusal, Welcome};
 use fsrepl::resync::digest;
@@ -232,15 +234,15 @@ struct NoRecords;
 impl SessionObserver for NoRecords {
     fn record_flush_failure(&self) {}
 
-    fn record_in_sync(&self, _: &[ObjectId]) -> Result<(), String> {
+    fn record_in_sync(&self, _: &[ObjectId]) -> Result<(), RecordError> {
         Ok(())
     }
 
-    fn record_checkpoint(&self, _: &[ObjectId], _: u32) -> Result<(), String> {
+    fn record_checkpoint(&self, _: &[ObjectId], _: u32) -> Result<(), RecordError> {
         Ok(())
     }
 
-    fn record_clean_shutdown(&self, _: &[ObjectId]) -> Result<(), String> {
+    fn record_clean_shutdown(&self, _: &[ObjectId]) -> Result<(), RecordError> {
         Ok(())
     }
 }

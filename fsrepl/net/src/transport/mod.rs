@@ -65,14 +65,23 @@ impl Transport {
     }
 }
 
-impl std::str::FromStr for Transport {
-    type Err = String;
+/// A name that is not one of [`Transport::CHOICES`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown transport `{name}`: use `io_uring` or `plain`")]
+pub struct ParseTransportError {
+    name: String,
+}
 
-    fn from_str(name: &str) -> Result<Self, String> {
+impl std::str::FromStr for Transport {
+    type Err = ParseTransportError;
+
+    fn from_str(name: &str) -> Result<Self, ParseTransportError> {
         Transport::CHOICES
             .into_iter()
             .find_map(|(known, transport)| (known == name).then_some(transport))
-            .ok_or_else(|| format!("unknown transport `{name}`: use `io_uring` or `plain`"))
+            .ok_or_else(|| ParseTransportError {
+                name: name.to_owned(),
+            })
     }
 }
 

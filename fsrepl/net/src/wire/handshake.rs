@@ -212,7 +212,7 @@ pub fn connect(
 /// Runs the accepting side of the handshake.
 ///
 /// `respond` receives the peer's hello only after the peer has proved its key. It returns the local
-/// hello, or the reason for refusing the peer.
+/// hello, or the text of the refusal, which is sent to the peer.
 ///
 /// # Errors
 /// Fails like [`connect`], and also if `respond` refuses.

@@ -188,7 +188,7 @@ fn compute_digest(parts: &[&[u8]]) -> [u8; DIGEST] {
     digest
 }
 
-fn corrupt_log_error(detail: &str) -> io::Error {
+fn corrupt_log_error(detail: impl std::fmt::Display) -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
         format!("the undo log of the snapshot is corrupt: {detail}"),
@@ -441,7 +441,7 @@ impl UndoLog {
         if head[12..12 + DIGEST] != self.compute_record_header_digest(at, &head[..12], &body) {
             return Ok(None);
         }
-        let record = op::decode(&body).map_err(|err| corrupt_log_error(&err))?;
+        let record = op::decode(&body).map_err(corrupt_log_error)?;
         Ok(Some((
             record,
             (payload_offset, payload),
@@ -519,7 +519,7 @@ fn read_header(file: &File) -> io::Result<UndoHeader> {
     if block[at..at + DIGEST] != compute_digest(&[MAGIC, body]) {
         return Err(corrupt_log_error("checksum mismatch in the header"));
     }
-    op::decode(body).map_err(|err| corrupt_log_error(&err))
+    op::decode(body).map_err(corrupt_log_error)
 }
 
 #[cfg(test)]

@@ -138,7 +138,7 @@ pub(super) fn open_replicated_dir(
         Failure::new(
             FailureKind::Usage,
             "cannot use --exclude",
-            err,
+            err.to_string(),
             "use a pattern such as --exclude '/tmp/**'",
         )
     })?;

@@ -17,7 +17,7 @@ use crate::limits::OUT_OF_BAND_RANGES;
 use crate::objects::trees::list_names;
 use crate::objects::{Kind, Objects, credentials};
 use crate::op::{Query, QueryRequest, QueryResult};
-use crate::resync::{BulkChannel, Progress};
+use crate::resync::{BulkChannel, BulkError, Progress};
 use crate::sys::Sys;
 use ctime_scan::{Scan, StartupScan};
 use markers::{Marker, Span};
@@ -30,6 +30,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+
+/// The reason why the secondary has not confirmed a requested conflict copy.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CopyRequestError {
+    #[error("failed to read the primary's directory: {0}")]
+    ReadDirectory(#[source] io::Error),
+    #[error(transparent)]
+    Bulk(#[from] BulkError),
+    /// The secondary failed to make the copy. `reason` is the text of its response.
+    #[error("{reason}")]
+    Secondary { reason: String },
+}
 
 /// Treats an empty replica as modified out of band. Call it at startup if no clean stop was
 /// recorded, as after a crash, because a ctime scan is then impossible. Call it only for a replica
@@ -219,13 +231,13 @@ impl OutOfBand {
     /// after this has succeeded.
     ///
     /// # Errors
-    /// The cause, if this tree cannot be read or the secondary has not confirmed the copy.
+    /// This tree cannot be read, or the secondary has not confirmed the copy.
     pub(super) fn request_conflict_copy_on_secondary(
         &self,
         objects: &Objects,
         bulk: &mut dyn BulkChannel,
         progress: &Progress,
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyRequestError> {
         let spans = self.modified.lock().clone();
         let (Some(since), Some(request)) = (
             spans.iter().map(|span| span.after).min(),
@@ -234,7 +246,7 @@ impl OutOfBand {
             return Ok(());
         };
         let unmodified = find_unmodified_id_ranges(objects, since, progress)
-            .map_err(|err| format!("failed to read the primary's directory: {err}"))?;
+            .map_err(CopyRequestError::ReadDirectory)?;
         let query = QueryRequest::PreserveModified {
             request,
             unmodified,
@@ -247,8 +259,10 @@ impl OutOfBand {
             0,
         )?;
         match bulk.receive()?.result {
-            QueryResult::PreservedModified(outcome) => outcome?,
-            _ => return Err("the secondary sent an unexpected response".into()),
+            QueryResult::PreservedModified(outcome) => {
+                outcome.map_err(|reason| CopyRequestError::Secondary { reason })?
+            }
+            _ => return Err(BulkError::UnexpectedResponse.into()),
         }
         self.modified.lock().retain(|span| !spans.contains(span));
         Marker::Modified.remove_for_periods(&self.meta_dir, &spans);

@@ -9,11 +9,13 @@ use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT};
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::replica::primary::Primary;
 use crate::replica::{DirectoryHello, Hello, Refusal, Welcome};
-use crate::resync::BulkChannel;
+use crate::resync::{BulkChannel, BulkError};
 use fsrepl_net::transport::{self, Link, ReaderThread, Receiver};
 use fsrepl_net::wire::{self, Channel, Established, FrameReader, HandshakeError, Header, Sealer};
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::Failure;
+use std::fmt::Display;
+use std::io;
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,11 +35,32 @@ pub struct SessionConnections {
 #[derive(Debug)]
 pub enum ConnectError {
     /// The secondary could not be reached. The caller should retry.
-    Unreachable(String),
+    Unreachable(UnreachableError),
     /// The remote side responded but refused the connection.
     Refused(Refusal),
     /// This node failed to record the session.
     Local(Failure),
+}
+
+/// A failure to reach the secondary that may be transient.
+#[derive(Debug, thiserror::Error)]
+pub enum UnreachableError {
+    /// No TCP connection could be opened. `peer` is the secondary's name or address.
+    #[error("{peer} cannot be reached: {err}")]
+    Dial {
+        peer: String,
+        #[source]
+        err: io::Error,
+    },
+    #[error(transparent)]
+    Handshake(HandshakeError),
+    /// The transport could not be set up on the established connection.
+    #[error(transparent)]
+    Transport(io::Error),
+}
+
+fn build_dial_error(peer: String, err: io::Error) -> ConnectError {
+    ConnectError::Unreachable(UnreachableError::Dial { peer, err })
 }
 
 fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> ConnectError {
@@ -81,7 +104,7 @@ impl From<HandshakeError> for ConnectError {
             HandshakeError::HelloTooLong(_) => {
                 build_refusal("protocol", message, "use fewer or shorter exclude patterns")
             }
-            _ => ConnectError::Unreachable(message),
+            other => ConnectError::Unreachable(UnreachableError::Handshake(other)),
         }
     }
 }
@@ -119,18 +142,17 @@ pub fn connect_to_secondary(
         directories: run_info.directories,
     };
     let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
-    let invalid_hello = |err| {
+    let invalid_hello = |reason: &dyn Display| {
         build_refusal(
             "protocol",
-            format!("its handshake message is invalid: {err}"),
+            format!("its handshake message is invalid: {reason}"),
             "see the secondary's log",
         )
     };
-    let welcome: Welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
+    let welcome: Welcome =
+        op::decode(&established.peer_hello).map_err(|err| invalid_hello(&err))?;
     if welcome.directories.len() != options.directories.len() {
-        return Err(invalid_hello(
-            "it lists a different number of directories".into(),
-        ));
+        return Err(invalid_hello(&"it lists a different number of directories"));
     }
     // Record the session number before anything else can fail. If only the secondary has recorded
     // it, this node's disk looks as if it had been restored from an old image.
@@ -158,13 +180,8 @@ pub fn connect_to_secondary(
 /// Opens a TCP connection through the cluster's dialer, or directly to the configured address.
 fn open_tcp_connection(options: &MountOptions) -> Result<TcpStream, ConnectError> {
     if let Some(clustered) = &options.clustered {
-        let unreachable = |err| {
-            ConnectError::Unreachable(format!(
-                "{} cannot be reached: {err}",
-                clustered.dial.peer_label()
-            ))
-        };
-        return clustered.dial.dial().map_err(unreachable);
+        return (clustered.dial.dial())
+            .map_err(|err| build_dial_error(clustered.dial.peer_label(), err));
     }
     let to = options.to.ok_or_else(|| {
         build_refusal(
@@ -174,7 +191,7 @@ fn open_tcp_connection(options: &MountOptions) -> Result<TcpStream, ConnectError
         )
     })?;
     TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
-        .map_err(|err| ConnectError::Unreachable(format!("{to} cannot be reached: {err}")))
+        .map_err(|err| build_dial_error(to.to_string(), err))
 }
 
 fn open_channel(
@@ -182,11 +199,10 @@ fn open_channel(
     channel: Channel,
     hello: &Hello,
 ) -> Result<(TcpStream, Established), ConnectError> {
-    let unreachable = |err: std::io::Error| {
-        ConnectError::Unreachable(format!("the secondary cannot be reached: {err}"))
-    };
     let stream = open_tcp_connection(options)?;
-    stream.set_nodelay(true).map_err(unreachable)?;
+    stream
+        .set_nodelay(true)
+        .map_err(|err| build_dial_error("the secondary".into(), err))?;
     let deadline = Instant::now() + faults::handshake_timeout();
     let established = wire::connect(
         &stream,
@@ -207,7 +223,7 @@ fn build_framed_link(
     reader: ReaderThread,
 ) -> Result<FramedLink, ConnectError> {
     let (link, receiver) = transport::open_link(stream, options.transport, reader)
-        .map_err(|err| ConnectError::Unreachable(err.to_string()))?;
+        .map_err(|err| ConnectError::Unreachable(UnreachableError::Transport(err)))?;
     let reader = FrameReader::new(receiver, established.opener);
     Ok((link, established.sealer, reader))
 }
@@ -253,7 +269,7 @@ impl BulkClient {
 
 impl BulkClient {
     /// Fetches all dirty regions of the secondary.
-    pub fn fetch_dirty_regions(&mut self) -> Result<DirtySet, String> {
+    pub fn fetch_dirty_regions(&mut self) -> Result<DirtySet, BulkError> {
         let (mut keys, mut number) = (Vec::new(), 0);
         loop {
             number += 1;
@@ -274,7 +290,7 @@ impl BulkClient {
                         return Ok(DirtySet::from_wire(keys, id_high_water));
                     }
                 }
-                _ => return Err("the response does not match the query".into()),
+                _ => return Err(BulkError::UnexpectedResponse),
             }
         }
     }
@@ -287,39 +303,32 @@ impl Drop for BulkClient {
 }
 
 impl BulkChannel for BulkClient {
-    fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
+    fn send(&mut self, query: &Query, after: Seq) -> Result<(), BulkError> {
         let mut frame = Vec::new();
         let header = &mut Header::new(kind::QUERY)
             .with_directory(self.directory)
             .with_sequence(0, after);
         self.sealer
-            .seal(header, &op::encode(query), &[], &mut frame)
-            .map_err(|err| err.to_string())?;
-        self.link.send_all(&frame).map_err(|err| err.to_string())
+            .seal(header, &op::encode(query), &[], &mut frame)?;
+        Ok(self.link.send_all(&frame)?)
     }
 
-    fn receive(&mut self) -> Result<QueryResponse, String> {
-        let to_text = |err: wire::WireError| err.to_string();
+    fn receive(&mut self) -> Result<QueryResponse, BulkError> {
         loop {
-            if let Some(frame) = self.reader.next_frame().map_err(to_text)? {
+            if let Some(frame) = self.reader.next_frame()? {
                 if frame.header.kind != kind::ANSWER {
-                    return Err(format!(
-                        "expected a response, but received a frame of kind {}",
-                        frame.header.kind
-                    ));
+                    return Err(BulkError::UnexpectedFrame {
+                        kind: frame.header.kind,
+                    });
                 }
-                return op::decode(frame.body);
+                return Ok(op::decode(frame.body)?);
             }
-            while !self
-                .link
-                .wait_readable(Duration::from_millis(100))
-                .map_err(|err| err.to_string())?
-            {
+            while !self.link.wait_readable(Duration::from_millis(100))? {
                 if !self.is_session_alive() {
-                    return Err("the replication connection was closed".into());
+                    return Err(BulkError::SessionClosed);
                 }
             }
-            self.reader.fill_buffer().map_err(to_text)?;
+            self.reader.fill_buffer()?;
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::apply::ReplicatedDir;
 use crate::arbiter::Arbiter;
 use crate::engine::mount::writeback::Writeback;
 use crate::engine::options::{Ack, DirectoryOptions, MountOptions};
-use crate::engine::out_of_band::OutOfBand;
+use crate::engine::out_of_band::{CopyRequestError, OutOfBand};
 use crate::engine::status::StatusCell;
 use crate::engine::stop::StopReason;
 use crate::event_flag::EventFlag;
@@ -34,7 +34,7 @@ use crate::parallel::map_in_parallel;
 use crate::replica::mode::PEER_STALLED;
 use crate::replica::primary::{DirectoryStream, Lost, Mode, Primary};
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Refusal, Welcome};
-use crate::resync::{Plan, Progress, ResyncActivity, ResyncSource};
+use crate::resync::{BulkError, Plan, Progress, ResyncActivity, ResyncError, ResyncSource};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use fsrepl_types::identity::{Activity, Identity, Origin, Side};
 use fsrepl_types::report::{DataState, Failure, FailureKind, State, StateLine};
@@ -49,6 +49,19 @@ use uuid::Uuid;
 
 /// The reason code for a stalled resync.
 const RESYNC_STUCK: &str = "resync_stuck";
+
+/// The reason why the resync of one directory failed.
+#[derive(Debug, thiserror::Error)]
+enum ResyncStepError {
+    #[error("the resync cannot start: {0}")]
+    ConflictCopy(#[from] CopyRequestError),
+    #[error("failed to write the activity log: {0}")]
+    ActivityLog(#[source] std::io::Error),
+    #[error("failed to fetch the secondary's dirty regions: {0}")]
+    FetchDirtyRegions(#[source] BulkError),
+    #[error("the resync failed: {0}")]
+    Transfer(#[from] ResyncError),
+}
 
 /// One replicated directory of a primary.
 pub(crate) struct PrimaryDirectory {
@@ -99,7 +112,11 @@ impl PrimaryDirectory {
     /// It must run after the session has started. An operation that was logged earlier is then in
     /// the dirty set, and one that is logged later is replicated normally, because it gets its
     /// sequence number in this session.
-    fn build_resync_plan(&self, bulk: &mut BulkClient, compare: Compare) -> Result<Plan, String> {
+    fn build_resync_plan(
+        &self,
+        bulk: &mut BulkClient,
+        compare: Compare,
+    ) -> Result<Plan, ResyncStepError> {
         self.mark_dirty(std::mem::take(&mut *self.repair_regions.lock()).into_iter())?;
         let full = self.full_resync_requested.swap(false, SeqCst);
         if full {
@@ -115,7 +132,9 @@ impl PrimaryDirectory {
             });
         }
         let local_dirty = self.activity_log.dirty_regions();
-        let remote_dirty = bulk.fetch_dirty_regions()?;
+        let remote_dirty = bulk
+            .fetch_dirty_regions()
+            .map_err(ResyncStepError::FetchDirtyRegions)?;
         // The secondary clears its dirty regions as soon as the resync completes, so keep them here
         // until both disks are known to have the resynced data and its object IDs.
         self.mark_dirty(remote_dirty.keys())?;
@@ -133,9 +152,8 @@ impl PrimaryDirectory {
 
     /// Marks the regions that this session will compare as dirty, until a checkpoint succeeds with
     /// the pair in sync.
-    fn mark_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> Result<(), String> {
-        (self.activity_log.merge_peer_regions(keys))
-            .map_err(|err| format!("failed to write the activity log: {err}"))
+    fn mark_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> Result<(), ResyncStepError> {
+        (self.activity_log.merge_peer_regions(keys)).map_err(ResyncStepError::ActivityLog)
     }
 }
 
@@ -456,8 +474,8 @@ impl Supervisor {
                         delay = RECONNECT_MIN_DELAY;
                     }
                 }
-                Err(ConnectError::Unreachable(reason)) => {
-                    self.report_secondary_unavailable(&reason, "unreachable")
+                Err(ConnectError::Unreachable(err)) => {
+                    self.report_secondary_unavailable(&err.to_string(), "unreachable")
                 }
                 Err(ConnectError::Refused(refusal)) => self.handle_refusal(refusal)?,
                 Err(ConnectError::Local(failure)) => return Err(failure),
@@ -618,14 +636,18 @@ impl Supervisor {
         let resynced = self
             .for_each_directory(first, &mut bulk, |directory, _, bulk| {
                 self.request_secondary_conflict_copy(directory, progress, bulk)
-                    .map_err(|reason| format!("the resync cannot start: {reason}"))
+                    .map_err(ResyncStepError::ConflictCopy)
             })
             .and_then(|()| {
                 self.for_each_directory(first, &mut bulk, |directory, index, bulk| {
                     self.resync_directory(directory, progress, bulk, welcomes[index].compare)
                 })
             });
-        if let Err(reason) = resynced {
+        if let Err((directory, err)) = resynced {
+            let reason = match shared.directories.len() {
+                1 => err.to_string(),
+                _ => format!("{err} (directory {})", directory.options.name),
+            };
             let next = (first + 1) % shared.directories.len();
             shared.next_resync_start.store(next, SeqCst);
             shared.primary.disconnect_peer(reason, "resync_failed");
@@ -637,22 +659,19 @@ impl Supervisor {
     }
 
     /// Runs one step of the resync for each directory in turn, starting with index `first`, with
-    /// `bulk` directed to it.
+    /// `bulk` directed to it. Stops at the first error, and returns it with its directory.
     fn for_each_directory(
         &self,
         first: usize,
         bulk: &mut BulkClient,
-        step: impl Fn(&PrimaryDirectory, usize, &mut BulkClient) -> Result<(), String>,
-    ) -> Result<(), String> {
+        step: impl Fn(&PrimaryDirectory, usize, &mut BulkClient) -> Result<(), ResyncStepError>,
+    ) -> Result<(), (&PrimaryDirectory, ResyncStepError)> {
         let directories = &self.shared.directories;
         for index in (first..directories.len()).chain(0..first) {
             let directory = &directories[index];
             self.shared.resync_directory.store(index, SeqCst);
             bulk.select_directory(directory.stream.index());
-            step(directory, index, bulk).map_err(|reason| match directories.len() {
-                1 => reason,
-                _ => format!("{reason} (directory {})", directory.options.name),
-            })?;
+            step(directory, index, bulk).map_err(|err| (directory, err))?;
         }
         Ok(())
     }
@@ -665,11 +684,11 @@ impl Supervisor {
         directory: &PrimaryDirectory,
         progress: &Progress,
         bulk: &mut BulkClient,
-    ) -> Result<(), String> {
+    ) -> Result<(), CopyRequestError> {
         let is_connected = || self.shared.primary.connected_session_epoch() == Some(self.epoch);
         directory.out_of_band.wait_for_scan(progress, is_connected);
         if !is_connected() {
-            return Err("the replication connection was closed".into());
+            return Err(BulkError::SessionClosed.into());
         }
         (directory.out_of_band).request_conflict_copy_on_secondary(
             directory.objects(),
@@ -684,9 +703,8 @@ impl Supervisor {
         progress: &Progress,
         bulk: &mut BulkClient,
         compare: Compare,
-    ) -> Result<(), String> {
-        let plan = (directory.build_resync_plan(bulk, compare))
-            .map_err(|err| format!("failed to fetch the secondary's dirty regions: {err}"))?;
+    ) -> Result<(), ResyncStepError> {
+        let plan = directory.build_resync_plan(bulk, compare)?;
         let replicated_dir = &directory.replicated_dir;
         let max_rate = self.shared.options.resync_max_rate;
         let is_queue_empty = || replicated_dir.resync_queue.lock().is_empty();
@@ -699,7 +717,7 @@ impl Supervisor {
             max_rate,
         )
         .run(bulk, || directory.stream.end_resync(is_queue_empty))
-        .map_err(|err| format!("the resync failed: {err}"))
+        .map_err(ResyncStepError::Transfer)
     }
 
     /// Puts the pair in sync after the resync of all directories. Returns the channel that receives

@@ -14,7 +14,9 @@ use crate::engine::control::api::{
 };
 use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
-use crate::verify::{Differences, Side, Verifier, VerifyError, VerifyOptions, VerifyProgress};
+use crate::verify::{
+    Differences, PeerError, Side, Verifier, VerifyError, VerifyOptions, VerifyProgress,
+};
 use crate::{conflict_copy, faults};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::sync::Arc;
@@ -218,8 +220,8 @@ fn create_conflict_copy_on_secondary(
 ) -> Result<Option<Preserved>, VerifyError> {
     let request = |verify: Verifier<'_>| verify.save_conflict_copy_on_secondary(selection);
     with_verifier(shared, job, &job.progress, request).map_err(|err| match err {
-        VerifyError::Peer(reason) => {
-            let code = PreserveFailure::Interrupted;
+        VerifyError::Peer(err) => {
+            let (code, reason) = (PreserveFailure::Interrupted, err.to_string());
             VerifyError::Preserve(Side::Secondary, PreserveError { code, reason })
         }
         other => other,
@@ -280,11 +282,7 @@ fn take_resync_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, Ver
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     while shared.in_sync_session_epoch().is_some() {
         if Instant::now() > deadline {
-            return Err(VerifyError::Peer(
-                "the connection for resync and verify is closed; run `understudy resync NAME` to \
-                 open a new one"
-                    .into(),
-            ));
+            return Err(PeerError::NoBulkConnection.into());
         }
         let bulk = shared.bulk.lock().take();
         if let Some(bulk) = bulk.filter(|bulk| bulk.epoch() == shared.in_sync_session_epoch()) {
@@ -292,7 +290,7 @@ fn take_resync_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, Ver
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    Err(VerifyError::Peer("the nodes are no longer in sync".into()))
+    Err(PeerError::NotInSync.into())
 }
 
 /// Returns the bulk connection for reuse, unless its session has ended.
@@ -376,9 +374,7 @@ fn wait_until(
             return Err(VerifyError::Stopped);
         }
         if Instant::now() > deadline {
-            return Err(VerifyError::Peer(
-                "timed out waiting for the nodes to get in sync".into(),
-            ));
+            return Err(PeerError::SyncTimeout.into());
         }
         std::thread::sleep(Duration::from_millis(20));
     }

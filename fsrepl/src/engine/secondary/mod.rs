@@ -200,14 +200,16 @@ fn handle_request(
                     "stop the module on this node",
                 )
             };
-            secondary.quiesce_replication().map_err(failed)?;
+            secondary
+                .quiesce_replication()
+                .map_err(|err| failed(err.to_string()))?;
             encode_response(DONE)
         }
         Request::Record { change } => {
             let identity = Some(
                 secondary
                     .apply_identity_change(&change)
-                    .map_err(|reason| responses::build_metadata_update_error(&reason))?,
+                    .map_err(|err| responses::build_metadata_update_error(&err.to_string()))?,
             );
             encode_response(RecordResponse {
                 schema: SCHEMA,
@@ -250,7 +252,7 @@ fn handle_request(
                 Failure::new(
                     FailureKind::Failed,
                     "cannot let the resync proceed without a conflict copy",
-                    err,
+                    err.to_string(),
                     hint,
                 )
             })?,
@@ -280,7 +282,7 @@ fn handle_request(
 /// operator could waive one.
 fn has_pending_conflict_copy(secondary: &Secondary) -> bool {
     let dry_run = true;
-    secondary.waive_conflict_copy(dry_run) == Ok(true)
+    matches!(secondary.waive_conflict_copy(dry_run), Ok(true))
 }
 
 fn list_conflict_copies(secondary: &Secondary, selected: &[usize]) -> ConflictCopies {

@@ -3,6 +3,7 @@
 
 mod admit;
 mod directory;
+mod error;
 mod keepalive;
 mod preserve;
 mod scan;
@@ -10,6 +11,7 @@ mod untracked;
 
 pub(crate) use directory::SecondaryDirectory;
 
+use self::error::{IdentityChangeError, QuiesceError, ResyncBlocked};
 use crate::engine::control::api::RESYNC_BLOCKED;
 use crate::identity::{IdentityStore, boot_id};
 use fsrepl_types::identity::IdentityChange;
@@ -28,7 +30,7 @@ use crate::limits::{LAZY_MTIME_DELAY, SESSION_CLOSE_TIMEOUT};
 use crate::objects::Housekeeper;
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::parallel::map_in_parallel;
-use crate::replica::secondary::{Session, SessionDirectory, SessionObserver};
+use crate::replica::secondary::{RecordError, Session, SessionDirectory, SessionObserver};
 use crate::replica::{Compare, Hello, Refusal};
 use crate::resync::digest;
 use crate::verify;
@@ -155,14 +157,14 @@ impl Secondary {
 
     /// Closes the session permanently and admits no primary until the engine restarts. All applied
     /// operations are durable when this returns.
-    pub fn quiesce_replication(&self) -> Result<(), String> {
+    pub fn quiesce_replication(&self) -> Result<(), QuiesceError> {
         self.close_session_permanently()?;
         self.flush_after_last_session()
     }
 
     /// Closes the session and admits no primary until the engine restarts. Anything that the old
     /// session still sends is dropped.
-    fn close_session_permanently(&self) -> Result<(), String> {
+    fn close_session_permanently(&self) -> Result<(), QuiesceError> {
         self.quiesced.store(true, SeqCst);
         // Wait for any admission in progress, so that its primary is visible in `current` below.
         drop(self.admission_lock.lock());
@@ -181,17 +183,19 @@ impl Secondary {
             }
             drop(current);
             if Instant::now() > deadline {
-                return Err("timed out waiting for the replication connection to close".into());
+                return Err(QuiesceError::Timeout);
             }
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    fn flush_after_last_session(&self) -> Result<(), String> {
+    fn flush_after_last_session(&self) -> Result<(), QuiesceError> {
         let results = map_in_parallel(&self.directories, |directory| {
             directory.persist_object_ids();
-            crate::sys::syncfs(&directory.root)
-                .map_err(|err| format!("cannot flush {}: {err}", directory.path.display()))
+            crate::sys::syncfs(&directory.root).map_err(|err| QuiesceError::Flush {
+                path: directory.path.clone(),
+                err,
+            })
         });
         results
             .into_iter()
@@ -238,7 +242,10 @@ impl Secondary {
 
     /// Changes the replica's identity (generation and sync state) at the cluster's request. A
     /// change that was meant for another session or generation is refused.
-    pub fn apply_identity_change(&self, change: &IdentityChange) -> Result<Identity, String> {
+    pub fn apply_identity_change(
+        &self,
+        change: &IdentityChange,
+    ) -> Result<Identity, IdentityChangeError> {
         if change.ends_session() {
             self.close_session_permanently()?;
             // Only log a failed flush, which is already recorded in the replica's metadata. It must
@@ -256,19 +263,20 @@ impl Secondary {
         self.identity
             .lock()
             .clone()
-            .ok_or_else(|| "the directory is not a replica yet".into())
+            .ok_or(RecordError::NotAReplica.into())
     }
 
-    fn store_change_if_applicable(&self, change: &IdentityChange) -> Result<(), String> {
+    fn store_change_if_applicable(
+        &self,
+        change: &IdentityChange,
+    ) -> Result<(), IdentityChangeError> {
         let mut identity = self.identity.lock();
         let identity = (identity.as_mut())
             .filter(|identity| change.applies_to(identity))
-            .ok_or(
-                "the update is obsolete, because the connection or the data generation has changed",
-            )?;
+            .ok_or(IdentityChangeError::Obsolete)?;
         self.identity_store
             .store_change(identity, change)
-            .map_err(|failure| failure.to_string())
+            .map_err(|failure| RecordError::Store(failure).into())
     }
 
     /// Returns true if no primary is admitted any more.
@@ -330,16 +338,14 @@ impl Secondary {
             .map_or(DataState::Inconsistent, Identity::data_state)
     }
 
-    fn update_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), String> {
+    fn update_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), RecordError> {
         let mut identity = self.identity.lock();
         let Some(existing) = identity.as_ref() else {
-            return Err("the directory is not a replica yet".into());
+            return Err(RecordError::NotAReplica);
         };
         let mut next = existing.clone();
         change(&mut next);
-        self.identity_store
-            .store(&next)
-            .map_err(|failure| failure.to_string())?;
+        self.identity_store.store(&next)?;
         *identity = Some(next);
         Ok(())
     }
@@ -442,14 +448,15 @@ impl Secondary {
         let keepalive_thread = keepalive::spawn_monitor(self.clone(), session.clone(), timeout)?;
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
-        let prepared = snapshot.and_then(|()| {
+        let prepared = snapshot.map_err(ResyncBlocked::Snapshot).and_then(|()| {
             self.save_conflict_copies_before_resync(&session, &admitted, &removed_patterns)
         });
-        *self.declined.lock() = prepared.clone().err();
+        *self.declined.lock() = prepared.as_ref().err().map(ToString::to_string);
         self.status.notify_watchers();
         let ended = match prepared {
             Ok(()) => session.serve(reader),
-            Err(reason) => {
+            Err(err) => {
+                let reason = err.to_string();
                 session.set_end_cause(reason.clone(), RESYNC_BLOCKED);
                 session.decline_session(reader, &reason)
             }
@@ -496,7 +503,7 @@ impl Secondary {
         session: &Session,
         admitted: &[AdmittedDirectory],
         removed_patterns: &[Exclude],
-    ) -> Result<(), String> {
+    ) -> Result<(), ResyncBlocked> {
         let directories = || self.directories.iter().zip(admitted);
         for (directory, admitted) in directories() {
             directory.wait_for_scan(session, admitted.compare)?;
@@ -514,10 +521,10 @@ impl Secondary {
         Ok(())
     }
 
-    fn raise_id_high_water(&self, high_water: &[ObjectId]) -> Result<(), String> {
+    fn raise_id_high_water(&self, high_water: &[ObjectId]) -> Result<(), RecordError> {
         (self.directories.iter().zip(high_water))
             .try_for_each(|(directory, id)| directory.activity_log.raise_id_high_water(*id))
-            .map_err(|err| err.to_string())
+            .map_err(RecordError::ActivityLog)
     }
 
     /// Publishes the resync status, if the resync is still running.
@@ -603,7 +610,8 @@ impl Secondary {
                     } => QueryResult::PreservedModified(
                         self.save_conflict_copy_of_files_modified_on_primary(
                             directory, &session, *request, unmodified,
-                        ),
+                        )
+                        .map_err(|err| err.to_string()),
                     ),
                     QueryRequest::Details(ids) => {
                         QueryResult::Details(verify::build_details_response(objects, ids))
@@ -721,12 +729,10 @@ impl Secondary {
 }
 
 impl SessionObserver for Secondary {
-    fn record_in_sync(&self, high_water: &[ObjectId]) -> Result<(), String> {
+    fn record_in_sync(&self, high_water: &[ObjectId]) -> Result<(), RecordError> {
         let (sender, from) = {
             let current = self.current.lock();
-            let current = current
-                .as_ref()
-                .ok_or("the replication connection was closed")?;
+            let current = current.as_ref().ok_or(RecordError::SessionClosed)?;
             (current.sender.clone(), current.from)
         };
         // Clear the activity log before recording the in-sync state, because that state implies
@@ -734,7 +740,7 @@ impl SessionObserver for Secondary {
         for (directory, high_water) in self.directories.iter().zip(high_water) {
             directory
                 .clear_activity_log(*high_water)
-                .map_err(|err| err.to_string())?;
+                .map_err(RecordError::ActivityLog)?;
         }
         let boot = boot_id().unwrap_or_default();
         self.update_identity(|identity| {
@@ -762,7 +768,7 @@ impl SessionObserver for Secondary {
         Ok(())
     }
 
-    fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), String> {
+    fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), RecordError> {
         self.raise_id_high_water(high_water)?;
         self.update_identity(|identity| {
             identity.checkpoint = u64::from(number);
@@ -774,7 +780,7 @@ impl SessionObserver for Secondary {
         })
     }
 
-    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), String> {
+    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), RecordError> {
         self.primary_stopped_cleanly.store(true, SeqCst);
         self.raise_id_high_water(high_water)?;
         self.update_identity(Identity::record_clean_close)?;
@@ -901,7 +907,8 @@ impl Secondary {
         .map_err(|cause| failed(cause.to_string()))
         .and_then(|objects| {
             rollback::restore_snapshot(&objects, &meta_dirs, &identity, |change| {
-                self.update_identity(change).map_err(failed)
+                self.update_identity(change)
+                    .map_err(|err| failed(err.to_string()))
             })
         });
         self.restoring.store(false, SeqCst);

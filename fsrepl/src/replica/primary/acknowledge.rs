@@ -76,7 +76,8 @@ impl Primary {
                     }
                 }
                 kind::FAILED => {
-                    let failed: op::Failed = op::decode(frame.body).map_err(ReadError::Protocol)?;
+                    let failed: op::Failed = op::decode(frame.body)
+                        .map_err(|err| ReadError::Protocol(err.to_string()))?;
                     self.counters.secondary_failures.fetch_add(1, SeqCst);
                     return Err(ReadError::PeerFailed(failed.reason));
                 }

@@ -1,7 +1,7 @@
 //! Applies the primary's attributes to an object during a resync.
 
 use super::{ResyncTarget, decode_body};
-use crate::apply::remote::{ApplyError, Incoming, with_context};
+use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, with_context};
 use crate::apply::{list_xattr_names, update_owner_and_mode};
 use crate::id::ObjectId;
 use crate::objects::{Kind, Objects, OpenObject, flags, mtime, set_mtime};
@@ -145,9 +145,7 @@ fn sync_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError>
         }
     }
     for (name, value) in &meta.xattrs {
-        let name = CString::new(&name[..]).map_err(|_| {
-            ApplyError::ProtocolError("extended attribute name contains a NUL byte".into())
-        })?;
+        let name = CString::new(&name[..]).map_err(|_| InvalidOperation::XattrName)?;
         if !has_xattr_value(object, &name, value) {
             with_context("xattr", sys::set_xattr(object.as_fd(), &name, value, 0))?;
             changed = true;

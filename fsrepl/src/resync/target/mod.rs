@@ -16,7 +16,8 @@ pub use pending::PendingObjects;
 
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
 use crate::apply::remote::{
-    ApplyError, Incoming, create_object, validate_name_in, validate_path_component, with_context,
+    ApplyError, Incoming, InvalidOperation, create_object, validate_name_in,
+    validate_path_component, with_context,
 };
 use crate::apply::{Exclude, META_DIR, read_directory};
 use crate::faults::inject_at;
@@ -118,7 +119,7 @@ impl Drop for Purger {
 }
 
 fn decode_body<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ApplyError> {
-    op::decode(bytes).map_err(ApplyError::ProtocolError)
+    op::decode(bytes).map_err(|err| InvalidOperation::Body(err).into())
 }
 
 fn name_for_set_aside_object(id: ObjectId) -> CString {
@@ -259,9 +260,7 @@ impl ResyncTarget {
                 self.pending.lock().mark_resolved(op.object);
                 Ok(())
             }
-            other => Err(ApplyError::ProtocolError(format!(
-                "frame kind {other} is not a resync operation"
-            ))),
+            other => Err(InvalidOperation::UnknownResyncKind { kind: other }.into()),
         }
     }
 
@@ -287,9 +286,7 @@ impl ResyncTarget {
             stat.is_ok_and(|stat| stat.st_nlink > 0)
         };
         if let Some(id) = still_pending.iter().find(|id| exists(id)) {
-            return Err(ApplyError::ProtocolError(format!(
-                "the primary completed the resync without sending object {id}"
-            )));
+            return Err(InvalidOperation::ObjectNotSent { id: *id }.into());
         }
         if self.mismatches > 0 {
             tracing::info!(

@@ -7,7 +7,7 @@ use crate::apply::{Completion, Exclude, META_DIR, ReplicatedDir, ReplicationSink
 use crate::id::{ObjectId, Seq, Timestamp};
 use crate::objects::Objects;
 use crate::op::{Op, Query, QueryRequest, QueryResponse, QueryResult};
-use crate::resync::source::{BulkChannel, ResyncError, ResyncSource, ResyncStream};
+use crate::resync::source::{BulkChannel, BulkError, ResyncError, ResyncSource, ResyncStream};
 use crate::resync::target::ResyncTarget;
 use crate::resync::{Plan, Progress, digest};
 use crate::verify;
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -206,7 +207,7 @@ struct TestBulkChannel<'a> {
 }
 
 impl BulkChannel for TestBulkChannel<'_> {
-    fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
+    fn send(&mut self, query: &Query, after: Seq) -> Result<(), BulkError> {
         self.query_count.set(self.query_count.get() + 1);
         let mut state = self.pipe.state.lock();
         // A query can wait only for an operation of this session, because the real secondary counts
@@ -218,7 +219,7 @@ impl BulkChannel for TestBulkChannel<'_> {
         );
         self.pipe.apply_queued_up_to(&mut state, after);
         if state.error.is_some() {
-            return Err("the secondary has failed".into());
+            return Err(BulkError::SessionClosed);
         }
         let secondary = self.pipe.secondary.lock().clone();
         let objects = &secondary.objects;
@@ -227,7 +228,9 @@ impl BulkChannel for TestBulkChannel<'_> {
                 QueryResult::Digests(digest::compute_digests(objects, false, *block, ranges))
             }
             QueryRequest::Stats(ids) => QueryResult::Stats(digest::stat_files(objects, ids)),
-            QueryRequest::PreserveModified { .. } => return Err("requires an engine".into()),
+            QueryRequest::PreserveModified { .. } => {
+                return Err(io::Error::other("requires an engine").into());
+            }
             QueryRequest::Created => {
                 let pending = state.target.as_ref().map(|target| target.pending.clone());
                 QueryResult::Created(
@@ -237,7 +240,9 @@ impl BulkChannel for TestBulkChannel<'_> {
                 )
             }
             QueryRequest::Marks(_) | QueryRequest::Preserve(_) => {
-                return Err("this query is not supported by the test pair".into());
+                return Err(
+                    io::Error::other("this query is not supported by the test pair").into(),
+                );
             }
             QueryRequest::Details(ids) => {
                 QueryResult::Details(verify::build_details_response(objects, ids))
@@ -261,10 +266,10 @@ impl BulkChannel for TestBulkChannel<'_> {
         Ok(())
     }
 
-    fn receive(&mut self) -> Result<QueryResponse, String> {
+    fn receive(&mut self) -> Result<QueryResponse, BulkError> {
         self.responses
             .pop_front()
-            .ok_or_else(|| "no query is pending".into())
+            .ok_or_else(|| io::Error::other("no query is pending").into())
     }
 }
 

@@ -1,6 +1,7 @@
 //! Admits a primary: checks its handshake message, records the session durably before accepting it,
 //! and saves the local data that will be replaced as a conflict copy.
 
+use super::error::ResyncBlocked;
 use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
@@ -65,7 +66,7 @@ impl Secondary {
                 let excludes = (directories.iter().map(|hello| Exclude::new(&hello.exclude)))
                     .collect::<Result<Vec<_>, _>>()
                     .map_err(|err| {
-                        build_refusal("protocol", err, "correct the exclude patterns")
+                        build_refusal("protocol", err.to_string(), "correct the exclude patterns")
                     })?;
                 let welcome = self.admit_primary(&sender, lost_power)?;
                 let directories = (directories
@@ -463,18 +464,13 @@ impl Secondary {
         self: &Arc<Secondary>,
         directory: &Arc<SecondaryDirectory>,
         exclude: &Exclude,
-    ) -> Result<(), String> {
+    ) -> Result<(), ResyncBlocked> {
         conflict_copy::move_into_conflict_copy(
             directory.root.as_fd(),
             &directory.meta_dir,
             exclude,
         )
-        .map_err(|err| {
-            format!(
-                "failed to move the directory's content into a conflict copy ({err}); no data \
-                 was lost: correct the error, or empty the directory manually"
-            )
-        })?;
+        .map_err(ResyncBlocked::MoveContent)?;
         self.spawn_conflict_copy_file_counter(directory.clone());
         Ok(())
     }

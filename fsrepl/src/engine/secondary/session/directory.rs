@@ -1,6 +1,7 @@
 //! The state that a secondary keeps for each of its directories.
 
 use super::AdmittedDirectory;
+use super::error::ConflictCopyError;
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::apply::read_directory;
 use crate::conflict_copy;
@@ -37,7 +38,7 @@ pub(super) enum CopyAttempt {
     Failed {
         retry_at: Instant,
         free_bytes: u64,
-        message: String,
+        err: Arc<ConflictCopyError>,
     },
     Waived,
 }

@@ -1,6 +1,7 @@
 //! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
 
 use super::directory::CopyAttempt;
+use super::error::{ConflictCopyError, ResyncBlocked};
 use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
 use crate::conflict_copy::{self, Budget, Provenance};
@@ -8,25 +9,24 @@ use crate::identity::boot_id;
 use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
 use crate::objects::Objects;
 use crate::replica::Compare;
-use crate::replica::secondary::Session;
+use crate::replica::secondary::{RecordError, Session};
 use fsrepl_types::identity::{ConflictCopy, ConflictScope};
 use std::io;
+use std::sync::Arc;
 use std::time::Instant;
 
 impl Secondary {
     /// Makes the outstanding conflict copies, if any, and then records that the resync begins.
     ///
     /// # Errors
-    /// Returns a message for the operator. The data is unchanged, the need for a conflict copy
-    /// stays recorded on disk, and no operation of the session may be applied.
+    /// After an error, the data is unchanged, the need for a conflict copy stays recorded on disk,
+    /// and no operation of the session may be applied.
     pub(super) fn create_pending_conflict_copies(
         &self,
         session: &Session,
         admitted: &[AdmittedDirectory],
-    ) -> Result<(), String> {
-        let identity = self
-            .identity()
-            .ok_or("the directory is not a replica yet")?;
+    ) -> Result<(), ResyncBlocked> {
+        let identity = self.identity().ok_or(RecordError::NotAReplica)?;
         let fulfilled = identity.conflict_copy;
         match fulfilled {
             ConflictCopy::Required {
@@ -59,11 +59,7 @@ impl Secondary {
             identity.begin_receiving(boot);
             may_apply = !identity.needs_conflict_copy();
         })?;
-        may_apply.then_some(()).ok_or_else(|| {
-            "more data must be saved as a conflict copy before the resync; this is retried \
-             automatically"
-                .into()
-        })
+        may_apply.then_some(()).ok_or(ResyncBlocked::MoreToCopy)
     }
 
     /// Runs `copy`, unless an operator has waived it, or it failed recently and no space has been
@@ -72,7 +68,7 @@ impl Secondary {
         &self,
         directory: &SecondaryDirectory,
         copy: impl FnOnce() -> io::Result<()>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ResyncBlocked> {
         let free_bytes = || {
             rustix::fs::fstatvfs(&directory.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize)
         };
@@ -81,37 +77,43 @@ impl Secondary {
             CopyAttempt::Failed {
                 retry_at,
                 free_bytes: previous_free_bytes,
-                message,
+                err,
             } if Instant::now() < *retry_at
                 && free_bytes() < previous_free_bytes + CONFLICT_COPY_RETRY_SPACE =>
             {
-                return Err(message.clone());
+                return Err(ResyncBlocked::ConflictCopy(err.clone()));
             }
             CopyAttempt::NotFailed | CopyAttempt::Failed { .. } => {}
         }
         let started = Instant::now();
-        let result = copy().map_err(|err| self.describe_failed_copy(directory, &err));
+        let result = copy().map_err(|err| {
+            Arc::new(ConflictCopyError {
+                module: self.options.name.clone(),
+                path: directory.path.clone(),
+                err,
+            })
+        });
         let mut attempt = directory.copy_attempt.lock();
         if !matches!(*attempt, CopyAttempt::Waived) {
             *attempt = match &result {
                 Ok(()) => CopyAttempt::NotFailed,
-                Err(message) => CopyAttempt::Failed {
+                Err(err) => CopyAttempt::Failed {
                     retry_at: Instant::now() + started.elapsed() * CONFLICT_COPY_BACKOFF,
                     free_bytes: free_bytes(),
-                    message: message.clone(),
+                    err: err.clone(),
                 },
             };
         }
         drop(attempt);
         self.status.notify_watchers();
-        result
+        result.map_err(ResyncBlocked::ConflictCopy)
     }
 
     /// Returns the reason why no resync can begin, or `None` if it is not blocked.
     pub fn resync_blocked_reason(&self) -> Option<String> {
         for directory in &self.directories {
             match &*directory.copy_attempt.lock() {
-                CopyAttempt::Failed { message, .. } => return Some(message.clone()),
+                CopyAttempt::Failed { err, .. } => return Some(err.to_string()),
                 CopyAttempt::Waived => return None,
                 CopyAttempt::NotFailed => {}
             }
@@ -119,25 +121,9 @@ impl Secondary {
         self.declined.lock().clone()
     }
 
-    fn describe_failed_copy(&self, directory: &SecondaryDirectory, err: &io::Error) -> String {
-        let module = &self.options.name;
-        let (cause, hint) = match err.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
-                "not enough free space (a copy may use at most half of it)".to_owned(),
-                "free some space",
-            ),
-            _ => (err.to_string(), "repair the file system"),
-        };
-        format!(
-            "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only \
-             the secondary has with `understudy kept {module} waive`",
-            directory.path.display()
-        )
-    }
-
     /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if
     /// none is outstanding.
-    pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, String> {
+    pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, RecordError> {
         let is_outstanding = self
             .identity()
             .is_some_and(|current| current.needs_conflict_copy())

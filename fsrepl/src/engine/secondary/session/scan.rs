@@ -4,6 +4,7 @@
 //! has been made, the secondary refuses every change. A modified object thus keeps its content and
 //! its ctime, and the scan of this or a later run finds it.
 
+use super::error::ResyncBlocked;
 use super::{Secondary, SecondaryDirectory};
 use crate::activity_log::RegionKey;
 use crate::conflict_copy::{self, Budget, Provenance};
@@ -13,7 +14,7 @@ use crate::engine::out_of_band::whole_object_regions;
 use crate::limits::SESSION_CLOSE_TIMEOUT;
 use crate::objects::{MODIFIED_OUT_OF_BAND, Objects};
 use crate::replica::Compare;
-use crate::replica::secondary::Session;
+use crate::replica::secondary::{RecordError, Session};
 use fsrepl_types::identity::ConflictScope;
 use std::io;
 use std::sync::Arc;
@@ -135,7 +136,7 @@ impl Secondary {
         &self,
         directory: &SecondaryDirectory,
         findings: &[Finding],
-    ) -> Result<(), String> {
+    ) -> Result<(), RecordError> {
         let copy = || {
             let objects = directory.get_or_open_objects()?;
             let provenance = Provenance {
@@ -201,16 +202,16 @@ impl SecondaryDirectory {
     ///
     /// # Errors
     /// The session ended first.
-    pub(super) fn wait_for_scan(&self, session: &Session, compare: Compare) -> Result<(), String> {
+    pub(super) fn wait_for_scan(
+        &self,
+        session: &Session,
+        compare: Compare,
+    ) -> Result<(), ResyncBlocked> {
         let may_overlap = compare == Compare::Changed && !self.scan.has_findings();
         if may_overlap || self.scan.wait(|| session.end_cause().is_none()) {
             return Ok(());
         }
-        Err(
-            "the scan for files modified out of band has not finished; the resync is retried \
-             automatically"
-                .into(),
-        )
+        Err(ResyncBlocked::ScanUnfinished)
     }
 
     fn mark_modified_objects_dirty(&self, spans: &[Span], findings: &[Finding]) {

@@ -1,6 +1,7 @@
 //! Conflict copies of files that a resync would replace although the application did not change
 //! them through the primary's mount.
 
+use super::error::ResyncBlocked;
 use super::{Secondary, SecondaryDirectory};
 use crate::activity_log::{Aspect, RegionKey};
 use crate::apply::Exclude;
@@ -31,7 +32,7 @@ impl Secondary {
         session: &Session,
         request: Timestamp,
         unmodified: &[(ObjectId, ObjectId)],
-    ) -> Result<(), String> {
+    ) -> Result<(), ResyncBlocked> {
         let mut preserved = directory.preserved_request.lock();
 
         if *preserved == Some(request) || self.is_initial_sync_incomplete(directory) {
@@ -44,7 +45,7 @@ impl Secondary {
             .is_some_and(|local| local.needs_conflict_copy())
         {
             if session.wait_for_end(Duration::from_millis(2)) {
-                return Err("the replication connection was closed".into());
+                return Err(ResyncBlocked::SessionClosed);
             }
         }
         let SessionDirectory {
@@ -82,7 +83,7 @@ impl Secondary {
         directory: &SecondaryDirectory,
         removed: &Exclude,
         exclude: &Exclude,
-    ) -> Result<(), String> {
+    ) -> Result<(), ResyncBlocked> {
         if !removed.is_empty() {
             let reason = "these local files are no longer excluded from replication";
             self.save_conflict_copy_of_matching_files(directory, exclude, reason, |path, _| {
@@ -99,10 +100,10 @@ impl Secondary {
         &self,
         directory: &SecondaryDirectory,
         exclude: &Exclude,
-    ) -> Result<(), String> {
+    ) -> Result<(), ResyncBlocked> {
         let objects = directory
             .get_or_open_objects()
-            .map_err(|err| err.to_string())?;
+            .map_err(ResyncBlocked::OpenObjects)?;
         let has_unknown_entry = || -> Sys<bool> {
             let dir = open_directory(&directory.root, LOST_FOUND)?;
             Ok(list_names(&dir)?.iter().any(|name| {
@@ -127,7 +128,7 @@ impl Secondary {
         exclude: &Exclude,
         reason: &str,
         is_selected: impl Fn(&Path, &Stat) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), ResyncBlocked> {
         self.attempt_conflict_copy(directory, || {
             let copy = conflict_copy::save_matching_as_conflict_copy(
                 &directory.root,

@@ -1,0 +1,93 @@
+//! The errors of the secondary's engine.
+
+use crate::engine::rollback::ActivateError;
+use crate::replica::secondary::RecordError;
+use rustix::io::Errno;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::{fmt, io};
+
+/// The reason why the session could not be closed with all applied operations durable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QuiesceError {
+    #[error("timed out waiting for the replication connection to close")]
+    Timeout,
+    #[error("cannot flush {path}: {err}")]
+    Flush {
+        path: PathBuf,
+        #[source]
+        err: Errno,
+    },
+}
+
+/// The reason why an identity change that the cluster requested was not applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum IdentityChangeError {
+    #[error("the update is obsolete, because the connection or the data generation has changed")]
+    Obsolete,
+    #[error(transparent)]
+    Quiesce(#[from] QuiesceError),
+    #[error(transparent)]
+    Record(#[from] RecordError),
+}
+
+/// The reason why the local data is not protected against a resync, which therefore must not start.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResyncBlocked {
+    #[error(transparent)]
+    Snapshot(#[from] ActivateError),
+    #[error(
+        "the scan for files modified out of band has not finished; the resync is retried \
+         automatically"
+    )]
+    ScanUnfinished,
+    #[error(
+        "failed to move the directory's content into a conflict copy ({0}); no data was lost: \
+         correct the error, or empty the directory manually"
+    )]
+    MoveContent(#[source] io::Error),
+    /// The error is shared, because it is reported again until the next attempt.
+    #[error(transparent)]
+    ConflictCopy(Arc<ConflictCopyError>),
+    #[error(
+        "more data must be saved as a conflict copy before the resync; this is retried \
+         automatically"
+    )]
+    MoreToCopy,
+    /// The object table could not be opened.
+    #[error(transparent)]
+    OpenObjects(io::Error),
+    #[error("the replication connection was closed")]
+    SessionClosed,
+    #[error(transparent)]
+    Record(#[from] RecordError),
+}
+
+/// A failed attempt to make the conflict copy that a resync requires.
+#[derive(Debug, thiserror::Error)]
+pub(super) struct ConflictCopyError {
+    pub module: String,
+    /// The replicated directory.
+    pub path: PathBuf,
+    #[source]
+    pub err: io::Error,
+}
+
+impl fmt::Display for ConflictCopyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ConflictCopyError { module, path, err } = self;
+        let (cause, hint): (&dyn fmt::Display, _) = match err.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
+                &"not enough free space (a copy may use at most half of it)",
+                "free some space",
+            ),
+            _ => (err, "repair the file system"),
+        };
+        write!(
+            f,
+            "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only the \
+             secondary has with `understudy kept {module} waive`",
+            path.display()
+        )
+    }
+}
