@@ -25,7 +25,7 @@ use crate::sys;
 use crossbeam::channel::{Receiver, Sender, bounded};
 use fsrepl_net::transport::{self, Link, TransportStatus};
 use fsrepl_net::wire::{Frame, FrameReader, Header, Sealer, WireError};
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -67,6 +67,20 @@ pub enum RecordError {
     /// The replica's metadata could not be written.
     #[error(transparent)]
     Store(#[from] Failure),
+}
+
+impl RecordError {
+    /// Converts the error into a failure of `operation`. `default_hint` is used only if the cause
+    /// has no hint of its own.
+    pub fn into_failure(self, operation: &str, default_hint: &str) -> Failure {
+        let (reason, hint) = match self {
+            RecordError::Store(cause) if !cause.hint.is_empty() => {
+                (format!("{}: {}", cause.operation, cause.reason), cause.hint)
+            }
+            other => (other.to_string(), default_hint.to_owned()),
+        };
+        Failure::new(FailureKind::Failed, operation, reason, hint)
+    }
 }
 
 /// The reason why a session ended.
@@ -987,9 +1001,33 @@ fn validate_sequence_number(
 
 #[cfg(test)]
 mod tests {
-    use super::{validate_object_and_offset, validate_sequence_number};
+    use super::{RecordError, validate_object_and_offset, validate_sequence_number};
     use crate::id::ObjectId;
     use crate::op;
+    use fsrepl_types::report::{Failure, FailureKind};
+
+    /// Regression test: the hint of a failed metadata write was followed by a second one.
+    #[test]
+    fn record_error_yields_exactly_one_hint() {
+        let describe = |err: RecordError| {
+            err.into_failure("cannot waive", "check the disk")
+                .to_string()
+        };
+        let cause = Failure::new(
+            FailureKind::Failed,
+            "cannot write F",
+            "disk full",
+            "free space",
+        );
+        assert_eq!(
+            describe(cause.into()),
+            "cannot waive: cannot write F: disk full; free space"
+        );
+        assert_eq!(
+            describe(RecordError::NotAReplica),
+            "cannot waive: the directory is not a replica yet; check the disk"
+        );
+    }
 
     /// Regression test: a high-water mark near `u64::MAX` made all later objects share one ID.
     #[test]

@@ -248,12 +248,9 @@ fn handle_request(
                 .filter_map(|directory| conflict_commands::measure_data_at_risk(&directory.path))
                 .collect(),
             waived: secondary.waive_conflict_copy(dry_run).map_err(|err| {
-                let hint = "check the file system of the directory";
-                Failure::new(
-                    FailureKind::Failed,
+                err.into_failure(
                     "cannot let the resync proceed without a conflict copy",
-                    err.to_string(),
-                    hint,
+                    "check the file system of the directory",
                 )
             })?,
         }),

@@ -891,24 +891,18 @@ impl Secondary {
             }
         }
         drop(admission_lock);
-        let failed = |cause: String| {
-            Failure::new(
-                FailureKind::Failed,
-                "cannot restore the pre-resync snapshot",
-                cause,
-                "check the file system of the directory and this node's log",
-            )
-        };
+        let operation = "cannot restore the pre-resync snapshot";
+        let hint = "check the file system of the directory and this node's log";
         let outcome = (self
             .directories
             .iter()
             .map(|directory| directory.get_or_open_objects()))
         .collect::<io::Result<Vec<_>>>()
-        .map_err(|cause| failed(cause.to_string()))
+        .map_err(|err| Failure::new(FailureKind::Failed, operation, err.to_string(), hint))
         .and_then(|objects| {
             rollback::restore_snapshot(&objects, &meta_dirs, &identity, |change| {
                 self.update_identity(change)
-                    .map_err(|err| failed(err.to_string()))
+                    .map_err(|err| err.into_failure(operation, hint))
             })
         });
         self.restoring.store(false, SeqCst);
