@@ -186,6 +186,33 @@ fn outdated_secondary_is_not_promoted_while_primary_disk_is_missing() {
     });
 }
 
+/// Regression test: the daemon polled the directory through the dead mount, and waited forever.
+#[test]
+fn mount_of_a_killed_engine_does_not_hide_a_returned_disk() {
+    // `mount` holds the only descriptor of the FUSE connection, so its exit leaves a dead mount.
+    const CREATE_DEAD_MOUNT: &str = "mount -i -t fuse.understudy \
+        -o fd=3,rootmode=40000,user_id=0,group_id=0 understudy \"$0\" 3<>/dev/fuse";
+    run_scenario("c-disk-dead-mount", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_in_sync(lab, AckMode::Memory);
+        shut_down_secondary(&mut rig);
+        write_and_flush_marker_files(&rig.site.nodes[0], "alone");
+        rig.boot_without_disk(1, 1);
+        rig.start_daemon(1);
+        let b = &rig.site.nodes[1];
+        b.wait_for_status("the missing disk", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "directory_unavailable"
+        });
+
+        // Pause the daemon, so that it cannot see the disk before the dead mount covers it.
+        b.freeze();
+        rig.mount_data_disk(1, 1);
+        let directory = b.data[1].to_str().expect("a UTF-8 path");
+        b.host.run(["sh", "-c", CREATE_DEAD_MOUNT, directory]);
+        b.thaw();
+        assert_in_sync_with_markers(&rig, 0, &["alone"]);
+    });
+}
+
 #[test]
 fn swap_succeeds_after_one_disk_of_the_primary_has_failed() {
     run_scenario("c-disk-eio", SCENARIO_TIMEOUT, |lab| {

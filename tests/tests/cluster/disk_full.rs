@@ -5,8 +5,11 @@
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::path::Path;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
+use tests::engine::poll_until_some;
+use tests::fault_injection::loop_disk::LoopDisk;
 use tests::lab::run_scenario;
 
 const SMALL_DISK_MB: u64 = 96;
@@ -114,5 +117,51 @@ fn full_secondary_is_disconnected_and_resynced_later() {
             "only the primary may acknowledge"
         );
         site.stop_and_assert_no_data_loss(0, clients, Some(watch));
+    });
+}
+
+/// Regression test: every resync began with the first directory and ran out of space there, so it
+/// never reached the deletion in the second directory that frees the space.
+#[test]
+fn resync_uses_space_freed_in_a_later_directory() {
+    // The secondary's disk can hold this once, but not twice.
+    const FILE_SIZE: usize = 56 << 20;
+    run_scenario("c-full-shared", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            directories: 2,
+            ..Setup::default()
+        };
+        let mut site = Site::create_without_starting(lab, setup);
+        let b = &site.nodes[1];
+        let disk = LoopDisk::create(b.host.dir.join("shared"), SMALL_DISK_MB);
+        disk.mount(&b.host);
+        let replicas = [0, 1].map(|index| {
+            let source = disk.mount_point().join(index.to_string());
+            let replica = b.host.path_from_test_process(&source);
+            fs::create_dir(&replica).expect("create a directory");
+            let bind = [Path::new("mount"), Path::new("--bind")];
+            b.host.run([bind[0], bind[1], &source, &b.data[index]]);
+            replica
+        });
+        site.perform_first_start();
+
+        let [a, b] = &site.nodes;
+        let (dirs, content) = (a.mounted_dirs(), vec![7u8; FILE_SIZE]);
+        fs::write(dirs[1].join("old"), &content).expect("write a file");
+        let is_replicated = || {
+            let size = fs::metadata(replicas[1].join("old")).ok()?.len();
+            (size == FILE_SIZE as u64).then_some(())
+        };
+        poll_until_some(WORK_TIMEOUT, is_replicated).expect("the file is replicated");
+        b.send_local_module_request("stop");
+        b.wait_state("STOP", REACTION_TIMEOUT);
+        a.wait_phase("Alone", REACTION_TIMEOUT);
+        fs::remove_file(dirs[1].join("old")).expect("remove a file");
+        fs::write(dirs[0].join("new"), &content).expect("write a file");
+
+        b.send_local_module_request("start");
+        site.wait_in_sync_with_primary(0);
+        assert!(!replicas[1].join("old").exists());
+        assert!(fs::read(replicas[0].join("new")).expect("read a file") == content);
     });
 }

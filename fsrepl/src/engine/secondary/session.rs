@@ -913,3 +913,6 @@ impl Secondary {
         Ok(Some(report))
     }
 }
+
+#[cfg(test)]
+mod tests;
