@@ -1,9 +1,9 @@
 //! Starts, finds and stops engine processes.
 //!
-//! A failing engine writes the reason for its exit to a small file in the run directory, so that a
-//! daemon that has restarted in the meantime can read it too. The file applies to one run only: it
-//! contains the PID and is removed before the next start. If it is missing (the engine was killed,
-//! or the disk was full), no conclusion is drawn about the engine's data.
+//! An engine records its start and its exit in a small file in the run directory, because a daemon
+//! that has restarted in the meantime cannot obtain the exit status. The file applies to one run
+//! only: it contains the PID and is removed before the next start. If it is missing (the disk was
+//! full), no conclusion is drawn about the engine's data.
 
 use super::spec::EngineSpec;
 use crate::module::process::ProcessStat;
@@ -72,6 +72,8 @@ pub struct Engine {
     module: String,
     pid: u32,
     exited: Arc<AtomicBool>,
+    /// True if the last signal that this daemon sent was a request for a clean shutdown.
+    is_stop_requested: Arc<AtomicBool>,
 }
 
 /// Returns true if the named engine was started by a daemon rather than manually.
@@ -187,6 +189,7 @@ impl Engine {
             module,
             pid: child.id(),
             exited: Arc::default(),
+            is_stop_requested: Arc::default(),
         };
         engine
             .spawn_status_and_exit_watcher(Some(child), on_event)
@@ -206,6 +209,7 @@ impl Engine {
             module: module.to_owned(),
             pid: view.pid,
             exited: Arc::default(),
+            is_stop_requested: Arc::default(),
         };
         engine.spawn_status_and_exit_watcher(None, on_event).ok()?;
         Some((engine, view))
@@ -284,19 +288,32 @@ impl Engine {
                 match child.try_wait() {
                     Ok(None) => None,
                     Ok(Some(status)) if status.success() => Some(EngineExit::Clean),
-                    // The engine may have had no time or no disk space to record the reason.
-                    Ok(Some(status)) => Some(recorded_exit().unwrap_or_else(|| {
-                        EngineExit::Failed(Cause::Failed, describe_exit(status))
-                    })),
+                    Ok(Some(status)) => Some(match recorded_exit() {
+                        Some(failure @ EngineExit::Failed(..)) => failure,
+                        // The engine may have had no time or no disk space to record the reason.
+                        _ => EngineExit::Failed(Cause::Failed, describe_exit(status)),
+                    }),
                     Err(err) => Some(EngineExit::Failed(Cause::Failed, err.to_string())),
                 }
             }
             None if self.is_alive() => None,
-            // This daemon did not start the engine, so it cannot obtain the exit status. Assume a
-            // clean exit: the replica's metadata file records whether the shutdown really was
-            // clean.
-            None => Some(recorded_exit().unwrap_or(EngineExit::Clean)),
+            None => Some(recorded_exit().unwrap_or_else(|| self.infer_unrecorded_exit())),
         }
+    }
+
+    /// Classifies the exit of a reattached engine that did not record it.
+    ///
+    /// An engine that recorded only its start has failed. If there is no record at all, the run
+    /// directory was full or the engine is from an earlier build. A requested stop then counts as
+    /// clean, so that a switchover can proceed; the replica's metadata file records whether the
+    /// shutdown really was clean.
+    fn infer_unrecorded_exit(&self) -> EngineExit {
+        let has_record = read_exit_record(&self.run, &self.module, self.pid).is_some();
+        if !has_record && self.is_stop_requested.load(SeqCst) {
+            return EngineExit::Clean;
+        }
+        let reason = "no exit status was recorded; the process may have been killed";
+        EngineExit::Failed(Cause::Failed, reason.into())
     }
 
     fn is_alive(&self) -> bool {
@@ -311,11 +328,13 @@ impl Engine {
 
     /// Requests a clean shutdown with SIGTERM.
     pub fn terminate(&self) {
+        self.is_stop_requested.store(true, SeqCst);
         self.send_signal(Signal::TERM);
     }
 
     /// Kills the engine with SIGKILL.
     pub fn kill(&self) {
+        self.is_stop_requested.store(false, SeqCst);
         self.send_signal(Signal::KILL);
     }
 
@@ -424,38 +443,84 @@ pub fn rotate_stderr_log() {
     }
 }
 
+/// The state of an engine according to its exit record.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum RecordedState {
+    /// The engine has started and has not recorded an exit.
+    Running,
+    /// The engine has shut down cleanly.
+    Clean,
+    /// The engine has failed. Earlier builds record only failures, and omit the state.
+    #[default]
+    #[serde(other)]
+    Failed,
+}
+
 #[derive(Serialize, Deserialize)]
 struct ExitRecord {
     schema: u64,
     pid: u32,
-    cause: Cause,
+    #[serde(default)]
+    state: RecordedState,
+    /// The cause of the failure, or `None` if the engine has not failed.
+    cause: Option<Cause>,
     #[serde(rename = "why")]
     reason: String,
+}
+
+impl ExitRecord {
+    fn for_this_process(state: RecordedState) -> ExitRecord {
+        ExitRecord {
+            schema: 1,
+            pid: std::process::id(),
+            state,
+            cause: None,
+            reason: String::new(),
+        }
+    }
+
+    /// Writes the record. A failure is only logged, because the engine must work with a full run
+    /// directory.
+    fn write(&self, run: &Path, engine: &str) {
+        let path = exit_reason_file_path(run, engine);
+        let written = serde_json::to_vec(self)
+            .map_err(Into::into)
+            .and_then(|text| fsrepl::durable::replace_without_flush(&path, &text));
+        if let Err(err) = written {
+            tracing::warn!(
+                %err,
+                "failed to write the replication engine's exit record; the reason for its exit \
+                 appears only in this log"
+            );
+        }
+    }
 }
 
 fn exit_reason_file_path(run: &Path, engine: &str) -> PathBuf {
     run.join(format!("{engine}.engine.end"))
 }
 
-/// Records the reason for the engine's exit. The engine calls this as its last action.
+/// Records that the engine is running, so that it counts as failed unless it records a clean exit.
+pub fn record_start(run: &Path, engine: &str) {
+    ExitRecord::for_this_process(RecordedState::Running).write(run, engine);
+}
+
+/// Records a clean shutdown. The engine calls this as its last action.
+pub fn record_clean_exit(run: &Path, engine: &str) {
+    // The record of the start must not remain if the write fails. Removing it needs no free space.
+    remove_exit_reason_file(run, engine);
+    ExitRecord::for_this_process(RecordedState::Clean).write(run, engine);
+}
+
+/// Records the reason for the engine's failure. The engine calls this as its last action.
 pub fn write_exit_reason_file(run: &Path, engine: &str, failure: &Failure) {
     let record = ExitRecord {
-        schema: 1,
-        pid: std::process::id(),
-        cause: failure.cause,
+        cause: Some(failure.cause),
         reason: failure.to_string(),
+        ..ExitRecord::for_this_process(RecordedState::Failed)
     };
-    let path = exit_reason_file_path(run, engine);
-    let written = serde_json::to_vec(&record)
-        .map_err(Into::into)
-        .and_then(|text| fsrepl::durable::replace_without_flush(&path, &text));
-    if let Err(err) = written {
-        tracing::warn!(
-            %err,
-            "failed to record the reason for the replication engine's exit; it appears only in \
-             this log"
-        );
-    }
+    record.write(run, engine);
 }
 
 /// Removes the file that records why the previous engine exited. Call it before starting the next
@@ -465,11 +530,23 @@ pub fn remove_exit_reason_file(run: &Path, engine: &str) {
     let _ = fs::remove_file(exit_reason_file_path(run, engine));
 }
 
-/// Returns the exit reason that process `pid` recorded, if any.
-pub fn read_exit_reason_file(run: &Path, engine: &str, pid: u32) -> Option<EngineExit> {
+fn read_exit_record(run: &Path, engine: &str, pid: u32) -> Option<ExitRecord> {
     let record: ExitRecord =
         serde_json::from_slice(&fs::read(exit_reason_file_path(run, engine)).ok()?).ok()?;
-    (record.pid == pid).then_some(EngineExit::Failed(record.cause, record.reason))
+    (record.pid == pid).then_some(record)
+}
+
+/// Returns the exit that process `pid` recorded, if any.
+pub fn read_exit_reason_file(run: &Path, engine: &str, pid: u32) -> Option<EngineExit> {
+    let record = read_exit_record(run, engine, pid)?;
+    match record.state {
+        RecordedState::Running => None,
+        RecordedState::Clean => Some(EngineExit::Clean),
+        RecordedState::Failed => Some(EngineExit::Failed(
+            record.cause.unwrap_or_default(),
+            record.reason,
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -533,5 +610,77 @@ mod tests {
         );
         remove_exit_reason_file(run.path(), "m");
         assert_eq!(read_exit_reason_file(run.path(), "m", me), None);
+    }
+
+    /// Returns the exit that is reported for a reattached engine which has left a record in `state`,
+    /// after the daemon has called `signal`.
+    fn poll_reattached_exit(state: Option<RecordedState>, signal: fn(&Engine)) -> EngineExit {
+        let run = tempfile::tempdir().unwrap();
+        // No process has this PID, because it exceeds the kernel's limit.
+        let pid = i32::MAX.unsigned_abs();
+        if let Some(state) = state {
+            let mut record = ExitRecord::for_this_process(state);
+            record.pid = pid;
+            record.write(run.path(), "m");
+        }
+        let engine = Engine {
+            run: run.path().to_owned(),
+            module: "m".into(),
+            pid,
+            exited: Arc::default(),
+            is_stop_requested: Arc::default(),
+        };
+        signal(&engine);
+        engine.poll_exit(&mut None).unwrap()
+    }
+
+    /// Regression test: the missing record of a failure was taken for a clean exit.
+    #[test]
+    fn killed_reattached_engine_is_reported_as_failed() {
+        let terminate_and_kill = |engine: &Engine| {
+            engine.terminate();
+            engine.kill();
+        };
+        for exit in [
+            poll_reattached_exit(None, |_| ()),
+            poll_reattached_exit(None, terminate_and_kill),
+            poll_reattached_exit(Some(RecordedState::Running), |_| ()),
+            poll_reattached_exit(Some(RecordedState::Running), Engine::terminate),
+        ] {
+            assert!(
+                matches!(exit, EngineExit::Failed(Cause::Failed, _)),
+                "{exit:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn recorded_or_requested_stop_of_reattached_engine_is_clean() {
+        let recorded = poll_reattached_exit(Some(RecordedState::Clean), |_| ());
+        assert_eq!(recorded, EngineExit::Clean);
+        // With a full run directory, there is no record.
+        let requested = poll_reattached_exit(None, Engine::terminate);
+        assert_eq!(requested, EngineExit::Clean);
+    }
+
+    #[test]
+    fn clean_exit_replaces_the_record_of_the_start() {
+        let run = tempfile::tempdir().unwrap();
+        let read = || read_exit_reason_file(run.path(), "m", std::process::id());
+        record_start(run.path(), "m");
+        assert_eq!(read(), None);
+        record_clean_exit(run.path(), "m");
+        assert_eq!(read(), Some(EngineExit::Clean));
+    }
+
+    #[test]
+    fn exit_record_of_an_earlier_build_is_a_failure() {
+        let run = tempfile::tempdir().unwrap();
+        let text = r#"{"schema":1,"pid":7,"cause":"told","why":"stopped"}"#;
+        fs::write(exit_reason_file_path(run.path(), "m"), text).unwrap();
+        assert_eq!(
+            read_exit_reason_file(run.path(), "m", 7),
+            Some(EngineExit::Failed(Cause::Cancelled, "stopped".into()))
+        );
     }
 }

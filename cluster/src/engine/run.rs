@@ -3,7 +3,7 @@
 //! that all modules share.
 
 use super::arbitration::EngineArbiter;
-use super::process::spec_path;
+use super::process::{record_clean_exit, record_start, spec_path, write_exit_reason_file};
 use super::spec::{EngineSpec, RoleSpec, SCHEMA};
 use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
 use crate::fencer::Fencer;
@@ -26,8 +26,10 @@ pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
     fsrepl::sys::set_timer_slack(std::time::Duration::from_micros(50));
     let spec = read_spec(spec)?;
     let run = dirs.run.clone();
+    record_start(&run, &spec.module);
     run_in_specified_role(&spec, dirs, report)
-        .inspect_err(|failure| super::process::write_exit_reason_file(&run, &spec.module, failure))
+        .inspect(|()| record_clean_exit(&run, &spec.module))
+        .inspect_err(|failure| write_exit_reason_file(&run, &spec.module, failure))
 }
 
 fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
