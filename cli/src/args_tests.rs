@@ -2,6 +2,7 @@
 
 use super::*;
 use clap::CommandFactory;
+use cluster_core::failover::State;
 use fsrepl::engine::options::Ack;
 
 fn parse_valid_args(arguments: &[&str]) -> Cli {
@@ -260,7 +261,7 @@ fn module_commands_parse_their_options() {
         else {
             panic!("expected the wait command")
         };
-        assert_eq!(args.target_state(), Some(TargetState::Prim));
+        assert_eq!(args.target_state(), Some(State::Prim));
     }
     assert!(expect_parse_error(&["wait", "db", "--state", "RUNNING"]).contains("SECOND or UP"));
     assert!(expect_parse_error(&["--state", "/var/lib/x", "wait", "db"]).contains("--state"));

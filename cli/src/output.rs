@@ -6,9 +6,7 @@ use clap::error::ErrorKind;
 pub use cli_terminal::{SCHEMA, print_json, print_line, print_text};
 use fsrepl::engine::options::EngineResult;
 pub use fsrepl_types::report::to_single_line;
-use fsrepl_types::report::{
-    DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine,
-};
+use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter, StateLine};
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
@@ -82,32 +80,13 @@ impl Printer {
 }
 
 fn render_state_text(change: &StateLine, now: SystemTime) -> String {
-    let (state, data) = (state_name(change.state), data_state_name(change.data));
+    let (state, data) = (change.state, change.data);
     format!(
         "{} {state} {data}  {} [{}]",
         format_timestamp(now),
         to_single_line(&change.reason),
         change.reason_code
     )
-}
-
-/// Returns the documented name of a state.
-pub fn state_name(state: State) -> &'static str {
-    match state {
-        State::Prim => "PRIM",
-        State::Second => "SECOND",
-        State::Alone => "ALONE",
-        State::Wait => "WAIT",
-    }
-}
-
-/// Returns the documented name of a data state.
-pub fn data_state_name(data: DataState) -> &'static str {
-    match data {
-        DataState::Uptodate => "uptodate",
-        DataState::Outdated => "outdated",
-        DataState::Inconsistent => "inconsistent",
-    }
 }
 
 /// Formats a time as RFC 3339 in UTC, with milliseconds.
@@ -182,6 +161,7 @@ fn help_command_for_args(argv: impl Iterator<Item = String>) -> String {
 mod tests {
     use super::*;
     use clap::Parser;
+    use fsrepl_types::report::{DataState, OpenEnum, State};
     use std::time::{Duration, UNIX_EPOCH};
 
     fn sample_state_event() -> EngineEvent {
@@ -189,7 +169,7 @@ mod tests {
             state: State::Alone,
             data: DataState::Uptodate,
             reason: "no answer from 10.0.0.2:7400\nfor 1 s".into(),
-            reason_code: "peer_lost".into(),
+            reason_code: OpenEnum::from_name("peer_lost"),
             cause: None,
         })
     }
@@ -256,14 +236,14 @@ mod tests {
     #[test]
     fn state_names_match_their_serialization() {
         for state in [State::Prim, State::Second, State::Alone, State::Wait] {
-            assert_eq!(json!(state), json!(state_name(state)));
+            assert_eq!(json!(state), json!(state.to_string()));
         }
         for data in [
             DataState::Uptodate,
             DataState::Outdated,
             DataState::Inconsistent,
         ] {
-            assert_eq!(json!(data), json!(data_state_name(data)));
+            assert_eq!(json!(data), json!(data.to_string()));
         }
     }
 

@@ -6,11 +6,12 @@ pub mod cluster;
 use crate::engine::api::{
     ConflictCopyInfo, DataAtRisk, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,
 };
-use crate::output::{data_state_name, state_name, to_single_line};
+use crate::output::to_single_line;
 pub use ::cluster::health::format_bytes;
 use ::cluster::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::engine::control::estimate::Estimate;
+use fsrepl::engine::options::Ack;
 use fsrepl::verify::{Difference, DifferenceKind};
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};
@@ -106,9 +107,9 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
     let ack = status
         .ack
         .as_ref()
-        .map(|ack| match ack.as_str() {
-            "fsync" => "writes wait for the secondary only at fsync, ".to_owned(),
-            "async" => "writes do not wait for the secondary (async), ".to_owned(),
+        .map(|ack| match ack.known() {
+            Some(Ack::Fsync) => "writes wait for the secondary only at fsync, ".to_owned(),
+            Some(Ack::Async) => "writes do not wait for the secondary (async), ".to_owned(),
             _ => format!("writes wait for the secondary's {ack}, "),
         })
         .unwrap_or_default();
@@ -135,11 +136,7 @@ pub fn render_unreachable_replica(name: &str, error: &str) -> String {
 
 /// Returns the replica's state and data state.
 pub fn format_role_and_data_state(status: &Status) -> String {
-    format!(
-        "{}  {}",
-        state_name(status.state),
-        data_state_name(status.data)
-    )
+    format!("{}  {}", status.state, status.data)
 }
 
 /// Describes the estimated work of a resync in one line.
@@ -189,7 +186,7 @@ pub fn format_verify_progress(verify_status: &VerifyStatus) -> String {
 }
 
 fn format_verify_phase(verify_status: &VerifyStatus) -> String {
-    format!("{:?}", verify_status.phase).to_lowercase()
+    verify_status.phase.to_string()
 }
 
 fn format_verify_line(verify: &VerifyStatus) -> String {

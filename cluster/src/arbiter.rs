@@ -441,7 +441,7 @@ fn request_peer_consent(
             answer: response,
         }) => Some(ArbitrationEvent::Peer(next, response)),
         Ok(Message::Error { code, reason }) => {
-            tracing::warn!(code, "the peer returned an error: {reason}");
+            tracing::warn!(code = code.as_str(), "the peer returned an error: {reason}");
             None
         }
         Ok(_) => None,

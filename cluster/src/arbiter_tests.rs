@@ -1,5 +1,5 @@
 use super::*;
-use crate::net::Server;
+use crate::net::{ErrorCode, Server};
 use crate::witness;
 use cluster_core::quorum::witness::WitnessRequest;
 use cluster_core::quorum::{ConsentResponse, LeadRefusal};
@@ -70,7 +70,7 @@ fn start_peer(respond: impl Fn(&ConsentRequest) -> Message + Send + Sync + 'stat
                 module,
                 request: query,
             } if module == "db" => respond(&query),
-            _ => Message::error("unknown_module", "no such module"),
+            _ => Message::error(ErrorCode::UnknownModule, "no such module"),
         })
     };
     Server::start(
@@ -159,7 +159,7 @@ fn consent_request_is_retried_until_response_matches_it() {
     let requests = Arc::new(AtomicUsize::new(0));
     let counted = requests.clone();
     let server = start_peer(move |query| match counted.fetch_add(1, Ordering::SeqCst) {
-        0 => Message::error("busy", "not yet"),
+        0 => Message::error(ErrorCode::NotNow, "not yet"),
         1 => Message::ConsentResponse {
             next: numbered_generation(5),
             answer: ConsentResponse::Yes { abandoned: vec![] },

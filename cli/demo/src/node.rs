@@ -8,7 +8,7 @@ use cluster::api::{
 };
 use cluster::daemon::{SOCKET, socket_directory};
 use cluster::module::events::Entry;
-use cluster_core::failover::Readiness;
+use cluster_core::failover::{Readiness, State};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -306,7 +306,7 @@ pub fn default_module_command() -> ModuleCommand {
 
 /// Returns true if the node is serving and its secondary is in sync and able to take over.
 pub fn is_in_sync(status: &ModuleStatus) -> bool {
-    status.local.state == "PRIM"
+    status.local.state == State::Prim
         && status.local.readiness == Readiness::Ready
         && status.can_fail_over.now
 }

@@ -12,7 +12,7 @@ use cluster::api::status::ModuleStatus;
 use cluster::api::{CommandResponse, ModuleCommand, Request};
 use cluster::health::format_bytes;
 use cluster::module::events::{Entry, EventKind};
-use cluster_core::failover::{Accept, Readiness};
+use cluster_core::failover::{Accept, Readiness, ReasonCode, State};
 use fsrepl::engine::control::api;
 use fsrepl::engine::control::api::SyncResponse;
 use fsrepl::engine::control::estimate::Estimate;
@@ -106,7 +106,7 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
     first.call_daemon::<CommandResponse>(&Request::Start(default_module_command()))?;
     promote_first_node(env)?;
     let serving = |status: &ModuleStatus| {
-        matches!(status.local.state.as_str(), "ALONE" | "PRIM")
+        matches!(status.local.state.known(), Some(State::Alone | State::Prim))
             && status.local.readiness == Readiness::Ready
     };
     first.wait_for_status("primary", STEP_TIMEOUT, &env.interrupt, serving, |_| {})?;
@@ -387,13 +387,13 @@ fn describe_files_scanned_by_resync(everything: bool, files: Option<u32>) -> Str
 }
 
 /// The reason codes that a node logs when it stops serving or yields the primary role to its peer.
-const REFUSALS: [&str; 6] = [
-    "fenced",
-    "superseded",
-    "split_lost",
-    "held_too_long",
-    "engine_died",
-    "engine_ended",
+const REFUSALS: [ReasonCode; 6] = [
+    ReasonCode::Fenced,
+    ReasonCode::Superseded,
+    ReasonCode::SplitLost,
+    ReasonCode::SuspendTimeout,
+    ReasonCode::EngineDied,
+    ReasonCode::EngineExited,
 ];
 /// The time for which both nodes run while partitioned.
 const PARTITION_DURATION: Duration = Duration::from_secs(1);
@@ -418,8 +418,13 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
         ),
     );
     first.host.resume();
-    let idle =
-        |status: &ModuleStatus| !matches!(status.local.state.as_str(), "PRIM" | "ALONE" | "");
+    let idle = |status: &ModuleStatus| {
+        status
+            .local
+            .state
+            .known()
+            .is_some_and(|state| !state.is_primary())
+    };
     first.wait_for_status(
         "aware that node2 has taken over",
         STEP_TIMEOUT,
@@ -469,7 +474,7 @@ fn find_refusal_reason(events: &[Entry], after_seq: u64) -> String {
             .iter()
             .filter(|event| event.kind == EventKind::State && event.seq > after_seq)
     };
-    let refused = |event: &&Entry| REFUSALS.contains(&event.reason_code.as_str());
+    let refused = |event: &&Entry| REFUSALS.iter().any(|code| event.reason_code == *code);
     let found = new().find(refused).or_else(|| new().next());
     found.map_or_else(|| "nothing".to_owned(), |event| event.reason.clone())
 }
@@ -537,7 +542,7 @@ fn list_file_trees_on_both_nodes(env: &DemoEnv, app: App) -> Result<[String; 2],
                 "stopped",
                 STEP_TIMEOUT,
                 &env.interrupt,
-                |status| status.local.state == "STOP",
+                |status| status.local.state == State::Stop,
                 |_| {},
             )?;
         }
@@ -598,26 +603,27 @@ fn check_tree_matches_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineRes
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fsrepl_types::report::OpenEnum;
 
     #[test]
     fn finds_first_logged_reason_for_stepping_down() {
-        let event = |seq: u64, code: &str| Entry {
+        let event = |seq: u64, code: ReasonCode| Entry {
             schema: 1,
             seq,
             time: String::new(),
             node: String::new(),
             module: String::new(),
             kind: EventKind::State,
-            state: String::new(),
+            state: OpenEnum::default(),
             reason: format!("{code} {seq}"),
-            reason_code: code.to_owned(),
+            reason_code: code.into(),
             consequence: String::new(),
         };
         let events = [
-            event(1, "fenced"),
-            event(2, "holding"),
-            event(3, "fenced"),
-            event(4, "peer_serves"),
+            event(1, ReasonCode::Fenced),
+            event(2, ReasonCode::Suspended),
+            event(3, ReasonCode::Fenced),
+            event(4, ReasonCode::PeerServes),
         ];
         assert_eq!(find_refusal_reason(&events, 1), "fenced 3");
         assert_eq!(find_refusal_reason(&events, 3), "peer_serves 4");

@@ -2,6 +2,7 @@
 
 use super::parse_duration;
 use clap::{Args, Subcommand, ValueEnum};
+use cluster_core::failover::State;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -170,63 +171,18 @@ pub struct WaitArgs {
     pub timeout: Duration,
 }
 
-/// The state of a module on a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TargetState {
-    /// The module is stopped.
-    Stop,
-    /// The module is started but not serving.
-    Wait,
-    /// The node is serving without an in-sync secondary.
-    Alone,
-    /// The node is serving, and the secondary is in sync.
-    Prim,
-    /// The node is an in-sync secondary.
-    Second,
-    /// The node is serving a farm module or a single-node module (kind `service`).
-    Up,
-}
-
 impl WaitArgs {
     /// Returns the state to wait for.
-    pub fn target_state(&self) -> Option<TargetState> {
-        TargetState::ALL
-            .into_iter()
-            .find(|state| self.state.to_str() == Some(state.as_str()))
+    pub fn target_state(&self) -> Option<State> {
+        self.state.to_str()?.parse().ok()
     }
 }
 
 fn parse_target_state(text: &str) -> Result<PathBuf, String> {
-    let found = TargetState::ALL
-        .into_iter()
-        .find(|state| state.as_str().eq_ignore_ascii_case(text));
-    found
-        .map(|state| state.as_str().into())
-        .ok_or_else(|| "expected STOP, WAIT, ALONE, PRIM, SECOND or UP".into())
-}
-
-impl TargetState {
-    /// All states.
-    const ALL: [TargetState; 6] = [
-        TargetState::Stop,
-        TargetState::Wait,
-        TargetState::Alone,
-        TargetState::Prim,
-        TargetState::Second,
-        TargetState::Up,
-    ];
-
-    /// Returns the name shown by `status`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            TargetState::Stop => "STOP",
-            TargetState::Wait => "WAIT",
-            TargetState::Alone => "ALONE",
-            TargetState::Prim => "PRIM",
-            TargetState::Second => "SECOND",
-            TargetState::Up => "UP",
-        }
-    }
+    let state = text.to_ascii_uppercase().parse::<State>();
+    state
+        .map(|state| state.to_string().into())
+        .map_err(|_| "expected STOP, WAIT, ALONE, PRIM, SECOND or UP".into())
 }
 
 #[derive(Clone, Debug, Args)]

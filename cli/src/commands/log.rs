@@ -1,11 +1,12 @@
 //! `understudy log`, which prints the event log of a module, and `understudy wait`, which blocks
 //! until a module reaches a state.
 
-use crate::args::{Global, LogArgs, TargetState, WaitArgs};
+use crate::args::{Global, LogArgs, WaitArgs};
 use crate::model::ModuleOnNode;
 use crate::{node, output, render};
 use cluster::api::{LogRequest, LogResponse, Request};
 use cluster::module::events::{self, Entry};
+use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
@@ -154,15 +155,12 @@ pub fn wait_for_module_state(args: &WaitArgs, global: &Global) -> EngineResult {
         }
         if started.elapsed() >= args.timeout {
             let summary = format!(
-                "{} did not reach the state {} on {name} in time",
-                args.module,
-                target_state.as_str()
+                "{} did not reach the state {target_state} on {name} in time",
+                args.module
             );
             let reason = format!(
                 "its state is {} ({}): {}",
-                node_status.state,
-                node_status.readiness.as_str(),
-                node_status.reason
+                node_status.state, node_status.readiness, node_status.reason
             );
             return Err(Failure::new(
                 FailureKind::TimedOut,
@@ -181,11 +179,9 @@ pub fn wait_for_module_state(args: &WaitArgs, global: &Global) -> EngineResult {
 
 /// Returns true if the node is reachable and in `state`. Every state except STOP and WAIT also
 /// requires the node to be ready.
-fn has_reached_state(node_status: &ModuleOnNode, state: TargetState) -> bool {
-    let is_inactive = matches!(state, TargetState::Stop | TargetState::Wait);
-    node_status.reachable
-        && node_status.state == state.as_str()
-        && (is_inactive || node_status.is_ready())
+fn has_reached_state(node_status: &ModuleOnNode, state: State) -> bool {
+    let is_inactive = matches!(state, State::Stop | State::Wait);
+    node_status.reachable && node_status.state == state && (is_inactive || node_status.is_ready())
 }
 
 fn print_wait_result(
@@ -212,7 +208,7 @@ mod tests {
 
     #[test]
     fn wait_command_requires_ready_node_only_for_running_states() {
-        let node_status = |state: &str, readiness: Readiness, reachable| {
+        let node_status = |state: State, readiness: Readiness, reachable| {
             let last_reported = ModuleState {
                 state: state.into(),
                 readiness,
@@ -225,28 +221,28 @@ mod tests {
             }
         };
         assert!(has_reached_state(
-            &node_status("PRIM", Readiness::Ready, true),
-            TargetState::Prim
+            &node_status(State::Prim, Readiness::Ready, true),
+            State::Prim
         ));
         assert!(!has_reached_state(
-            &node_status("PRIM", Readiness::Transient, true),
-            TargetState::Prim
+            &node_status(State::Prim, Readiness::Transient, true),
+            State::Prim
         ));
         assert!(!has_reached_state(
-            &node_status("PRIM", Readiness::Ready, false),
-            TargetState::Prim
+            &node_status(State::Prim, Readiness::Ready, false),
+            State::Prim
         ));
         assert!(!has_reached_state(
-            &node_status("ALONE", Readiness::Ready, true),
-            TargetState::Prim
+            &node_status(State::Alone, Readiness::Ready, true),
+            State::Prim
         ));
         assert!(has_reached_state(
-            &node_status("WAIT", Readiness::Transient, true),
-            TargetState::Wait
+            &node_status(State::Wait, Readiness::Transient, true),
+            State::Wait
         ));
         assert!(has_reached_state(
-            &node_status("STOP", Readiness::NotReady, true),
-            TargetState::Stop
+            &node_status(State::Stop, Readiness::NotReady, true),
+            State::Stop
         ));
     }
 }

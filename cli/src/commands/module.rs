@@ -2,9 +2,9 @@
 
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
-use cluster_config::Problem;
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
 use cluster_config::templates::{self, RenderedFile, Template, Values};
+use cluster_config::{ModuleKind, Problem};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
@@ -242,8 +242,8 @@ fn print_created_module(
              `understudy init`",
         ),
         Some([]) => {
-            let start = match template.kind.as_str() {
-                "mirror" => format!(
+            let start = match template.kind.known() {
+                Some(ModuleKind::Mirror) => format!(
                     "`understudy promote {} --accept first` on the node that has the data to keep",
                     args.name
                 ),

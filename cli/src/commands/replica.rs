@@ -261,7 +261,9 @@ fn ensure_selected_replicas_stopped(
             let is_running_here = |module: &ModuleStatus| {
                 module
                     .state_on_node(&cluster.node)
-                    .is_some_and(|node_status| node_status.state != "STOP")
+                    .is_some_and(|node_status| {
+                        node_status.state != cluster_core::failover::State::Stop
+                    })
             };
             for module in cluster
                 .modules

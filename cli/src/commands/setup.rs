@@ -19,6 +19,7 @@ use cluster_config::edit::render_cluster_template;
 use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
 use cluster_console::api::SetupComplete;
 use cluster_console::setup;
+use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
@@ -563,7 +564,7 @@ fn print_shutdown_dry_run(global: &Global) -> EngineResult {
     let is_running_here = |module: &&cluster::api::status::ModuleStatus| {
         module
             .state_on_node(&cluster.node)
-            .is_some_and(|node_status| node_status.state != "STOP")
+            .is_some_and(|node_status| node_status.state != State::Stop)
     };
     let names: Vec<&str> = cluster
         .modules

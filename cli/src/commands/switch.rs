@@ -5,6 +5,7 @@ use super::lifecycle::{check_all_nodes_accepted, print_dry_run};
 use crate::args::{Global, ModuleNodeArgs, Switch, SwitchArgs};
 use crate::{node, output};
 use cluster::api::{CommandResponse, ModuleCommand, NodeOutcome, Request};
+use cluster_config::ModuleKind;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
@@ -64,7 +65,7 @@ pub fn set_farm_server_drained(
     global: &Global,
 ) -> EngineResult {
     let module = node::fetch_module_status(global, &args.module)?;
-    if module.kind != "farm" {
+    if module.kind != ModuleKind::Farm {
         let reason = format!(
             "it is a {} module, and only farm servers can be drained",
             module.kind

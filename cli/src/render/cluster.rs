@@ -4,11 +4,12 @@
 use super::{format_age, format_bytes, format_count, format_resync_progress};
 use crate::engine::api::ConflictCopyInfo;
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
-use crate::output::{data_state_name, state_name, to_single_line};
+use crate::output::to_single_line;
 use cluster::health::snapshot::CRASH_CONSISTENT;
 use cluster::health::{self, HealthSummary, Level, evaluate_module_health};
 use cluster::module::events::{Entry, EventKind};
-use cluster_core::failover::Readiness;
+use cluster_config::QuorumBackend;
+use cluster_core::failover::{Readiness, ReasonCode, State};
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use std::time::SystemTime;
 
@@ -18,9 +19,10 @@ const HEADERS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "REASON"]
 /// Renders all modules, followed by the problems that the daemon has detected. `colours` enables
 /// terminal colours.
 pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
-    let quorum = match status.quorum.kind.as_str() {
-        "" | "none" => "no quorum configured".to_owned(),
-        _ => format!("quorum: {}", status.quorum.description),
+    let quorum = if status.quorum.kind.is_empty() || status.quorum.kind == QuorumBackend::None {
+        "no quorum configured".to_owned()
+    } else {
+        format!("quorum: {}", status.quorum.description)
     };
     let mut text = to_single_line(&format!(
         "cluster {}, seen from {}; {}, {quorum}",
@@ -85,10 +87,7 @@ fn render_module_block(
 ) -> String {
     let head = to_single_line(&format!(
         "{}  {}  {} [{}]",
-        module.name,
-        module.kind,
-        health.level.as_str(),
-        health.code
+        module.name, module.kind, health.level, health.code
     ));
     let colour = match health.level {
         Level::Ok => "1",
@@ -152,7 +151,7 @@ fn build_node_row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
         Readiness::NotReady => "no",
     };
     let state = if on.reachable {
-        on.state.clone()
+        on.state.to_string()
     } else {
         format!("({})", on.state)
     };
@@ -162,9 +161,9 @@ fn build_node_row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
         .map_or_else(|| "-".to_owned(), |since| format_age_since(since, now));
     let data = on
         .data
-        .clone()
+        .as_ref()
         .filter(|data| !data.is_empty())
-        .unwrap_or_else(|| "-".into());
+        .map_or_else(|| "-".to_owned(), ToString::to_string);
     let reason = format!("{} [{}]", on.reason, on.reason_code);
     [
         on.node.clone(),
@@ -182,10 +181,10 @@ fn build_node_row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
 fn state_colour_code(on: &ModuleOnNode) -> &'static str {
     match on.readiness {
         _ if !on.reachable => "31",
-        Readiness::Ready if on.state == "ALONE" => "33",
+        Readiness::Ready if matches!(on.state.known(), Some(State::Alone) | None) => "33",
         Readiness::Ready => "32",
         Readiness::Transient => "33",
-        Readiness::NotReady if on.reason_code == "stopped" => "0",
+        Readiness::NotReady if on.reason_code == ReasonCode::Stopped => "0",
         Readiness::NotReady => "31",
     }
 }
@@ -203,10 +202,7 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
     for directory in &module.directory_states {
         lines.push(format!(
             "  directory {}: {} {}, {}",
-            directory.name,
-            state_name(directory.state),
-            data_state_name(directory.data),
-            directory.reason
+            directory.name, directory.state, directory.data, directory.reason
         ));
     }
     lines.extend(
@@ -369,7 +365,7 @@ pub fn format_log_line(entry: &Entry) -> String {
     let state = if entry.state.is_empty() {
         event_kind_label(entry.kind)
     } else {
-        &entry.state
+        entry.state.as_str()
     };
     let consequence = if entry.consequence.is_empty() {
         String::new()
@@ -424,7 +420,7 @@ pub fn describe_status_changes(before: Option<&ClusterStatus>, now: &ClusterStat
                 })
             {
                 let state = if on.reachable {
-                    on.state.clone()
+                    on.state.to_string()
                 } else {
                     format!("({})", on.state)
                 };
@@ -457,12 +453,12 @@ pub fn describe_status_changes(before: Option<&ClusterStatus>, now: &ClusterStat
     lines.iter().map(|line| to_single_line(line)).collect()
 }
 
-fn fields_for_change_detection(on: &ModuleOnNode) -> (&str, &str, &str, &str, bool) {
+fn fields_for_change_detection(on: &ModuleOnNode) -> (&str, Readiness, &str, &str, bool) {
     (
-        &on.state,
-        on.readiness.as_str(),
+        on.state.as_str(),
+        on.readiness,
         &on.reason,
-        &on.reason_code,
+        on.reason_code.as_str(),
         on.reachable,
     )
 }
@@ -539,8 +535,7 @@ pub fn format_monitoring_result(
     (
         code,
         format!(
-            "UNDERSTUDY {} - {text} | modules={modules} critical={critical} warning={warning}",
-            level.as_str()
+            "UNDERSTUDY {level} - {text} | modules={modules} critical={critical} warning={warning}"
         ),
     )
 }

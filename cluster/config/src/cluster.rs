@@ -6,6 +6,7 @@ use cluster_core::quorum::QuorumKind;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Cluster {
@@ -114,6 +115,16 @@ impl Etcd {
     }
 }
 
+/// The implementation of the quorum: the value of `kind` in `[quorum]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "lowercase", ascii_case_insensitive)]
+pub enum QuorumBackend {
+    None,
+    Witness,
+    Etcd,
+    Tiebreaker,
+}
+
 impl Quorum {
     /// Returns the kind of quorum as the failover logic sees it. etcd counts as a witness, because
     /// it stores the same records under the same rules.
@@ -125,13 +136,13 @@ impl Quorum {
         }
     }
 
-    /// Returns the name used in the configuration.
-    pub fn name(&self) -> &'static str {
+    /// Returns the kind of quorum, without its settings.
+    pub fn backend(&self) -> QuorumBackend {
         match self {
-            Quorum::Witness { .. } => "witness",
-            Quorum::Etcd(_) => "etcd",
-            Quorum::Tiebreaker { .. } => "tiebreaker",
-            Quorum::Disabled => "none",
+            Quorum::Witness { .. } => QuorumBackend::Witness,
+            Quorum::Etcd(_) => QuorumBackend::Etcd,
+            Quorum::Tiebreaker { .. } => QuorumBackend::Tiebreaker,
+            Quorum::Disabled => QuorumBackend::None,
         }
     }
 

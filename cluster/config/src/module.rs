@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 use vip::farm;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -113,7 +114,8 @@ impl Module {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "lowercase")]
 pub enum ModuleKind {
     /// Replicated directories on two nodes.
     Mirror,

@@ -6,15 +6,18 @@
 //!
 //! Changes must only add fields. A field that an older version omits takes its default value.
 
+pub mod codes;
 pub mod setup;
 pub mod status;
 
+use crate::api::codes::SourceProblem;
 use crate::module::events::Entry;
 use cluster_config::check::ConfigFinding;
 use cluster_config::push::FileImage;
-use cluster_core::failover::Accept;
+use cluster_core::failover::{Accept, ReasonCode};
 use fsrepl::engine::control::api as engine;
 pub use fsrepl::engine::control::api::SCHEMA;
+use fsrepl_types::report::OpenEnum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -228,8 +231,8 @@ pub struct NodeOutcome {
     pub effect: String,
     /// For a dry run on a mirror, the reason code that the node would report immediately
     /// afterwards.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub reason_code: String,
+    #[serde(skip_serializing_if = "OpenEnum::is_empty")]
+    pub reason_code: OpenEnum<ReasonCode>,
 }
 
 /// A node on which a command failed.
@@ -354,7 +357,7 @@ pub struct NodeDataSummary {
 pub struct SourceWarning {
     pub reason: String,
     /// The stable reason code.
-    pub reason_code: String,
+    pub reason_code: OpenEnum<SourceProblem>,
 }
 
 /// A node that could not be queried.

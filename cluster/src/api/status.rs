@@ -3,23 +3,29 @@
 //! Unknown keys are ignored and missing keys take their default values, because the daemon may be
 //! of a different version.
 
-use cluster_core::failover::{LastFailure, Readiness};
+use crate::api::codes::{FailoverReason, FindingCode, HealthCode};
+use cluster_config::{ModuleKind, QuorumBackend};
+use cluster_core::failover::{LastFailure, Readiness, ReasonCode, State};
+use cluster_core::heartbeat::LinkState;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync};
+use fsrepl_types::report::{DataState, OpenEnum};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
+use strum::Display;
 use uuid::Uuid;
 use vip::farm::FarmStatus;
 
 /// The severity of a health summary or finding. Worse levels compare as greater.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display,
 )]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "UPPERCASE")] // as monitoring systems display it
 pub enum Level {
     /// Everything is working.
     Ok,
@@ -30,23 +36,12 @@ pub enum Level {
     Critical,
 }
 
-impl Level {
-    /// Returns the name that monitoring systems use.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Level::Ok => "OK",
-            Level::Warning => "WARNING",
-            Level::Critical => "CRITICAL",
-        }
-    }
-}
-
 /// The human-readable health summary of a module.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HealthSummary {
     pub level: Level,
     /// The stable reason code.
-    pub code: String,
+    pub code: OpenEnum<HealthCode>,
     /// The current situation.
     #[serde(rename = "what")]
     pub situation: String,
@@ -74,7 +69,7 @@ pub struct Finding {
     /// The severity. `ok` marks information for operators that monitoring systems can ignore.
     pub level: Level,
     /// The stable reason code.
-    pub code: String,
+    pub code: OpenEnum<FindingCode>,
     /// The affected module. It is empty if the finding concerns the nodes.
     pub module: String,
     /// The issue and the next step.
@@ -107,7 +102,7 @@ pub struct ClusterStatus {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Warning {
-    pub code: String,
+    pub code: OpenEnum<FindingCode>,
     pub text: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<PathBuf>,
@@ -118,7 +113,7 @@ pub struct Warning {
 #[serde(default)]
 #[schemars(rename = "Quorum")]
 pub struct QuorumStatus {
-    pub kind: String,
+    pub kind: OpenEnum<QuorumBackend>,
     #[serde(rename = "words")]
     pub description: String,
     /// Whether a quorum (including `kind = "none"`) or a fence agent is configured explicitly. The
@@ -146,7 +141,7 @@ pub struct NodeStatus {
 pub struct NetworkStatus {
     pub network: u64,
     /// `up`, or the name of the failure state.
-    pub state: String,
+    pub state: OpenEnum<LinkState>,
     pub silence_seconds: f64,
 }
 
@@ -157,7 +152,7 @@ pub struct NetworkStatus {
 pub struct ModuleStatus {
     pub name: String,
     /// `mirror`, `farm` or `service`.
-    pub kind: String,
+    pub kind: OpenEnum<ModuleKind>,
     /// The responding node.
     pub node: String,
     /// The module's state on the responding node.
@@ -205,15 +200,15 @@ pub struct ModuleStatus {
 #[serde(default)]
 pub struct ModuleState {
     /// The state name: `STOP`, `WAIT`, `ALONE`, `PRIM`, `SECOND` or `UP`.
-    pub state: String,
+    pub state: OpenEnum<State>,
     pub readiness: Readiness,
     pub reason: String,
     /// The stable reason code.
-    pub reason_code: String,
+    pub reason_code: OpenEnum<ReasonCode>,
     /// When this state was entered (RFC 3339).
     pub since: Option<String>,
     /// The data state. It is empty if the node has no data.
-    pub data: Option<String>,
+    pub data: Option<OpenEnum<DataState>>,
     /// The data generation.
     pub generation: Option<Uuid>,
     /// The phase of the state machine, for diagnosis.
@@ -247,6 +242,18 @@ pub struct ModuleState {
     pub engine_version: String,
     /// Whether the engine still runs the version from before an upgrade.
     pub engine_outdated: bool,
+}
+
+impl ModuleState {
+    /// Returns true if the node has a replica, even if its data state is unknown to this version.
+    pub fn has_data(&self) -> bool {
+        self.data.as_ref().is_some_and(|data| !data.is_empty())
+    }
+
+    /// Returns the data state, or `None` if the node has no replica or the state is unknown.
+    pub fn data_state(&self) -> Option<DataState> {
+        self.data.as_ref()?.known()
+    }
 }
 
 /// The state of a module on one node, as known to the responding node.
@@ -315,24 +322,21 @@ pub struct Service {
 pub struct CanFailOver {
     pub now: bool,
     pub reason: String,
-    pub reason_code: String,
+    pub reason_code: OpenEnum<FailoverReason>,
 }
 
 impl CanFailOver {
-    /// The reason code of a secondary that could not obtain permission to take over.
-    pub const CANNOT_REQUEST: &str = "cannot_ask";
-
     /// Creates a result stating that failover is not possible now.
-    pub fn not_possible(reason: &str, code: &str) -> CanFailOver {
+    pub fn not_possible(reason: &str, code: FailoverReason) -> CanFailOver {
         CanFailOver {
             now: false,
             reason: reason.to_owned(),
-            reason_code: code.to_owned(),
+            reason_code: code.into(),
         }
     }
 
     /// Creates a result stating that failover is possible now.
-    pub fn possible(reason: &str, code: &str) -> CanFailOver {
+    pub fn possible(reason: &str, code: FailoverReason) -> CanFailOver {
         CanFailOver {
             now: true,
             ..CanFailOver::not_possible(reason, code)
@@ -407,16 +411,12 @@ impl ModuleStatus {
     /// Returns true for a mirror that has no replica yet, so that the source of the first sync must
     /// still be chosen.
     pub fn is_mirror_before_first_sync(&self) -> bool {
-        self.is_mirror()
-            && self
-                .nodes
-                .iter()
-                .all(|entry| entry.data.as_deref().is_none_or(str::is_empty))
+        self.is_mirror() && self.nodes.iter().all(|entry| !entry.has_data())
     }
 
     /// Returns true if the module is a mirror.
     pub fn is_mirror(&self) -> bool {
-        self.kind == "mirror"
+        self.kind == ModuleKind::Mirror
     }
 }
 
@@ -434,16 +434,16 @@ impl ModuleOnNode {
     /// Returns true for a primary or a running server. An unreachable node never counts, because
     /// its state is unknown.
     pub fn is_primary(&self) -> bool {
-        self.reachable && matches!(self.state.as_str(), "PRIM" | "ALONE" | "UP")
+        self.reachable && self.state.known().is_some_and(State::is_primary)
     }
 
     /// Returns true if the module stopped on its own rather than by an operator's command.
     pub fn is_stopped_after_failure(&self) -> bool {
         self.reachable
-            && self.state == "STOP"
+            && self.state == State::Stop
             && matches!(
-                self.reason_code.as_str(),
-                "gave_up" | "exhausted" | "check_stop"
+                self.reason_code.known(),
+                Some(ReasonCode::GaveUp | ReasonCode::Exhausted | ReasonCode::CheckStop)
             )
     }
 

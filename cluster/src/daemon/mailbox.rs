@@ -3,20 +3,22 @@
 
 pub use cluster_core::controller::Refusal;
 
+use crate::api::codes::FailoverReason;
 use crate::api::status::{CanFailOver, CheckStatus, ModuleState};
 use crate::arbiter;
 use crate::engine::ProcessEvent;
 use crate::module::application::AppEvent;
 use crate::module::checks::{self, CheckEvent, Checks, DriftValues};
+use cluster_config::ModuleKind;
 use cluster_core::NodeId;
-use cluster_core::failover::{AdvertisedState, Command, Readiness};
+use cluster_core::failover::{AdvertisedState, Command, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::Presence;
 use cluster_core::quorum::lease::{self, LeaseMessage};
 use cluster_core::quorum::{ConsentRequest, ConsentResponse, witness};
 use cluster_core::replica::Generation;
 use crossbeam::channel::Sender;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, RestoreResponse, Resync};
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{Failure, OpenEnum};
 use serde::{Deserialize, Serialize};
 use std::ops::{Deref, DerefMut};
 use std::time::{Instant, SystemTime};
@@ -81,8 +83,12 @@ pub enum ModuleMessage {
     Quorum(QuorumResponse, Instant),
     /// An operator command. The response describes its effect.
     Command(Command, Sender<Result<String, Refusal>>),
-    /// A dry run of a command. The response describes the effect and gives its reason code.
-    DryRun(Command, Sender<Result<(String, &'static str), Refusal>>),
+    /// A dry run of a command. The response describes the effect and gives its reason code,
+    /// unless nothing would change.
+    DryRun(
+        Command,
+        Sender<Result<(String, Option<ReasonCode>), Refusal>>,
+    ),
     /// A command that is issued because the machine is shutting down. Unlike `Command`, it does not
     /// change the stored record of whether the module should be running.
     TransientCommand(Command, Sender<Result<String, Refusal>>),
@@ -127,7 +133,7 @@ pub struct ModuleSnapshot {
     #[serde(flatten)]
     pub here: ModuleState,
     /// The kind of module: `mirror`, `farm` or `service`.
-    pub kind: String,
+    pub kind: OpenEnum<ModuleKind>,
     /// True if the module is serving and ready. It determines the result of the health URL.
     pub serves: bool,
     pub resync: Option<Resync>,
@@ -172,11 +178,11 @@ pub fn format_rfc3339(time: SystemTime) -> String {
 impl ModuleSnapshot {
     /// Creates the status of a module that has no replica.
     pub fn without_replica(
-        kind: &str,
-        state: &str,
+        kind: ModuleKind,
+        state: State,
         readiness: Readiness,
         reason: &str,
-        code: &str,
+        code: ReasonCode,
     ) -> ModuleSnapshot {
         ModuleSnapshot {
             here: ModuleState {
@@ -185,13 +191,16 @@ impl ModuleSnapshot {
                 reason: reason.into(),
                 reason_code: code.into(),
                 since: Some(String::new()),
-                data: Some(String::new()),
-                phase: state.into(),
+                data: Some(OpenEnum::default()),
+                phase: state.to_string(),
                 ..ModuleState::default()
             },
             kind: kind.into(),
-            serves: state == "UP" && readiness == Readiness::Ready,
-            can_fail_over: CanFailOver::not_possible("there is no secondary", "not_a_mirror"),
+            serves: state == State::Up && readiness == Readiness::Ready,
+            can_fail_over: CanFailOver::not_possible(
+                "there is no secondary",
+                FailoverReason::NotAMirror,
+            ),
             checks_on: true,
             ..ModuleSnapshot::default()
         }

@@ -86,7 +86,7 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
         context: Arc::new(move || {
             let state = status_store
                 .local_module_status(&name)
-                .map_or_else(String::new, |shown| shown.state.clone());
+                .map_or_else(String::new, |shown| shown.state.to_string());
             CallContext::new(&state, &state, "check")
         }),
         systemd: Systemd::detect(),

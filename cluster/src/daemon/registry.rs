@@ -7,7 +7,7 @@ use super::standalone;
 use crate::engine::{Engine, EnginePaths};
 use crate::module::unit_guard::DropIns;
 use cluster_config::{Boot, Module, ModuleKind};
-use cluster_core::failover::{Command, Readiness};
+use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use crossbeam::channel::bounded;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -125,13 +125,13 @@ pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
     let module = Arc::new(module);
     let name = module.name.as_str();
     let (inputs, receiver) = bounded(mirror::MAILBOX_CAPACITY);
-    let kind = match module.kind {
-        ModuleKind::Mirror => "mirror",
-        ModuleKind::Farm => "farm",
-        ModuleKind::Service => "service",
-    };
-    let stopped =
-        ModuleSnapshot::without_replica(kind, "STOP", Readiness::NotReady, "stopped", "stopped");
+    let stopped = ModuleSnapshot::without_replica(
+        module.kind,
+        State::Stop,
+        Readiness::NotReady,
+        "stopped",
+        ReasonCode::Stopped,
+    );
     let desired = node.status_store.add_module(node.name(), name, stopped);
     let handle = ModuleHandle {
         module: module.clone(),
@@ -235,7 +235,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
     if node
         .status_store
         .local_module_status(&name)
-        .is_some_and(|shown| shown.state == "STOP")
+        .is_some_and(|shown| shown.state == State::Stop)
     {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
         return match start_module(node, module) {
@@ -261,7 +261,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     let stopped = node
         .status_store
         .local_module_status(name)
-        .is_none_or(|shown| shown.state == "STOP");
+        .is_none_or(|shown| shown.state == State::Stop);
     if !stopped {
         return "removed from the configuration, but still running on this node; stop it, then \
              reload again"
@@ -310,7 +310,7 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
                     "address conflict: virtual address {ip} is also used by the host with \
                      MAC address {mac} on {interface}"
                 ),
-                "address_rival",
+                ReasonCode::AddressConflict,
             );
         }
         AddressEvent::Lost(held) => {
@@ -323,7 +323,7 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
                     "virtual address {} on {} was lost: {cause}",
                     held.ip, held.interface
                 ),
-                "address_lost",
+                ReasonCode::AddressLost,
             );
             let Some(handle) = node.modules.get(&held.module) else {
                 return;
@@ -345,7 +345,7 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
                     "virtual address {} on {} was restored",
                     held.ip, held.interface
                 ),
-                "address_restored",
+                ReasonCode::AddressRestored,
             );
         }
         AddressEvent::RestoreFailed { held, err } => {
@@ -355,7 +355,7 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
                     "failed to restore virtual address {} on {}: {err}",
                     held.ip, held.interface
                 ),
-                "address_lost",
+                ReasonCode::AddressLost,
             );
         }
         AddressEvent::Released {
@@ -365,7 +365,7 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
             node.status_store.log_notice(
                 &held.module,
                 &format!("failed to reset the connections to {}: {cause}", held.ip),
-                "reset_failed",
+                ReasonCode::ResetFailed,
             );
         }
         AddressEvent::Acquired(_) | AddressEvent::Released { .. } => {}

@@ -6,8 +6,9 @@ use super::node::{Node, PeerUpdate};
 use super::operator;
 use super::status_store::RemoteStatus;
 use crate::net::heartbeats::HeartbeatEvent;
-use crate::net::{self, Caller, Message};
+use crate::net::{self, Caller, ErrorCode, Message};
 use cluster_core::NodeId;
+use cluster_core::failover::ReasonCode;
 use cluster_core::heartbeat::{PeerChange, Presence};
 use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
 use fsrepl::engine::control;
@@ -33,7 +34,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
         } => {
             let unknown = || {
                 Message::error(
-                    "unknown_module",
+                    ErrorCode::UnknownModule,
                     format!("{} does not run {module}", node.name()),
                 )
             };
@@ -42,7 +43,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
             };
             // A replaced server must not consent to the peer's request for a new generation.
             if let Some(text) = node.peers.replaced.message() {
-                return Message::error("replaced", text);
+                return Message::error(ErrorCode::Replaced, text);
             }
             let next = consent_request.next;
             let (sender, receiver) = bounded(1);
@@ -56,7 +57,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                     answer: response,
                 },
                 _ => Message::error(
-                    "not_now",
+                    ErrorCode::NotNow,
                     "the peer cannot decide at the moment whether this node may continue as \
                      primary",
                 ),
@@ -101,7 +102,10 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                 },
             }
         }
-        _ => Message::error("no_request", "expected a request, but received a response"),
+        _ => Message::error(
+            ErrorCode::NoRequest,
+            "expected a request, but received a response",
+        ),
     }
 }
 
@@ -239,7 +243,8 @@ fn stop_serving_after_being_replaced(node: &Node, by: NodeId, serial: u32) {
     tracing::error!(by = node.config.cluster.node_name(by), "{text}");
     node.peers.replaced.record(serial, &text);
     for name in node.modules.handles.read().keys() {
-        node.status_store.log_notice(name, &text, "replaced");
+        node.status_store
+            .log_notice(name, &text, ReasonCode::Replaced);
     }
     node.modules
         .send_to_all(|| ModuleMessage::Replaced(text.clone()));
@@ -266,6 +271,6 @@ fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
     }
     affected.iter().for_each(|module| {
         node.status_store
-            .log_notice(module, &text, "replaced_returned")
+            .log_notice(module, &text, ReasonCode::ReplacedReturned)
     });
 }

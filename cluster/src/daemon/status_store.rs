@@ -7,9 +7,10 @@ use crate::module::events::{EventKind, EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
 use cluster_config::Module;
 use cluster_core::NodeId;
-use cluster_core::failover::{AdvertisedState, Command};
+use cluster_core::failover::{AdvertisedState, Command, ReasonCode};
 use fsrepl::durable;
 use fsrepl::engine::options::Ack;
+use fsrepl_types::report::OpenEnum;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -397,14 +398,14 @@ impl StatusStore {
     }
 
     /// Logs a notice that is not a state change.
-    pub fn log_notice(&self, module: &str, text: &str, code: &str) {
-        tracing::warn!(module, code, "{text}");
-        let (reason, reason_code) = (text.to_owned(), code.to_owned());
+    pub fn log_notice(&self, module: &str, text: &str, code: impl Into<OpenEnum<ReasonCode>>) {
+        let (reason, reason_code) = (text.to_owned(), code.into());
+        tracing::warn!(module, code = reason_code.as_str(), "{text}");
         self.append_event(
             module,
             LogEvent {
                 kind: EventKind::Notice,
-                state: String::new(),
+                state: None,
                 reason,
                 reason_code,
                 consequence: String::new(),

@@ -6,6 +6,7 @@
 //! Outdated programs: a process keeps the binary from which it was started. After an upgrade, the
 //! daemon must be restarted, and engines keep running until a switchover.
 
+use crate::api::codes::FindingCode;
 use crate::api::status::Warning;
 use rustix::fs::statvfs;
 use std::fs::metadata;
@@ -54,7 +55,7 @@ fn build_low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning
          recorded; free some space (`du -xh {dir}`)"
     );
     Some(Warning {
-        code: "nearly_full".into(),
+        code: FindingCode::NearlyFull.into(),
         text,
         path,
     })
@@ -86,7 +87,7 @@ pub fn collect_outdated_daemon_warnings(program: &Path) -> Vec<Warning> {
     let text = "the daemon is not running the installed version: run `systemctl restart \
          understudy` (applications keep running)";
     let warning = || Warning {
-        code: "daemon_outdated".into(),
+        code: FindingCode::DaemonOutdated.into(),
         text: text.into(),
         path: None,
     };

@@ -1,7 +1,9 @@
 //! Selects and debounces the state changes that trigger a notification.
 
 use super::{HealthSummary, Level};
+use crate::api::codes::HealthCode;
 use std::time::{Duration, Instant};
+use strum::IntoStaticStr;
 
 /// How long a state must last before it is reported. A failover or switchover and the short resync
 /// after it thus produce one notification.
@@ -10,7 +12,8 @@ const DEBOUNCE: Duration = Duration::from_secs(10);
 const MAX_DEBOUNCE: Duration = Duration::from_secs(60);
 
 /// The kind of event that a notification reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Incident {
     /// The module has moved to another node.
     Moved,
@@ -19,27 +22,17 @@ pub enum Incident {
     /// No node is serving the module.
     Down,
     /// The module is healthy again.
+    #[strum(serialize = "solved")]
     Resolved,
     /// A test notification.
     Test,
 }
 
 impl Incident {
-    /// Returns the stable name of the event.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Incident::Moved => "moved",
-            Incident::Unprotected => "unprotected",
-            Incident::Down => "down",
-            Incident::Resolved => "solved",
-            Incident::Test => "test",
-        }
-    }
-
     /// Returns a one-line title, as used for the subject of a mail.
-    pub fn format_title(self, module: &str, code: &str) -> String {
+    pub fn format_title(self, module: &str, code: Option<HealthCode>) -> String {
         match self {
-            Incident::Down if code == "both_serve" => {
+            Incident::Down if code == Some(HealthCode::BothServe) => {
                 format!("split brain: {module} is running on both nodes")
             }
             Incident::Moved => format!("{module} has moved to the other node"),
@@ -94,7 +87,10 @@ impl IncidentDebouncer {
             serving_node.clone_into(&mut self.reported.serving_node);
         }
         // These states follow an operator's action, so they are not reported.
-        let expected = matches!(health.code.as_str(), "stopped" | "first_start");
+        let expected = matches!(
+            health.code.known(),
+            Some(HealthCode::Stopped | HealthCode::FirstStart)
+        );
         if expected {
             self.reported.level = Level::Ok;
         }
@@ -137,6 +133,7 @@ impl IncidentDebouncer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fsrepl_types::report::OpenEnum;
 
     /// Observes the timeline once per second and returns the time and name of each incident.
     fn collect_incidents_for_timeline(
@@ -147,7 +144,7 @@ mod tests {
         for (seconds, level, code, serving_node) in timeline {
             let health = HealthSummary {
                 level: *level,
-                code: (*code).into(),
+                code: OpenEnum::from_name(code),
                 situation: String::new(),
                 lost: String::new(),
                 next_step: String::new(),
@@ -158,7 +155,7 @@ mod tests {
                     serving_node,
                     begin + Duration::from_secs(second),
                 );
-                reported.extend(incident.map(|incident| (second, incident.as_str())));
+                reported.extend(incident.map(|incident| (second, <&str>::from(incident))));
                 second += 1;
             }
         }

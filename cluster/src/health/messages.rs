@@ -15,6 +15,7 @@
 //! | `{lost}` | the known data loss while a node is serving; see [`data_loss_text`] |
 
 use super::Level::{self, Critical, Ok, Warning};
+use crate::api::codes::HealthCode;
 
 macro_rules! cases {
     ($(#[$doc:meta])* $($case:ident)*) => {
@@ -83,20 +84,14 @@ cases! {
 
 /// The parts of a health summary: the severity, the stable code, and the texts that describe the
 /// situation, the data loss and the operator's next step.
-pub type MessageTemplate = (
-    Level,
-    &'static str,
-    &'static str,
-    &'static str,
-    &'static str,
-);
+pub type MessageTemplate = (Level, HealthCode, &'static str, &'static str, &'static str);
 
 /// Returns the message templates for a module in the given overall state.
 pub fn message_template_for(case: Case) -> MessageTemplate {
     match case {
         Case::InSync => (
             Ok,
-            "in_sync",
+            HealthCode::InSync,
             "{module} is running on {node}{since}{before}. {peer} is in sync and takes over if \
              {node} fails.",
             "{lost}",
@@ -104,7 +99,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerUnreachable => (
             Warning,
-            "peer_silent",
+            HealthCode::PeerUnreachable,
             "{module} is running on {node}{since}. {silent}{away}.",
             "{lost}",
             "There is no second copy: check {peer}. It resynchronises automatically when it is \
@@ -112,7 +107,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::ConnectionLost => (
             Warning,
-            "connection_lost",
+            HealthCode::ConnectionLost,
             "{module} is running on {node}{since}{before}. It is degraded because the connection \
              to {peer} is lost.",
             "{lost}",
@@ -121,7 +116,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerStopped => (
             Warning,
-            "peer_stopped",
+            HealthCode::PeerStopped,
             "{module} is running on {node}{since}{before}. It is stopped on {peer}.",
             "{lost}",
             "There is no second copy. When {peer} is ready to rejoin, run `understudy start \
@@ -129,7 +124,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerGaveUp => (
             Warning,
-            "peer_gave_up",
+            HealthCode::PeerGaveUp,
             "{module} is running on {node}{since}{before}. It was stopped on {peer} after a \
              failure: {why}.",
             "{lost}",
@@ -138,14 +133,14 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerCannotReplicate => (
             Warning,
-            "peer_cannot_follow",
+            HealthCode::PeerCannotReplicate,
             "{module} is running on {node}{since}{before}. {peer} cannot replicate: {why}.",
             "{lost}",
             "There is no second copy. Fix the cause on {peer}; it retries automatically.",
         ),
         Case::PeerDirectoryUnavailable => (
             Warning,
-            "peer_directory_unavailable",
+            HealthCode::PeerDirectoryUnavailable,
             "{module} is running on {node}{since}{before}. A replicated directory is unavailable \
              on {peer}: {why}.",
             "{lost}",
@@ -154,7 +149,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::ResyncBlocked => (
             Warning,
-            "resync_blocked",
+            HealthCode::ResyncBlocked,
             "{module} is running on {node}{since}{before}. The resync of {peer} is blocked, so \
              there is no second copy.",
             "The data on {peer} is unchanged, and may include changes that {node} lacks.",
@@ -162,7 +157,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerSplit => (
             Warning,
-            "peer_split",
+            HealthCode::PeerSplit,
             "{module} is running on {node}{since}{before}. Split brain: {peer} has changes that \
              {node} lacks, so it is not replicating.",
             "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
@@ -172,14 +167,14 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerWaits => (
             Warning,
-            "peer_waits",
+            HealthCode::PeerWaits,
             "{module} is running on {node}{since}{before}. {peer} is not replicating yet: {why}.",
             "{lost}",
             "If this lasts more than a minute, see `understudy log {module} --node {peer}`.",
         ),
         Case::CatchingUp => (
             Warning,
-            "catching_up",
+            HealthCode::CatchingUp,
             "{module} is running on {node}{since}{before}. {peer} is back and is resynchronising.",
             "{lost}",
             "No action is needed, but keep {node} running: {peer} cannot take over until the \
@@ -187,14 +182,14 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Settling => (
             Warning,
-            "settling",
+            HealthCode::Settling,
             "{module} is running on {node}{since}{before}. {peer} cannot take over yet: {why}.",
             "{lost}",
             "If this lasts more than a minute, see `understudy log {module}`.",
         ),
         Case::Asynchronous => (
             Ok,
-            "ahead",
+            HealthCode::Asynchronous,
             "{module} is running on {node}{since}{before}. {peer} replicates with a lag of at \
              most one second (`ack = \"async\"`). If {node} fails, an operator must decide on \
              the failover.",
@@ -203,7 +198,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Congested => (
             Warning,
-            "congested",
+            HealthCode::Congested,
             "{module} is running on {node}{since}{before}. The application is throttled, because \
              the replication lag of {peer} has reached its limit.",
             "{lost}",
@@ -212,7 +207,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::FailoverOff => (
             Warning,
-            "failover_off",
+            HealthCode::FailoverOff,
             "{module} is running on {node}{since}{before}. Automatic failover is off: if {node} \
              fails, no node takes over.",
             "{lost}",
@@ -220,7 +215,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::FailedOnPeer => (
             Warning,
-            "failed_there",
+            HealthCode::FailedOnPeer,
             "{module} is running on {node}{since}{before}. {peer} is in sync but would not take \
              over, because the application failed too often there: {why}.",
             "{lost}",
@@ -228,7 +223,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::OtherConfiguration => (
             Warning,
-            "other_configuration",
+            HealthCode::OtherConfiguration,
             "{module} is running on {node}{since}{before}. {peer} is in sync, but would run the \
              module with a different configuration than {node}.",
             "{lost}",
@@ -238,7 +233,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::QuorumAway => (
             Warning,
-            "quorum_away",
+            HealthCode::QuorumUnreachable,
             "{module} is running on {node}{since}{before}. {peer} is in sync but may not take \
              over while {quorum} is unreachable.",
             "{lost}",
@@ -246,7 +241,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerCannotReachQuorum => (
             Warning,
-            "cannot_ask",
+            HealthCode::CannotQueryQuorum,
             "{module} is running on {node}{since}{before}. {peer} is in sync but would not take \
              over: {why}.",
             "{lost}",
@@ -255,7 +250,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PeerDaemonGone => (
             Warning,
-            "peer_daemon_gone",
+            HealthCode::PeerDaemonGone,
             "{module} is running on {node}{since}{before}. {peer} still receives every change, \
              but it would not take over because its daemon does not respond.",
             "{lost}",
@@ -263,7 +258,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::DaemonGone => (
             Warning,
-            "daemon_gone",
+            HealthCode::DaemonGone,
             "{module} is running on {node} without supervision, because the daemon there does \
              not respond. If the application fails, it is neither restarted nor failed over.",
             "{followed}",
@@ -271,7 +266,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Unsupervised => (
             Warning,
-            "daemon_gone",
+            HealthCode::DaemonGone,
             "{module} is running on this node without supervision, because the daemon is not \
              running. If the application fails, it is neither restarted nor failed over.",
             "",
@@ -279,7 +274,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::SecondaryUnsupervised => (
             Warning,
-            "daemon_gone",
+            HealthCode::DaemonGone,
             "This node receives every change of {module}, but it would not take over because its \
              daemon is not running.",
             "",
@@ -287,7 +282,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::BothServe => (
             Critical,
-            "both_serve",
+            HealthCode::BothServe,
             "Split brain: {module} is running on both nodes, and each has changes that the other \
              lacks.",
             "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
@@ -298,14 +293,14 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
 
         Case::Stopped => (
             Warning,
-            "stopped",
+            HealthCode::Stopped,
             "{module} is stopped on all nodes.",
             "{complete}",
             "To start it, run `understudy start {module}`.",
         ),
         Case::StoppedAndUnreachable => (
             Critical,
-            "stopped_and_silent",
+            HealthCode::StoppedAndUnreachable,
             "{module} is down: {down}. {silent}, and an operator has stopped the module on {node}.",
             "Nothing is lost, provided that {peer} comes back.",
             "If {node} has the newest data, run `understudy start {module} --node {node}`. \
@@ -313,14 +308,14 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Moving => (
             Critical,
-            "moving",
+            HealthCode::Moving,
             "{module} is temporarily unavailable. {node} reports: {why}.",
             "{complete}",
             "Wait a moment. To follow the progress, run `understudy log {module} --follow`.",
         ),
         Case::GaveUp => (
             Critical,
-            "gave_up",
+            HealthCode::GaveUp,
             "{module} is down: {down}. It was stopped on {node} after a failure: {why}.",
             "{complete}",
             "Fix the cause, then run `understudy reset {module}` and `understudy start {module} \
@@ -328,7 +323,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Exhausted => (
             Critical,
-            "exhausted",
+            HealthCode::Exhausted,
             "{module} is down: {down}. The application failed too often on {node}: {why}.",
             "{complete}",
             "Fix the cause, then run `understudy reset {module}`. The module then starts \
@@ -336,14 +331,14 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::CannotStart => (
             Critical,
-            "cannot_start",
+            HealthCode::CannotStart,
             "{module} is down: {down}. {node} cannot start it: {why}.",
             "{complete}",
             "Fix the cause on {node}; it retries automatically.",
         ),
         Case::DirectoryUnavailable => (
             Critical,
-            "directory_unavailable",
+            HealthCode::DirectoryUnavailable,
             "{module} is down: {down}. A replicated directory is unavailable on {node}: {why}.",
             "Nothing is lost, provided that the disk comes back with its data.",
             "Mount or repair that disk. {module} starts automatically on {node} when the disk is \
@@ -351,7 +346,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::CheckWaits => (
             Critical,
-            "check_waits",
+            HealthCode::CheckWaits,
             "{module} is down: {down}. A failing check has suspended it: {why}.",
             "{complete}",
             "Fix the cause of the failing check, and {module} starts automatically. To start it \
@@ -359,7 +354,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::FirstStart => (
             Critical,
-            "first_start",
+            HealthCode::FirstStart,
             "{module} cannot start, because no reachable node has an initialised copy of its data.",
             "",
             "If {module} has run before, bring back the node that has its data. If it is new, \
@@ -368,7 +363,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Outdated => (
             Critical,
-            "outdated",
+            HealthCode::Outdated,
             "{module} is down: {down}. {silent}, and {peer} has the newest data. {node} does not \
              start on its outdated copy.",
             "Nothing is lost, provided that {peer} comes back.",
@@ -378,7 +373,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::MayBeOutdated => (
             Critical,
-            "may_be_outdated",
+            HealthCode::MayBeOutdated,
             "{module} is down: {down}. {silent} and may have newer data, so {node} does not start.",
             "Nothing is lost, provided that {peer} comes back.",
             "Bring {peer} back, and {module} starts automatically. Only if that node is \
@@ -387,7 +382,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Incomplete => (
             Critical,
-            "incomplete",
+            HealthCode::Incomplete,
             "{module} is down: {down}. The copy on {node} is unusable, because its resync did \
              not complete.",
             "Nothing is lost, provided that {peer} comes back.",
@@ -398,7 +393,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Split => (
             Critical,
-            "split",
+            HealthCode::Split,
             "{module} is down: {down}. Split brain: each node has changes that the other lacks.",
             "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
              conflict copy.",
@@ -407,7 +402,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::FenceFailed => (
             Critical,
-            "fence_failed",
+            HealthCode::FenceFailed,
             "{module} accepts no writes. On {node}, {why}.",
             "{node} acknowledges nothing until {peer} is fenced or reachable again.",
             "Repair the network or the fence device; fencing is retried automatically. If you \
@@ -416,7 +411,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::PromotionWaits => (
             Critical,
-            "promotion_waits",
+            HealthCode::PromotionWaits,
             "{module} is down: {down}. {silent}, and {node} does not take over because automatic \
              failover is off.",
             "Nothing is lost, provided that {peer} comes back.",
@@ -425,7 +420,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::NewestStopped => (
             Critical,
-            "newest_stopped",
+            HealthCode::NewestStopped,
             "{module} is down: {down}. {peer} has the newest data but is stopped, and {node} \
              does not start on its outdated copy.",
             "Nothing is lost: the newest data is on {peer}.",
@@ -433,37 +428,43 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         ),
         Case::Waits => (
             Critical,
-            "waits",
+            HealthCode::Waits,
             "{module} is down: {down}. {node} reports: {why}.",
             "{complete}",
             "If this lasts more than a minute, see `understudy log {module}`.",
         ),
 
-        Case::Up => (Ok, "up", "{module} is running on {nodes}.", "", ""),
+        Case::Up => (
+            Ok,
+            HealthCode::Up,
+            "{module} is running on {nodes}.",
+            "",
+            "",
+        ),
         Case::Drained => (
             Warning,
-            "drained",
+            HealthCode::Drained,
             "{module} is running on {nodes}. {node} is drained and accepts no new clients.",
             "",
             "To send it clients again, run `understudy undrain {module} --node {node}`.",
         ),
         Case::AllDrained => (
             Critical,
-            "all_drained",
+            HealthCode::AllDrained,
             "No server of {module} is ready for new clients. {why}.",
             "",
             "To send clients to {node} again, run `understudy undrain {module} --node {node}`.",
         ),
         Case::PartlyUp => (
             Warning,
-            "partly_up",
+            HealthCode::PartlyUp,
             "{module} is running on {nodes}, but not on all of its nodes: {why}.",
             "",
             "See `understudy log {module} --node {node}`.",
         ),
         Case::Down => (
             Critical,
-            "down",
+            HealthCode::Down,
             "{module} is down: {down}. {why}.",
             "",
             "Fix the cause, then run `understudy reset {module}` and `understudy start {module}`.",

@@ -12,9 +12,13 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use crate::api::status::{CanFailOver, ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus};
+use crate::api::codes::{FailoverReason, FindingCode};
+use crate::api::status::{ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus};
 pub use crate::api::status::{Finding, HealthSummary, Level};
-use cluster_core::failover::FailedComponent;
+use cluster_config::QuorumBackend;
+use cluster_core::failover::{FailedComponent, ReasonCode, State};
+use cluster_core::heartbeat::LinkState;
+use fsrepl_types::report::{DataState, OpenEnum};
 use messages::Case;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -66,7 +70,7 @@ type Classification<'a> = (Case, Option<&'a ModuleOnNode>, Option<&'a ModuleOnNo
 
 fn classify_mirror_health(module: &ModuleStatus) -> Classification<'_> {
     let is_blocked = |node_status: &&ModuleOnNode| {
-        node_status.reachable && node_status.reason_code == "fence_failed"
+        node_status.reachable && node_status.reason_code == ReasonCode::FenceFailed
     };
     if let Some(node) = module.nodes.iter().find(is_blocked) {
         return (Case::FenceFailed, Some(node), module.other_node(&node.node));
@@ -98,37 +102,50 @@ fn classify_running_mirror(
     peer: &ModuleOnNode,
 ) -> Case {
     let failover = &module.can_fail_over;
-    match peer.state.as_str() {
+    match peer.state.known() {
         // A connected engine proves that the peer's host is alive.
         _ if !peer.reachable && node.session == Some(true) => Case::PeerDaemonGone,
         _ if !peer.reachable => Case::PeerUnreachable,
         _ if peer.is_stopped_after_failure() => Case::PeerGaveUp,
         // The peer's daemon has just started.
-        "STOP" if peer.reason_code == "unknown" => Case::PeerWaits,
-        "STOP" => Case::PeerStopped,
-        _ if peer.reason_code == "directory_unavailable" => Case::PeerDirectoryUnavailable,
-        _ if matches!(peer.reason_code.as_str(), "split" | "unrelated") => Case::PeerSplit,
-        _ if peer.reason_code == fsrepl::engine::control::api::RESYNC_BLOCKED => {
-            Case::ResyncBlocked
+        Some(State::Stop) if peer.reason_code == ReasonCode::NotReported => Case::PeerWaits,
+        Some(State::Stop) => Case::PeerStopped,
+        _ if peer.reason_code == ReasonCode::DirectoryUnavailable => Case::PeerDirectoryUnavailable,
+        _ if matches!(
+            peer.reason_code.known(),
+            Some(ReasonCode::Split | ReasonCode::Unrelated)
+        ) =>
+        {
+            Case::PeerSplit
         }
-        _ if peer.reason_code == "exhausted" => Case::FailedOnPeer,
-        "SECOND" if failover.reason_code == "other_configuration" => Case::OtherConfiguration,
+        _ if peer.reason_code == ReasonCode::ResyncBlocked => Case::ResyncBlocked,
+        _ if peer.reason_code == ReasonCode::Exhausted => Case::FailedOnPeer,
+        Some(State::Second) if failover.reason_code == FailoverReason::OtherConfiguration => {
+            Case::OtherConfiguration
+        }
         _ if !peer.is_ready() && peer.trouble.is_some() => Case::PeerCannotReplicate,
-        "SECOND" if !peer.is_ready() => Case::CatchingUp,
-        "SECOND"
-            if node.congestion.is_some() && (failover.now || failover.reason_code == "may_lag") =>
+        Some(State::Second) if !peer.is_ready() => Case::CatchingUp,
+        Some(State::Second)
+            if node.congestion.is_some()
+                && (failover.now || failover.reason_code == FailoverReason::MayLag) =>
         {
             Case::Congested
         }
-        "SECOND" if failover.reason_code == "may_lag" => Case::Asynchronous,
-        "SECOND" if !module.failover || failover.reason_code == "failover_off" => Case::FailoverOff,
-        "SECOND" if failover.now => Case::InSync,
-        "SECOND" if node.state == "ALONE" => Case::ConnectionLost,
-        "SECOND" if failover.reason_code == "quorum_away" => Case::QuorumAway,
-        "SECOND" if failover.reason_code == CanFailOver::CANNOT_REQUEST => {
+        Some(State::Second) if failover.reason_code == FailoverReason::MayLag => Case::Asynchronous,
+        Some(State::Second)
+            if !module.failover || failover.reason_code == FailoverReason::FailoverOff =>
+        {
+            Case::FailoverOff
+        }
+        Some(State::Second) if failover.now => Case::InSync,
+        Some(State::Second) if node.state == State::Alone => Case::ConnectionLost,
+        Some(State::Second) if failover.reason_code == FailoverReason::QuorumUnreachable => {
+            Case::QuorumAway
+        }
+        Some(State::Second) if failover.reason_code == FailoverReason::CannotQueryQuorum => {
             Case::PeerCannotReachQuorum
         }
-        "SECOND" => Case::Settling,
+        Some(State::Second) => Case::Settling,
         _ => Case::PeerWaits,
     }
 }
@@ -144,36 +161,45 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
         .filter_map(|node_status| {
             let other = module.other_node(&node_status.node);
             let unreachable = other.is_none_or(|other| !other.reachable);
-            let stopped = other.is_some_and(|other| other.reachable && other.state == "STOP");
-            match node_status.reason_code.as_str() {
+            let stopped = other.is_some_and(|other| other.reachable && other.state == State::Stop);
+            match node_status.reason_code.known() {
                 // This node still receives the peer's writes, so the peer is serving although its
                 // daemon does not respond.
                 _ if unreachable
-                    && node_status.state == "SECOND"
+                    && node_status.state == State::Second
                     && node_status.session == Some(true) =>
                 {
                     pair(Case::DaemonGone, other?)
                 }
                 _ if node_status.is_stopped_after_failure() => pair(Case::GaveUp, node_status),
-                _ if node_status.state == "STOP" => None,
-                "directory_unavailable" => pair(Case::DirectoryUnavailable, node_status),
-                _ if node_status.is_in_transition() && node_status.state != "SECOND" => {
+                _ if node_status.state == State::Stop => None,
+                Some(ReasonCode::DirectoryUnavailable) => {
+                    pair(Case::DirectoryUnavailable, node_status)
+                }
+                _ if node_status.is_in_transition() && node_status.state != State::Second => {
                     pair(Case::Moving, node_status)
                 }
-                "exhausted" => pair(Case::Exhausted, node_status),
-                "check_waits" => pair(Case::CheckWaits, node_status),
-                "first_start" => pair(Case::FirstStart, node_status),
-                "split" | "unrelated" => pair(Case::Split, node_status),
-                "outdated" | "refused" if unreachable => pair(Case::Outdated, node_status),
-                "right_at_peer" | "power_cut" | "secondary_waits" | "may_lag"
-                | "consent_needed"
-                    if unreachable =>
-                {
-                    pair(Case::MayBeOutdated, node_status)
+                Some(ReasonCode::Exhausted) => pair(Case::Exhausted, node_status),
+                Some(ReasonCode::CheckWaits) => pair(Case::CheckWaits, node_status),
+                Some(ReasonCode::FirstStart) => pair(Case::FirstStart, node_status),
+                Some(ReasonCode::Split | ReasonCode::Unrelated) => pair(Case::Split, node_status),
+                Some(ReasonCode::Outdated | ReasonCode::Refused) if unreachable => {
+                    pair(Case::Outdated, node_status)
                 }
-                "inconsistent" | "unusable" => pair(Case::Incomplete, node_status),
-                "failover_off" => pair(Case::PromotionWaits, node_status),
-                "peer_unwilling" if stopped => pair(Case::NewestStopped, node_status),
+                Some(
+                    ReasonCode::LeaseAtPeer
+                    | ReasonCode::PowerCut
+                    | ReasonCode::SecondaryWaits
+                    | ReasonCode::MayLag
+                    | ReasonCode::ConsentNeeded,
+                ) if unreachable => pair(Case::MayBeOutdated, node_status),
+                Some(ReasonCode::Inconsistent | ReasonCode::Unusable) => {
+                    pair(Case::Incomplete, node_status)
+                }
+                Some(ReasonCode::FailoverOff) => pair(Case::PromotionWaits, node_status),
+                Some(ReasonCode::PeerUnwilling) if stopped => {
+                    pair(Case::NewestStopped, node_status)
+                }
                 _ if node_status.trouble.is_some() => pair(Case::CannotStart, node_status),
                 _ => pair(Case::Waits, node_status),
             }
@@ -194,7 +220,7 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
         None if module
             .nodes
             .iter()
-            .all(|node_status| node_status.state == "STOP") =>
+            .all(|node_status| node_status.state == State::Stop) =>
         {
             (Case::Stopped, None, None)
         }
@@ -213,7 +239,7 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
 }
 
 fn classify_service_or_farm_health(module: &ModuleStatus) -> Classification<'_> {
-    let is_drained = |node_status: &&ModuleOnNode| node_status.reason_code == "drained";
+    let is_drained = |node_status: &&ModuleOnNode| node_status.reason_code == ReasonCode::Drained;
     let drained = module.nodes.iter().find(is_drained);
     let idle = module
         .nodes
@@ -226,7 +252,7 @@ fn classify_service_or_farm_health(module: &ModuleStatus) -> Classification<'_> 
         (true, idle) => (Case::PartlyUp, idle, None),
         (false, _)
             if module.nodes.iter().all(|node_status| {
-                node_status.state == "STOP" && !node_status.is_stopped_after_failure()
+                node_status.state == State::Stop && !node_status.is_stopped_after_failure()
             }) =>
         {
             (Case::Stopped, None, None)
@@ -251,7 +277,7 @@ impl MessageRenderer<'_> {
             [situation, lost, next_step].map(|text| self.expand_placeholders(text, case));
         HealthSummary {
             level,
-            code: code.to_owned(),
+            code: code.into(),
             situation,
             lost,
             next_step,
@@ -270,19 +296,19 @@ impl MessageRenderer<'_> {
             .unwrap_or_default();
         // Split brain is ruled out if the peer is reachable, or if a witness allows only one node
         // to continue.
-        let no_split_brain = ["witness", "etcd"]
-            .iter()
-            .any(|kind| self.quorum.kind.eq_ignore_ascii_case(kind))
-            || self.peer.is_none_or(|peer| peer.reachable);
+        let no_split_brain = matches!(
+            self.quorum.kind.known(),
+            Some(QuorumBackend::Witness | QuorumBackend::Etcd)
+        ) || self.peer.is_none_or(|peer| peer.reachable);
         let all = &self.module.nodes;
         // Acknowledged but unflushed writes are lost if both nodes lose power.
         let is_intact = |node_status: &ModuleOnNode| {
-            node_status.reachable && node_status.reason_code != "power_cut"
+            node_status.reachable && node_status.reason_code != ReasonCode::PowerCut
         };
         let complete = all.iter().all(is_intact)
             && all
                 .iter()
-                .any(|node_status| node_status.data.as_deref() == Some("uptodate"));
+                .any(|node_status| node_status.data_state() == Some(DataState::Uptodate));
         let quorum = if self.quorum.description.is_empty() {
             "the quorum"
         } else {
@@ -314,7 +340,7 @@ impl MessageRenderer<'_> {
                 "{followed}",
                 if self
                     .peer
-                    .is_some_and(|peer| peer.data.as_deref() == Some("uptodate"))
+                    .is_some_and(|peer| peer.data_state() == Some(DataState::Uptodate))
                 {
                     messages::STILL_REPLICATING
                 } else {
@@ -500,10 +526,10 @@ struct Findings {
 }
 
 impl Findings {
-    fn add_warning(&mut self, code: &str, text: String) {
+    fn add_warning(&mut self, code: impl Into<OpenEnum<FindingCode>>, text: String) {
         self.found.push(Finding {
             level: Level::Warning,
-            code: code.to_owned(),
+            code: code.into(),
             module: self.module.clone(),
             text,
         });
@@ -520,7 +546,10 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
     found.module.clear();
     warn_if_quorum_missing(status, &mut found);
     status.warnings.iter().for_each(|warning| {
-        found.add_warning(&warning.code, format!("{}: {}", status.node, warning.text))
+        found.add_warning(
+            warning.code.clone(),
+            format!("{}: {}", status.node, warning.text),
+        )
     });
     add_node_issues(status, &mut found);
     found.found
@@ -554,7 +583,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
             "{name} has conflict copies{location}: {count}, {size}; `understudy kept {name}` \
              shows how to use or remove them"
         );
-        found.add_warning("kept", text);
+        found.add_warning(FindingCode::ConflictCopies, text);
     }
     // If no node is serving, the health summary reports that, and the problems checked below would
     // only be consequences of the outage.
@@ -563,7 +592,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
     }
     if !module.checks_on {
         found.add_warning(
-            "checks_off",
+            FindingCode::ChecksOff,
             format!(
                 "the checks of {name} are disabled: enable them with `understudy checks on {name}`"
             ),
@@ -576,7 +605,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
             .map(|node| format!(" on {node}"))
             .unwrap_or_default();
         found.add_warning(
-            "check_fails",
+            FindingCode::CheckFails,
             format!(
                 "check {} of {name} is failing{location}: {}",
                 check.name,
@@ -605,7 +634,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
             };
             found.found.push(Finding {
                 level,
-                code: "unreached".into(),
+                code: FindingCode::ApplicationUnreachable.into(),
                 module: name.clone(),
                 text,
             });
@@ -617,7 +646,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
         .filter(|address| address.node.is_none())
     {
         found.add_warning(
-            "address_nowhere",
+            FindingCode::AddressUnassigned,
             format!(
                 "virtual address {} of {name} is not assigned to any node",
                 address.address
@@ -630,7 +659,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
         .find(|node_status| node_status.flush_failed)
     {
         found.add_warning(
-            "flush_failed",
+            FindingCode::FlushFailed,
             format!(
                 "a flush of {name} has failed on {}, so its disk may lack acknowledged writes; \
                  run `understudy swap {name}`, then check that disk",
@@ -644,7 +673,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
         .find_map(|node_status| node_status.unrepaired_differences)
     {
         found.add_warning(
-            "copies_differ",
+            FindingCode::CopiesDiffer,
             format!(
                 "the copies of {name} differ (differences found by the last verify: {count}), \
                  and either may be the damaged one; choose the source with `understudy verify \
@@ -658,7 +687,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
         .find_map(|snapshot| snapshot.as_ref()?.reason.as_ref())
     {
         found.add_warning(
-            "state_given_up",
+            FindingCode::SnapshotDiscarded,
             format!(
                 "the secondary of {name} has no pre-resync snapshot (a copy of its data from \
                  before the resync): {reason}. Until the resync completes, the primary holds the \
@@ -668,7 +697,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
     }
     if let Some(failure) = module.farm.as_ref().and_then(|farm| farm.trouble.as_ref()) {
         found.add_warning(
-            "farm_trouble",
+            FindingCode::FarmFailure,
             format!("farm {name} reports a problem: {failure}"),
         );
     }
@@ -709,7 +738,7 @@ fn warn_about_differing_unreplicated_settings(module: &ModuleStatus, found: &mut
             other.node,
             differ[..differ.len().min(MAX_LISTED_NAMES)].join(", ")
         );
-        found.add_warning("not_alike", text);
+        found.add_warning(FindingCode::Drift, text);
     }
 }
 
@@ -743,7 +772,7 @@ fn warn_about_engines_running_previous_version(module: &ModuleStatus, found: &mu
             "the replication engine of {name} is still running the version from before the \
              upgrade {nodes}: run `understudy swap {name}` to complete the upgrade"
         );
-        found.add_warning("engine_outdated", text);
+        found.add_warning(FindingCode::EngineOutdated, text);
     }
 }
 
@@ -751,7 +780,10 @@ fn warn_about_engines_running_previous_version(module: &ModuleStatus, found: &mu
 /// explicitly.
 fn warn_if_quorum_missing(status: &ClusterStatus, found: &mut Findings) {
     let mirrors = status.modules.iter().any(ModuleStatus::is_mirror);
-    if mirrors && status.quorum.kind == "none" && status.quorum.is_explicit == Some(false) {
+    if mirrors
+        && status.quorum.kind == QuorumBackend::None
+        && status.quorum.is_explicit == Some(false)
+    {
         let text = "no quorum is configured, so a network partition causes split brain: both \
              nodes continue, and one node's changes are saved as a conflict copy when they \
              reconnect. To prevent that, add a witness on a third machine with `understudy \
@@ -759,7 +791,7 @@ fn warn_if_quorum_missing(status: &ClusterStatus, found: &mut Findings) {
              cluster.toml";
         found.found.push(Finding {
             level: Level::Ok,
-            code: "no_quorum".into(),
+            code: FindingCode::NoQuorum.into(),
             module: String::new(),
             text: text.into(),
         });
@@ -776,7 +808,7 @@ fn warn_about_config_mismatch(module: &ModuleStatus, found: &mut Findings) {
     let Some(first) = known.next() else { return };
     if known.any(|digest| digest != first) {
         found.add_warning(
-            "files_differ",
+            FindingCode::FilesDiffer,
             format!(
                 "the configuration of {} differs between the nodes: compare it with `understudy \
                  config diff` and update it with `understudy config push`; to apply it on a \
@@ -791,22 +823,31 @@ fn add_node_issues(status: &ClusterStatus, found: &mut Findings) {
     for node in status.nodes.iter().filter(|node| node.node != status.node) {
         let name = &node.node;
         if !node.reachable {
-            found.add_warning("node_silent", format!("{name} is unreachable"));
+            found.add_warning(
+                FindingCode::NodeUnreachable,
+                format!("{name} is unreachable"),
+            );
             continue;
         }
-        for network in node.networks.iter().filter(|network| network.state != "up") {
-            let situation = match network.state.as_str() {
-                "deaf" => "works in one direction only: heartbeats arrive here, but this node's \
+        for network in node
+            .networks
+            .iter()
+            .filter(|network| network.state != LinkState::Up)
+        {
+            let situation = match network.state.known() {
+                Some(LinkState::Deaf) => {
+                    "works in one direction only: heartbeats arrive here, but this node's \
                      heartbeats do not reach the other node"
-                    .to_owned(),
-                "new" => "has not delivered any heartbeat yet".to_owned(),
+                        .to_owned()
+                }
+                Some(LinkState::New) => "has not delivered any heartbeat yet".to_owned(),
                 _ => format!(
                     "is down (no heartbeat for {:.0} s)",
                     network.silence_seconds
                 ),
             };
             found.add_warning(
-                "network",
+                FindingCode::Network,
                 format!("network {} to {name} {situation}", network.network + 1),
             );
         }
@@ -816,7 +857,7 @@ fn add_node_issues(status: &ClusterStatus, found: &mut Findings) {
             .is_some_and(|version| *version != status.version)
         {
             found.add_warning(
-                "version",
+                FindingCode::Version,
                 format!(
                     "{name} runs understudy version {}, but {} runs {}",
                     node.version.as_deref().unwrap_or("?"),
@@ -831,7 +872,7 @@ fn add_node_issues(status: &ClusterStatus, found: &mut Findings) {
             .is_some_and(|digest| *digest != status.config_digest)
         {
             found.add_warning(
-                "cluster_file_differs",
+                FindingCode::ClusterFileDiffers,
                 format!(
                     "cluster.toml differs between {} and {name}: run `understudy config diff`, \
                      then `understudy config push`",

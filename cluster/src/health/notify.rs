@@ -3,6 +3,7 @@
 //! Submitting a notification never blocks. Each channel has its own thread and queue, so a failing
 //! channel does not delay the others. A failed notification is retried for one hour.
 
+use crate::api::codes::HealthCode;
 use crate::module::limits;
 use crate::module::output::{OutputSink, log_message};
 use crate::module::process::{CommandSpec, RunOutput, summarize_output};
@@ -48,13 +49,14 @@ impl Notification {
             ("cluster", self.cluster.clone()),
             ("node", self.node.clone()),
             ("module", self.module.clone()),
-            ("event", self.incident.as_str().to_owned()),
-            ("level", self.health.level.as_str().to_lowercase()),
-            ("code", self.health.code.clone()),
+            ("event", <&str>::from(self.incident).to_owned()),
+            ("level", self.health.level.to_string().to_lowercase()),
+            ("code", self.health.code.to_string()),
             ("action", action.to_owned()),
             (
                 "title",
-                self.incident.format_title(&self.module, &self.health.code),
+                self.incident
+                    .format_title(&self.module, self.health.code.known()),
             ),
             (
                 "text",
@@ -215,7 +217,7 @@ pub fn send_test_notification(
     );
     let health = HealthSummary {
         level: crate::health::Level::Ok,
-        code: "test".into(),
+        code: HealthCode::Test.into(),
         situation: summary,
         lost: String::new(),
         next_step: String::new(),
@@ -445,7 +447,7 @@ mod tests {
     fn sample_notification(situation: &str) -> Notification {
         let health = HealthSummary {
             level: Level::Warning,
-            code: "peer_silent".into(),
+            code: HealthCode::PeerUnreachable.into(),
             situation: situation.into(),
             lost: String::new(),
             next_step: String::new(),

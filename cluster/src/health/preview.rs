@@ -4,6 +4,7 @@
 
 use crate::api::status::{ModuleOnNode, ModuleStatus};
 use crate::api::{NodeOutcome, Request};
+use cluster_core::failover::{ReasonCode, State};
 
 /// Returns the predicted steps of a command as sentences. `first_steps` holds the first step that
 /// each node predicted for itself. The result is empty if there is nothing to add to those.
@@ -14,10 +15,10 @@ pub fn predict_command_steps(
     first_steps: &[NodeOutcome],
     failback_node: Option<&str>,
 ) -> Vec<String> {
-    let with_code = |codes: &[&str]| -> Vec<(&str, &ModuleOnNode)> {
+    let with_code = |codes: &[ReasonCode]| -> Vec<(&str, &ModuleOnNode)> {
         let matching = first_steps
             .iter()
-            .filter(|one| codes.contains(&one.reason_code.as_str()));
+            .filter(|one| codes.iter().any(|code| one.reason_code == *code));
         matching
             .filter_map(|one| Some((one.node.as_str(), module.other_node(&one.node)?)))
             .collect()
@@ -75,17 +76,17 @@ pub fn predict_command_steps(
     let mut steps = Vec::new();
     match request {
         Request::Swap(_) | Request::Stop(_) => {
-            if let [(node, peer)] = with_code(&["swap"])[..] {
+            if let [(node, peer)] = with_code(&[ReasonCode::Swap])[..] {
                 steps = stop_steps(node);
                 steps.extend(
                     [start_step(&peer.node), resync_step(node, &peer.node)]
                         .into_iter()
                         .chain(failback_step(node)),
                 );
-            } else if let [(node, peer)] = with_code(&["handing_over"])[..] {
+            } else if let [(node, peer)] = with_code(&[ReasonCode::HandingOver])[..] {
                 steps = stop_steps(node);
                 steps.extend([start_step(&peer.node), degraded_step(node, &peer.node)]);
-            } else if let [(node, peer)] = with_code(&["stopping"])[..] {
+            } else if let [(node, peer)] = with_code(&[ReasonCode::Stopping])[..] {
                 steps = stop_steps(node);
                 steps.push(match first_steps.len() {
                     1 => format!("The module is not handed over to {}.", peer.node),
@@ -94,15 +95,19 @@ pub fn predict_command_steps(
                         peer.node
                     ),
                 });
-            } else if let [(node, peer)] = with_code(&["leaving"])[..] {
+            } else if let [(node, peer)] = with_code(&[ReasonCode::Leaving])[..] {
                 steps.push(format!("{node} stops replicating."));
                 steps.extend(peer.is_primary().then(|| degraded_step(node, &peer.node)));
             }
         }
         Request::Promote(_) | Request::Start(_) => {
             let promoted = matches!(request, Request::Promote(_));
-            let requesting = with_code(&["accepted", "promoting", "asking"]);
-            if let (true, &[(node, peer)]) = (promoted, &with_code(&["first_start"])[..]) {
+            let requesting = with_code(&[
+                ReasonCode::Accepted,
+                ReasonCode::Promoting,
+                ReasonCode::AwaitingGrant,
+            ]);
+            if let (true, &[(node, peer)]) = (promoted, &with_code(&[ReasonCode::FirstStart])[..]) {
                 steps = vec![
                     start_step(node),
                     if peer.reachable {
@@ -111,18 +116,18 @@ pub fn predict_command_steps(
                         degraded_step(&peer.node, node)
                     },
                 ];
-            } else if let [(node, peer)] = with_code(&["split_accepted"])[..] {
+            } else if let [(node, peer)] = with_code(&[ReasonCode::SplitAccepted])[..] {
                 steps = vec![
                     format!("{} stops the application; {node} continues.", peer.node),
                     overwrite_step(&peer.node, node),
                 ];
             } else if let [(node, peer)] = requesting[..] {
-                let overruled = !with_code(&["accepted"]).is_empty();
+                let overruled = !with_code(&[ReasonCode::Accepted]).is_empty();
                 steps.extend((!overruled).then(|| {
                     format!("{node} requests promotion, and waits if it is not granted.")
                 }));
                 steps.push(start_step(node));
-                if peer.reachable && (peer.state != "STOP" || first_steps.len() > 1) {
+                if peer.reachable && (peer.state != State::Stop || first_steps.len() > 1) {
                     steps.push(if overruled {
                         overwrite_step(&peer.node, node)
                     } else {
@@ -140,13 +145,13 @@ pub fn predict_command_steps(
                     start_step("The elected node"),
                     resync_step("The other node", "the elected node"),
                 ];
-            } else if let [(node, peer)] = with_code(&["peer_leads"])[..] {
+            } else if let [(node, peer)] = with_code(&[ReasonCode::PeerElected])[..] {
                 steps.extend(
                     [start_step(&peer.node), resync_step(node, &peer.node)]
                         .into_iter()
                         .chain(failback_step(node)),
                 );
-            } else if let [(node, peer)] = with_code(&["joining"])[..] {
+            } else if let [(node, peer)] = with_code(&[ReasonCode::Joining])[..] {
                 steps.extend(
                     [
                         format!("{} continues serving.", peer.node),
@@ -167,8 +172,8 @@ pub fn predict_command_steps(
 pub fn describe_last_outage(module: &ModuleStatus, first_steps: &[NodeOutcome]) -> Option<String> {
     let ending = first_steps.iter().find(|one| {
         matches!(
-            one.reason_code.as_str(),
-            "swap" | "handing_over" | "stopping"
+            one.reason_code.known(),
+            Some(ReasonCode::Swap | ReasonCode::HandingOver | ReasonCode::Stopping)
         )
     })?;
     let primary = module.state_on_node(&ending.node)?;

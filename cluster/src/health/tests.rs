@@ -1,6 +1,7 @@
 //! Tests the health summary: which message each module status selects, and how it is rendered.
 
 use super::*;
+use crate::api::codes::HealthCode;
 use serde_json::{Value, json};
 
 fn fixed_test_time() -> SystemTime {
@@ -70,7 +71,7 @@ fn all_health_messages_match_the_snap_file() {
         }
         .render(case);
         assert!(!health.to_string().contains(['{', '}']), "{health}");
-        text += &format!("{} {}\n", health.level.as_str(), health.code);
+        text += &format!("{} {}\n", health.level, health.code);
         for line in [&health.situation, &health.lost, &health.next_step]
             .into_iter()
             .filter(|line| !line.is_empty())
@@ -183,7 +184,7 @@ fn secondary_with_exhausted_restarts_is_reported() {
     );
     module["can_fail_over"] = json!({ "now": false, "reason_code": "secondary_not_ready" });
     let health = evaluate_status_json(&module);
-    assert_eq!(health.code, "failed_there");
+    assert_eq!(health.code, HealthCode::FailedOnPeer);
     assert!(
         health
             .next_step
@@ -210,14 +211,14 @@ fn unreachable_daemon_with_connected_engine_is_only_a_warning() {
     );
     assert_eq!(
         evaluate_status_json(&with_node_fields(make_healthy_status(), 1, &gone)).code,
-        "peer_daemon_gone"
+        HealthCode::PeerDaemonGone
     );
 }
 
 #[test]
 fn each_failover_blocker_has_its_own_code() {
     let code = |module: &Value| evaluate_status_json(module).code;
-    assert_eq!(code(&make_healthy_status()), "in_sync");
+    assert_eq!(code(&make_healthy_status()), HealthCode::InSync);
     for blocker in [
         "other_configuration",
         "quorum_away",
@@ -228,7 +229,7 @@ fn each_failover_blocker_has_its_own_code() {
         let mut module = make_healthy_status();
         module["can_fail_over"] = json!({ "now": false, "reason_code": blocker });
         assert_eq!(
-            code(&module),
+            code(&module).as_str(),
             if blocker == "may_lag" {
                 "ahead"
             } else {
@@ -259,7 +260,7 @@ fn each_failover_blocker_has_its_own_code() {
         ("looking", true, "waits"),
     ];
     for (reason, silent, expected) in known {
-        assert_eq!(code(&waits(reason, silent)), expected, "{reason}");
+        assert_eq!(code(&waits(reason, silent)).as_str(), expected, "{reason}");
         assert_eq!(
             evaluate_status_json(&waits(reason, silent)).level,
             Level::Critical
@@ -267,7 +268,7 @@ fn each_failover_blocker_has_its_own_code() {
     }
     assert_eq!(
         code(&json!({ "name": "x", "kind": "mirror" })),
-        "stopped",
+        HealthCode::Stopped,
         "an empty status is handled"
     );
 }
@@ -331,7 +332,7 @@ fn missing_pre_resync_snapshot_is_a_warning_on_both_nodes() {
         let found = collect_cluster_issues(
             &serde_json::from_value(json!({ "modules": [module] })).unwrap(),
         );
-        assert_eq!(found[0].code, "state_given_up", "{key}");
+        assert_eq!(found[0].code, FindingCode::SnapshotDiscarded, "{key}");
     }
 }
 
@@ -400,7 +401,7 @@ fn failed_server_is_reported_while_another_is_drained() {
     );
     assert_eq!(
         evaluate_status_json(&with_node_fields(farm.clone(), 1, &drained)).code,
-        "all_drained"
+        HealthCode::AllDrained
     );
     farm["nodes"]
         .as_array_mut()
@@ -418,8 +419,8 @@ fn promotion_preview_names_the_node_that_is_overwritten() {
     use crate::api::{ModuleCommand, NodeOutcome, Request};
     let module = serde_json::from_value(make_healthy_status()).unwrap();
     for (code, begins) in [
-        ("split_accepted", "node1 stops the application"),
-        ("accepted", "node2 starts the application"),
+        (ReasonCode::SplitAccepted, "node1 stops the application"),
+        (ReasonCode::Accepted, "node2 starts the application"),
     ] {
         let first = NodeOutcome {
             node: "node2".into(),
@@ -438,5 +439,13 @@ fn promotion_preview_names_the_node_that_is_overwritten() {
                 && steps[1].starts_with("node1 receives the data of node2"),
             "{steps:?}"
         );
+    }
+}
+
+#[test]
+fn state_from_another_version_is_not_healthy() {
+    for (node, level) in [(0, Level::Critical), (1, Level::Warning)] {
+        let module = with_node_fields(make_healthy_status(), node, &json!({ "state": "NEWER" }));
+        assert_eq!(evaluate_status_json(&module).level, level);
     }
 }

@@ -10,7 +10,7 @@ use super::{
     encode_message,
 };
 use crate::net::secure::{MessageKind, SecureConnection};
-use crate::net::{Message, NodeIdentity, Serials, Server, SharedKeys, limits};
+use crate::net::{ErrorCode, Message, NodeIdentity, Serials, Server, SharedKeys, limits};
 use cluster_config::load::CLUSTER_FILE;
 use cluster_config::push::{self, FileImage, PushError};
 use cluster_config::{Cluster, NodeConfig, Problem, Quorum};
@@ -376,7 +376,7 @@ fn listen_on_control_port_in_place_of_daemon(
         }
     });
     let no_daemon = Message::Error {
-        code: "no_daemon".into(),
+        code: ErrorCode::NoDaemon.into(),
         reason: "its daemon is not running; `understudy invite` is listening on its port".into(),
     };
     let handler = Arc::new(move |_: &_, _| no_daemon.encode());

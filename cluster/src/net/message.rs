@@ -11,11 +11,13 @@ use super::{DeadlineStream, limits};
 use cluster_core::quorum::lease::LeaseMessage;
 use cluster_core::quorum::{ConsentRequest, ConsentResponse};
 use cluster_core::replica::Generation;
+use fsrepl_types::report::OpenEnum;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 
 /// The version number that precedes every encoded message. It is raised when an older program would
 /// misread the content.
@@ -97,10 +99,25 @@ pub enum Message {
     /// The request was not executed.
     Error {
         /// The stable reason code.
-        code: String,
+        code: OpenEnum<ErrorCode>,
         /// The explanation for the operator.
         reason: String,
     },
+}
+
+/// The reason code of a [`Message::Error`].
+///
+/// The names are a stable interface. `docs/reason-codes.md` explains each of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "snake_case")]
+pub enum ErrorCode {
+    UnknownModule,
+    NotNow,
+    Replaced,
+    Version,
+    UnknownMessage,
+    NoRequest,
+    NoDaemon,
 }
 
 /// The reason why a message could not be decoded.
@@ -116,17 +133,17 @@ pub enum DecodeError {
 
 impl DecodeError {
     /// Returns the stable reason code.
-    pub fn code(&self) -> &'static str {
+    pub fn code(&self) -> ErrorCode {
         match self {
-            DecodeError::Version(_) => "version",
-            DecodeError::Unknown(_) => "unknown_message",
+            DecodeError::Version(_) => ErrorCode::Version,
+            DecodeError::Unknown(_) => ErrorCode::UnknownMessage,
         }
     }
 }
 
 impl Message {
     /// Creates a [`Message::Error`].
-    pub fn error(code: impl Into<String>, reason: impl Into<String>) -> Message {
+    pub fn error(code: ErrorCode, reason: impl Into<String>) -> Message {
         Message::Error {
             code: code.into(),
             reason: reason.into(),
@@ -322,9 +339,9 @@ mod tests {
         .concat();
         let newer = [&9u16.to_le_bytes()[..], &message.encode()[2..]].concat();
         for (bytes, expected) in [
-            (unknown, "unknown_message"),
-            (newer, "version"),
-            (vec![], "unknown_message"),
+            (unknown, ErrorCode::UnknownMessage),
+            (newer, ErrorCode::Version),
+            (vec![], ErrorCode::UnknownMessage),
         ] {
             let answer = Message::decode(&Message::respond_to_encoded_request(&bytes, |_| {
                 panic!("the handler must not be called")

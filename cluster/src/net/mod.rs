@@ -26,7 +26,7 @@ pub mod server;
 mod tests;
 
 pub use client::{CallError, Client, ConnectionPool, PoolPurpose, connect_replication};
-pub use message::{DecodeError, Message};
+pub use message::{DecodeError, ErrorCode, Message};
 pub use server::{
     Acceptor, Caller, ConnectionSlot, Handler, NewConnection, ReplicationHandler, Server,
 };

@@ -10,6 +10,7 @@ use crate::limits::{COPY_CHUNK, MAX_STAGED_RENAME_BYTES};
 use crate::objects::{OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
 use crate::sys::{self, Sys};
+use fsrepl_types::report::EngineReason;
 use parking_lot::Mutex;
 use rustix::fd::AsFd;
 use rustix::io::Errno;
@@ -386,7 +387,7 @@ impl ReplicatedDir {
             sink.disconnect(
                 "fallocate failed after it had changed part of a file; the secondary needs a \
                  resync",
-                "disk",
+                EngineReason::DiskError,
             );
         }
     }

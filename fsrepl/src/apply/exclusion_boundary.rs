@@ -27,6 +27,7 @@ use crate::limits::MAX_STAGED_RENAME_BYTES;
 use crate::objects::{Kind, OpenObject, credentials};
 use crate::op::{Name, Op, Rename, kind};
 use crate::sys::{Sys, to_cstring};
+use fsrepl_types::report::EngineReason;
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
 use std::ffi::OsStr;
@@ -363,7 +364,7 @@ impl ReplicatedDir {
     /// acknowledged once the secondary is recorded as outdated.
     pub(super) fn defer_to_resync(&self, done: Completion) -> Seq {
         if let Some(sink) = &self.sink {
-            sink.disconnect(RESYNC_REQUIRED_REASON, "excluded_renamed");
+            sink.disconnect(RESYNC_REQUIRED_REASON, EngineReason::ExcludedRenamed);
         }
         self.submit_op(false, done, |_| None)
     }

@@ -8,6 +8,7 @@ use crate::id::{ObjectId, Seq};
 use crate::objects::{Kind, Objects};
 use crate::op::Op;
 use crate::sys::{self, Sys};
+use fsrepl_types::report::EngineReason;
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
@@ -64,7 +65,7 @@ pub trait ReplicationSink: Send + Sync {
     fn acks_are_durable(&self) -> bool;
     /// Ends the session, if there is one, and leaves further changes to the next resync. `reason`
     /// is the human-readable text and `code` the stable reason code.
-    fn disconnect(&self, reason: &str, code: &'static str);
+    fn disconnect(&self, reason: &str, code: EngineReason);
 }
 
 /// A replicated directory on the primary, where the application runs.

@@ -4,7 +4,7 @@
 
 use crate::replica::Compare;
 use fsrepl_types::identity::{ConflictScope, Identity, Origin, Role};
-use fsrepl_types::report::DataState;
+use fsrepl_types::report::{DataState, EngineReason};
 
 /// The state that the sender reports in the handshake.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub enum Admission {
         /// The explanation for the operator.
         reason: String,
         /// The stable reason code.
-        reason_code: &'static str,
+        reason_code: EngineReason,
         /// The extent of the comparison.
         compare: Compare,
         /// The data to save as a conflict copy first.
@@ -55,7 +55,7 @@ pub enum Admission {
         /// The explanation for the operator.
         reason: String,
         /// The stable reason code.
-        reason_code: &'static str,
+        reason_code: EngineReason,
         /// The suggested next step.
         hint: String,
     },
@@ -153,49 +153,49 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
     };
     match (relation, discard_local) {
         (Relation::Replaced, _) => refuse(
-            "replaced",
+            EngineReason::Replaced,
             "the secondary's disk was replaced: the primary now replicates to another disk",
             "to rejoin with a full copy, move .understudy (which holds any conflict copies) out \
              of the secondary's directory and remove its record from the state directory there; \
              the directory's content is then saved as a conflict copy",
         ),
         (Relation::SenderReplaced, _) => refuse(
-            "sender_replaced",
+            EngineReason::SenderReplaced,
             "the primary is using an old disk that has been replaced by another one",
             "make that node the secondary: move .understudy out of its directory and remove its \
              record from the state directory on that node",
         ),
         (Relation::SenderIncomplete, _) => refuse(
-            "sender_incomplete",
+            EngineReason::SenderIncomplete,
             "the primary's data is incomplete, because its initial sync never finished",
             "start the node that has the complete data as the primary",
         ),
         (Relation::Empty, _) => accept(
-            "local_empty",
+            EngineReason::LocalEmpty,
             "the secondary's directory is empty: everything is copied",
             Compare::Attributes,
         ),
         // A file can have the correct size and time but not the content: after a crash, or if the
         // session ended between two writes within one clock tick.
         (Relation::Unfinished, _) => accept(
-            "copy_unfinished",
+            EngineReason::CopyUnfinished,
             "resuming the initial sync: the data copied so far is compared",
             Compare::Content,
         ),
         (Relation::Same, _) if sender.lost_power && has_all_acked_writes(local) => refuse(
-            "sender_lost_power",
+            EngineReason::SenderLostPower,
             "the primary lost unflushed writes (crash or disk error) while both nodes were in \
              sync: some acknowledged writes may exist only on the secondary",
             "reverse the roles: run `understudy mount` on the current secondary and `understudy \
              receive` on the current primary",
         ),
         (Relation::Same, _) => preserving(accept(
-            "same_generation",
+            EngineReason::SameGeneration,
             append_resync_scope_to_reason("both nodes have the same data generation", compare_mode),
             compare_mode,
         )),
         (Relation::Older, _) => preserving(accept(
-            "local_outdated",
+            EngineReason::LocalOutdated,
             append_resync_scope_to_reason(
                 "the primary continued without the secondary",
                 compare_mode,
@@ -203,7 +203,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
             compare_mode,
         )),
         (Relation::Newer, _) => refuse(
-            "local_newer",
+            EngineReason::LocalNewer,
             "the secondary's data is newer than the primary's, because it served alone after \
              they were last in sync",
             "reverse the roles: run `understudy mount` on the current secondary and `understudy \
@@ -215,30 +215,30 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
                 "the secondary's diverged changes are discarded because of --discard-local",
                 compare_mode,
             );
-            preserving(accept("local_discarded", reason, compare_mode))
+            preserving(accept(EngineReason::LocalDiscarded, reason, compare_mode))
         }
         (Relation::Foreign | Relation::Unmarked, true) => {
             let reason = "the secondary's data is saved as a conflict copy and replaced because of \
                  --discard-local";
             with_conflict_copy_requirement(
                 Preserve::Everything,
-                accept("local_discarded", reason, Compare::Attributes),
+                accept(EngineReason::LocalDiscarded, reason, Compare::Attributes),
             )
         }
         (Relation::Diverged, false) => refuse(
-            "diverged",
+            EngineReason::Diverged,
             "split brain: both nodes continued independently, and each has changes that the \
              other lacks",
             "choose the node whose data to keep, and start `understudy receive` on the other one \
              with --discard-local",
         ),
         (Relation::Foreign, false) => refuse(
-            "other_set",
+            EngineReason::OtherSet,
             "the secondary's directory is a replica of a different data set",
             "specify the correct directory, or discard its data with --discard-local",
         ),
         (Relation::Unmarked, false) => refuse(
-            "unrelated_data",
+            EngineReason::UnrelatedData,
             "the secondary's directory contains data that is not a replica of the primary's",
             "empty it, specify another directory, or discard its data with --discard-local",
         ),
@@ -336,7 +336,7 @@ fn required_comparison(sender: &Identity, local_identity: &Identity) -> Compare 
     }
 }
 
-fn accept(reason_code: &'static str, reason: impl Into<String>, compare: Compare) -> Admission {
+fn accept(reason_code: EngineReason, reason: impl Into<String>, compare: Compare) -> Admission {
     Admission::Accept {
         reason: reason.into(),
         reason_code,
@@ -362,7 +362,7 @@ fn with_conflict_copy_requirement(preserve: Preserve, admission: Admission) -> A
     }
 }
 
-fn refuse(reason_code: &'static str, reason: &str, hint: &str) -> Admission {
+fn refuse(reason_code: EngineReason, reason: &str, hint: &str) -> Admission {
     Admission::Refuse {
         reason: reason.to_owned(),
         reason_code,
@@ -418,7 +418,7 @@ mod tests {
         sender: &Identity,
         local: Local,
         discard: bool,
-        code: &str,
+        code: EngineReason,
         expected_compare: Compare,
     ) -> Preserve {
         match decide_test_admission(sender, &local, discard) {
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_refuses(sender: &Identity, local: Local, discard: bool, code: &str) {
+    fn assert_refuses(sender: &Identity, local: Local, discard: bool, code: EngineReason) {
         match decide_test_admission(sender, &local, discard) {
             Admission::Refuse {
                 reason_code, hint, ..
@@ -536,7 +536,7 @@ mod tests {
             &primary,
             build_receiver_state(&secondary),
             false,
-            "sender_lost_power",
+            EngineReason::SenderLostPower,
         );
     }
 
@@ -547,14 +547,20 @@ mod tests {
             &sender,
             Local::default(),
             false,
-            "local_empty",
+            EngineReason::LocalEmpty,
             Compare::Attributes,
         );
         let other = Local {
             identity: Some(Identity::for_new_replica_set("x")),
             ..Local::default()
         };
-        assert_accepts(&sender, other, false, "local_empty", Compare::Attributes);
+        assert_accepts(
+            &sender,
+            other,
+            false,
+            EngineReason::LocalEmpty,
+            Compare::Attributes,
+        );
     }
 
     #[test]
@@ -567,23 +573,28 @@ mod tests {
                 &sender,
                 build_receiver_state(&receiver),
                 discard,
-                "replaced",
+                EngineReason::Replaced,
             );
             assert_refuses(
                 &receiver,
                 build_receiver_state(&sender),
                 discard,
-                "sender_replaced",
+                EngineReason::SenderReplaced,
             );
         }
         continue_degraded(&mut sender);
-        assert_refuses(&sender, build_receiver_state(&receiver), false, "replaced");
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            EngineReason::Replaced,
+        );
         // The replacement disk is accepted, and its later generations still refuse the old disk.
         assert_accepts(
             &sender,
             Local::default(),
             false,
-            "local_empty",
+            EngineReason::LocalEmpty,
             Compare::Attributes,
         );
         let mut new = Identity::for_joining_replica(&sender, "r", BOOT);
@@ -594,11 +605,16 @@ mod tests {
             &sender,
             build_receiver_state(&new),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
         continue_degraded(&mut new);
-        assert_refuses(&new, build_receiver_state(&receiver), true, "replaced");
+        assert_refuses(
+            &new,
+            build_receiver_state(&receiver),
+            true,
+            EngineReason::Replaced,
+        );
     }
 
     #[test]
@@ -609,7 +625,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Content,
         );
     }
@@ -621,7 +637,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
         // With the roles swapped, the previous primary's in-flight writes are covered by its own
@@ -630,7 +646,7 @@ mod tests {
             &receiver,
             build_receiver_state(&sender),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
     }
@@ -643,7 +659,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
     }
@@ -656,19 +672,19 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "sender_lost_power",
+            EngineReason::SenderLostPower,
         );
         assert_refuses(
             &sender,
             build_receiver_state(&receiver),
             true,
-            "sender_lost_power",
+            EngineReason::SenderLostPower,
         );
         assert_accepts(
             &receiver,
             build_receiver_state(&sender),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
     }
@@ -682,7 +698,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
     }
@@ -696,7 +712,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
     }
@@ -709,14 +725,14 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Content,
         );
         assert_accepts(
             &receiver,
             build_receiver_state(&sender),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Content,
         );
         sender.checkpoint = receiver.checkpoint + 1;
@@ -724,7 +740,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
         continue_degraded(&mut sender);
@@ -733,7 +749,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "local_outdated",
+            EngineReason::LocalOutdated,
             Compare::Content,
         );
     }
@@ -749,7 +765,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Content,
         );
         receiver.begin_receiving(BOOT.into());
@@ -759,7 +775,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Content,
         );
         // Once the pair has been in sync, the full comparison is no longer required.
@@ -769,7 +785,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
     }
@@ -783,7 +799,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "local_outdated",
+            EngineReason::LocalOutdated,
             Compare::Changed,
         );
         // An unfinished resync does not change the common base, the last point at which the
@@ -793,7 +809,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "local_outdated",
+            EngineReason::LocalOutdated,
             Compare::Changed,
         );
         // The sender has been in sync with another replica in the meantime.
@@ -803,7 +819,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "local_outdated",
+            EngineReason::LocalOutdated,
             Compare::Content,
         );
     }
@@ -818,7 +834,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Changed,
         );
         // The secondary is promoted, and the previous primary returns.
@@ -827,7 +843,7 @@ mod tests {
             &receiver,
             build_receiver_state(&sender),
             false,
-            "local_outdated",
+            EngineReason::LocalOutdated,
             Compare::Changed,
         );
     }
@@ -847,19 +863,24 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "local_outdated",
+            EngineReason::LocalOutdated,
             Compare::Content,
         );
         // The copy that was restored from an old image is promoted. The previous primary then
         // returns with data that this copy lacks.
         continue_degraded(&mut receiver);
-        assert_refuses(&receiver, build_receiver_state(&sender), false, "diverged");
+        assert_refuses(
+            &receiver,
+            build_receiver_state(&sender),
+            false,
+            EngineReason::Diverged,
+        );
         assert_eq!(
             assert_accepts(
                 &receiver,
                 build_receiver_state(&sender),
                 true,
-                "local_discarded",
+                EngineReason::LocalDiscarded,
                 Compare::Content
             ),
             Preserve::Conflict(ConflictScope::Everything)
@@ -891,7 +912,7 @@ mod tests {
                 DataState::Outdated => receiver.state.mark_outdated(),
                 DataState::Inconsistent => receiver.state.begin_receiving(),
             };
-            for code in ["same_generation", "local_outdated"] {
+            for code in [EngineReason::SameGeneration, EngineReason::LocalOutdated] {
                 let preserve = assert_accepts(
                     &sender,
                     build_receiver_state(&receiver),
@@ -913,7 +934,7 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "same_generation",
+            EngineReason::SameGeneration,
             Compare::Content,
         );
     }
@@ -926,13 +947,13 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             false,
-            "local_newer",
+            EngineReason::LocalNewer,
         );
         assert_refuses(
             &sender,
             build_receiver_state(&receiver),
             true,
-            "local_newer",
+            EngineReason::LocalNewer,
         );
         assert_refuses(
             &sender,
@@ -941,7 +962,7 @@ mod tests {
                 ..build_receiver_state(&receiver)
             },
             false,
-            "local_newer",
+            EngineReason::LocalNewer,
         );
     }
 
@@ -950,13 +971,18 @@ mod tests {
         let (mut sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut sender);
         continue_degraded(&mut receiver);
-        assert_refuses(&sender, build_receiver_state(&receiver), false, "diverged");
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            EngineReason::Diverged,
+        );
         assert_eq!(
             assert_accepts(
                 &sender,
                 build_receiver_state(&receiver),
                 true,
-                "local_discarded",
+                EngineReason::LocalDiscarded,
                 Compare::Changed
             ),
             Preserve::Conflict(ConflictScope::Changes)
@@ -970,7 +996,12 @@ mod tests {
         continue_degraded(&mut receiver);
         sender.history.push(receiver.current);
         receiver.history.push(sender.current);
-        assert_refuses(&sender, build_receiver_state(&receiver), false, "diverged");
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            EngineReason::Diverged,
+        );
     }
 
     #[test]
@@ -982,7 +1013,7 @@ mod tests {
             &sender,
             build_receiver_state(&joined),
             false,
-            "copy_unfinished",
+            EngineReason::CopyUnfinished,
             Compare::Content,
         );
         joined.boot_id = "an earlier boot".into();
@@ -990,7 +1021,7 @@ mod tests {
             &sender,
             build_receiver_state(&joined),
             false,
-            "copy_unfinished",
+            EngineReason::CopyUnfinished,
             Compare::Content,
         );
     }
@@ -999,13 +1030,13 @@ mod tests {
     fn unrelated_data_requires_discard_local() {
         let (sender, _) = create_in_sync_pair();
         let foreign = build_receiver_state(&Identity::for_new_replica_set("x"));
-        assert_refuses(&sender, foreign.clone(), false, "other_set");
+        assert_refuses(&sender, foreign.clone(), false, EngineReason::OtherSet);
         assert_eq!(
             assert_accepts(
                 &sender,
                 foreign,
                 true,
-                "local_discarded",
+                EngineReason::LocalDiscarded,
                 Compare::Attributes
             ),
             Preserve::Everything
@@ -1014,13 +1045,18 @@ mod tests {
             has_data: true,
             ..Local::default()
         };
-        assert_refuses(&sender, unmarked.clone(), false, "unrelated_data");
+        assert_refuses(
+            &sender,
+            unmarked.clone(),
+            false,
+            EngineReason::UnrelatedData,
+        );
         assert_eq!(
             assert_accepts(
                 &sender,
                 unmarked,
                 true,
-                "local_discarded",
+                EngineReason::LocalDiscarded,
                 Compare::Attributes
             ),
             Preserve::Everything
@@ -1035,9 +1071,14 @@ mod tests {
             &sender,
             build_receiver_state(&receiver),
             true,
-            "sender_incomplete",
+            EngineReason::SenderIncomplete,
         );
-        assert_refuses(&sender, Local::default(), true, "sender_incomplete");
+        assert_refuses(
+            &sender,
+            Local::default(),
+            true,
+            EngineReason::SenderIncomplete,
+        );
     }
 
     /// Applies random short histories to two disks. Comparing only the changes must be chosen only

@@ -2,7 +2,9 @@
 //! requests are served from here.
 
 use crate::limits::MAX_BUFFERED_EVENTS;
-use fsrepl_types::report::{DataState, EngineEvent, EngineNotice, Reporter, State, StateLine};
+use fsrepl_types::report::{
+    DataState, EngineEvent, EngineNotice, EngineReason, OpenEnum, Reporter, State, StateLine,
+};
 use parking_lot::{Condvar, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -30,12 +32,18 @@ impl StatusCell {
     }
 
     /// Sets the state, and reports it if it has changed.
-    pub fn set(&self, state: State, data: DataState, reason: impl Into<String>, code: &str) {
+    pub fn set(
+        &self,
+        state: State,
+        data: DataState,
+        reason: impl Into<String>,
+        code: impl Into<OpenEnum<EngineReason>>,
+    ) {
         self.set_state_line(StateLine {
             state,
             data,
             reason: reason.into(),
-            reason_code: code.to_owned(),
+            reason_code: code.into(),
             cause: None,
         });
     }
@@ -61,7 +69,7 @@ impl StatusCell {
     }
 
     /// Reports and records a one-off event that is of interest to the operator.
-    pub fn add_notice(&self, text: String, code: &str) {
+    pub fn add_notice(&self, text: String, code: EngineReason) {
         (self.report)(EngineEvent::Notice(text.clone()));
         let mut notices = self.notices.lock();
         if notices.len() == MAX_BUFFERED_EVENTS {
@@ -71,7 +79,7 @@ impl StatusCell {
         notices.push(EngineNotice {
             time,
             text,
-            code: code.to_owned(),
+            code: code.into(),
         });
         drop(notices);
         self.notify_watchers();

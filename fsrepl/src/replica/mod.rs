@@ -11,6 +11,7 @@ pub use mode::Ack;
 
 use crate::id::ObjectId;
 use fsrepl_types::identity::Identity;
+use fsrepl_types::report::{EngineReason, OpenEnum};
 use serde::{Deserialize, Serialize};
 
 use uuid::Uuid;
@@ -59,7 +60,7 @@ pub struct Welcome {
     /// The reason why the primary was accepted, for the operator.
     pub reason: String,
     /// The stable reason code.
-    pub code: String,
+    pub code: OpenEnum<EngineReason>,
     /// The session number. The secondary has recorded it, and the primary must record it before
     /// doing anything else.
     pub session: u64,
@@ -96,7 +97,7 @@ pub struct Refusal {
     /// The reason, for the operator.
     pub reason: String,
     /// The stable reason code.
-    pub code: String,
+    pub code: OpenEnum<EngineReason>,
     /// The suggested next step.
     #[serde(rename = "cure")]
     pub hint: String,
@@ -111,7 +112,7 @@ impl Refusal {
     pub fn from_text(text: &str) -> Refusal {
         serde_json::from_str(text).unwrap_or_else(|_| Refusal {
             reason: text.to_owned(),
-            code: "refused".into(),
+            code: EngineReason::Refused.into(),
             hint: String::new(),
         })
     }
@@ -146,7 +147,7 @@ mod tests {
     fn refusal_round_trips_through_text() {
         let refusal = Refusal {
             reason: "a \"quoted\" reason".into(),
-            code: "busy".into(),
+            code: EngineReason::Busy.into(),
             hint: "wait".into(),
         };
         assert_eq!(Refusal::from_text(&refusal.to_text()), refusal);

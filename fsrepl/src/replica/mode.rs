@@ -2,11 +2,14 @@
 //! to an action, which [`super::primary`] performs.
 use fsrepl_net::transport::TcpSendStats;
 use fsrepl_net::wire::WireError;
+use fsrepl_types::report::EngineReason;
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 /// The point at which a write is acknowledged to the application.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Ack {
     /// A write is acknowledged when the secondary has applied it in memory. `fsync` waits for both
     /// disks.
@@ -115,7 +118,7 @@ impl Mode {
 // The reasons for which the primary loses a connection, as operator messages with stable codes.
 
 /// A human-readable reason and its stable reason code.
-pub type Reason = (String, &'static str);
+pub type Reason = (String, EngineReason);
 
 /// The report of a lost connection.
 #[derive(Clone, Debug)]
@@ -123,27 +126,22 @@ pub struct Lost {
     /// The reason, for the operator.
     pub reason: String,
     /// The stable reason code.
-    pub code: &'static str,
+    pub code: EngineReason,
     /// True if the pair was in sync, so that operations are suspended until the loss of the
     /// secondary is recorded.
     pub suspended: bool,
 }
 
-/// Reason code: the secondary reported its own failure.
-pub const PEER_FAILED: &str = "peer_failed";
-/// Reason code: nothing was received from the secondary within the timeout.
-pub const PEER_SILENT: &str = "peer_silent";
-/// Reason code: the secondary is reachable but makes no progress.
-pub const PEER_STALLED: &str = "peer_stands_still";
-/// Reason code: sent data does not arrive.
-pub const PATH_STALLED: &str = "path_stalled";
-/// Reason code: only large packets do not arrive (an MTU black hole).
-pub const PATH_MTU: &str = "path_mtu";
-
 /// Returns true if reason `code` means that this node detected the loss of the secondary itself, as
 /// it happened, through a timeout or a stalled transfer.
-pub fn is_locally_detected_peer_loss(code: &str) -> bool {
-    [PEER_SILENT, PEER_STALLED, PATH_STALLED, PATH_MTU].contains(&code)
+pub fn is_locally_detected_peer_loss(code: EngineReason) -> bool {
+    matches!(
+        code,
+        EngineReason::PeerSilent
+            | EngineReason::PeerStalled
+            | EngineReason::PathStalled
+            | EngineReason::PathMtu
+    )
 }
 
 /// Returns the operator message and reason code that report an MTU black hole on the path to
@@ -154,7 +152,7 @@ pub fn describe_mtu_black_hole(peer: &str) -> Reason {
          smaller MTU than this node; compare the MTU of interfaces, switches and tunnels between \
          the nodes"
     );
-    (reason, PATH_MTU)
+    (reason, EngineReason::PathMtu)
 }
 
 /// Returns a network path problem if the TCP statistics show one. `mtu_stall_at` is the number of
@@ -170,7 +168,7 @@ pub fn diagnose_network_path(flow: TcpSendStats, mtu_stall_at: Option<u64>) -> O
     (flow.retransmits > 1).then(|| {
         (
             "the secondary is reachable, but data sent to it does not arrive".into(),
-            PATH_STALLED,
+            EngineReason::PathStalled,
         )
     })
 }
@@ -191,16 +189,22 @@ impl From<WireError> for ReadError {
 impl ReadError {
     pub(super) fn into_reason(self) -> Reason {
         match self {
-            ReadError::Wire(WireError::Closed | WireError::Truncated) => {
-                ("the secondary closed the connection".into(), "peer_closed")
+            ReadError::Wire(WireError::Closed | WireError::Truncated) => (
+                "the secondary closed the connection".into(),
+                EngineReason::PeerClosed,
+            ),
+            ReadError::Wire(err @ WireError::Io(_)) => {
+                (err.to_string(), EngineReason::ConnectionLost)
             }
-            ReadError::Wire(err @ WireError::Io(_)) => (err.to_string(), "connection_lost"),
-            ReadError::Wire(err) => (format!("the connection failed: {err}"), "connection_lost"),
+            ReadError::Wire(err) => (
+                format!("the connection failed: {err}"),
+                EngineReason::ConnectionLost,
+            ),
             ReadError::Protocol(reason_text) => (
                 format!("invalid message from the secondary: {reason_text}"),
-                "protocol",
+                EngineReason::ProtocolError,
             ),
-            ReadError::PeerFailed(reason) => (reason, PEER_FAILED),
+            ReadError::PeerFailed(reason) => (reason, EngineReason::PeerFailed),
         }
     }
 }
@@ -267,14 +271,14 @@ mod tests {
         };
         let code =
             |flow, mtu_stall_at| diagnose_network_path(flow, mtu_stall_at).map(|(_, code)| code);
-        assert_eq!(code(flow(true, 2), Some(500)), Some(PATH_MTU));
-        assert_eq!(code(flow(true, 1), Some(500)), Some(PATH_MTU));
+        assert_eq!(code(flow(true, 2), Some(500)), Some(EngineReason::PathMtu));
+        assert_eq!(code(flow(true, 1), Some(500)), Some(EngineReason::PathMtu));
         assert_eq!(
             code(flow(true, 2), Some(400)),
-            Some(PATH_STALLED),
+            Some(EngineReason::PathStalled),
             "data has arrived since the secondary's report"
         );
-        assert_eq!(code(flow(true, 2), None), Some(PATH_STALLED));
+        assert_eq!(code(flow(true, 2), None), Some(EngineReason::PathStalled));
         assert_eq!(
             code(flow(true, 1), None),
             None,

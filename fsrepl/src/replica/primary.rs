@@ -16,6 +16,7 @@ pub use directory::DirectoryStream;
 use super::in_flight::{Backlog, CompletionPoint, InFlight};
 use super::mode::{self, Ack, Action, Event, Reason};
 pub use super::mode::{Lost, Mode};
+use fsrepl_types::report::EngineReason;
 
 use crate::apply::Completion;
 use crate::id::{ObjectId, Seq};
@@ -352,14 +353,14 @@ impl Primary {
             Ok(thread) => *ack_thread = Some(thread),
             Err(err) => {
                 let reason = format!("cannot start the acknowledgement thread: {err}");
-                self.handle_connection_loss(&mut stream, (reason, "internal"));
+                self.handle_connection_loss(&mut stream, (reason, EngineReason::InternalError));
             }
         }
         Ok(())
     }
 
     /// Closes the current connection, if there is one, and reports the loss with this reason.
-    pub fn disconnect_peer(&self, reason: impl Into<String>, code: &'static str) {
+    pub fn disconnect_peer(&self, reason: impl Into<String>, code: EngineReason) {
         let queue = self.connection.lock().queue.clone();
         if let Some(queue) = queue {
             self.close_connection(&queue, (reason.into(), code));
@@ -675,7 +676,7 @@ impl Primary {
                     "failed to encrypt an operation for the secondary"
                 );
                 let reason = "an operation for the secondary could not be encrypted".to_owned();
-                self.handle_connection_loss(stream, (reason, "internal"));
+                self.handle_connection_loss(stream, (reason, EngineReason::InternalError));
             }
         }
         if urgency == Urgency::Now || stream.unflushed >= STREAM_BATCH {

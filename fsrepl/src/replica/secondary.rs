@@ -25,7 +25,7 @@ use crate::sys;
 use crossbeam::channel::{Receiver, Sender, bounded};
 use fsrepl_net::transport::{self, Link, TransportStatus};
 use fsrepl_net::wire::{Frame, FrameReader, Header, Sealer, WireError};
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{EngineReason, Failure, FailureKind};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -35,9 +35,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-
-/// Reason code: this node ended the session because it cannot continue to replicate.
-pub const CANNOT_FOLLOW: &str = "cannot_follow";
 
 /// Callbacks through which a session updates its node's durable state. They are called from the
 /// session's threads. `high_water` has one element for each directory.
@@ -259,7 +256,7 @@ pub struct Session {
     /// Set when the session ends.
     end_flag: EventFlag,
     /// The reason why this node ended the session, if it did.
-    cause: Mutex<Option<(String, &'static str)>>,
+    cause: Mutex<Option<(String, EngineReason)>>,
     observer: Arc<dyn SessionObserver>,
     /// For each directory, the objects that the primary still has to send in this resync.
     pending_objects: Mutex<Vec<Arc<Mutex<PendingObjects>>>>,
@@ -330,18 +327,18 @@ impl Session {
     }
 
     /// Closes the connection because of a problem with the primary, and records the reason.
-    pub fn close_with_reason(&self, reason: String, code: &'static str) {
+    pub fn close_with_reason(&self, reason: String, code: EngineReason) {
         self.set_end_cause(reason, code);
         self.close();
     }
 
     /// Records why the session ends, unless a cause has been recorded already.
-    pub fn set_end_cause(&self, reason: String, code: &'static str) {
+    pub fn set_end_cause(&self, reason: String, code: EngineReason) {
         self.cause.lock().get_or_insert((reason, code));
     }
 
     /// Returns the reason why this node ended the session, if it did.
-    pub fn end_cause(&self) -> Option<(String, &'static str)> {
+    pub fn end_cause(&self) -> Option<(String, EngineReason)> {
         self.cause.lock().clone()
     }
 
@@ -349,7 +346,7 @@ impl Session {
     /// degraded.
     pub fn has_failed(&self) -> bool {
         self.end_cause()
-            .is_some_and(|(_, code)| code == CANNOT_FOLLOW)
+            .is_some_and(|(_, code)| code == EngineReason::CannotReplicate)
     }
 
     /// Closes the connection.
@@ -443,7 +440,7 @@ impl Session {
     pub fn report_failure_to_primary(&self, reason: &str) {
         self.cause
             .lock()
-            .get_or_insert((reason.to_owned(), CANNOT_FOLLOW));
+            .get_or_insert((reason.to_owned(), EngineReason::CannotReplicate));
         // If this fails too, the primary still notices the closed connection.
         let _ = self.send_frame(
             kind::FAILED,

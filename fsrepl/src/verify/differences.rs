@@ -13,6 +13,7 @@ use crate::op::{Bytes, Selection};
 use rustix::fd::{AsFd, AsRawFd};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use strum::Display;
 
 /// The way in which an object differs on the secondary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,22 +60,14 @@ impl Difference {
 }
 
 /// One of the two replicas, identified by its current role.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Side {
     /// The replica that the application uses.
     Primary,
     /// The replica that receives its changes.
     Secondary,
-}
-
-impl std::fmt::Display for Side {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Side::Primary => "primary",
-            Side::Secondary => "secondary",
-        })
-    }
 }
 
 /// The objects and names selected for a conflict copy, limited so that the [`Selection`] always

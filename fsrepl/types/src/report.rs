@@ -1,12 +1,117 @@
 //! The states, events and failures that an engine reports to its operator.
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::borrow::Cow;
 use std::fmt;
+use std::str::FromStr;
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
+
+/// A value of the enum `T` that may come from another version of this program.
+///
+/// It is serialised as the name of the variant. A name that this version does not know is
+/// preserved, so that it can be relayed and displayed. The default is the empty name, which stands
+/// for a missing value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OpenEnum<T> {
+    /// A variant that this version knows.
+    Known(T),
+    /// Any other name. It equals no variant of `T`, and must never be treated as healthy.
+    Unknown(String),
+}
+
+impl<T: Copy + FromStr + Into<&'static str>> OpenEnum<T> {
+    /// Parses the name of a variant.
+    pub fn from_name(name: &str) -> Self {
+        name.parse()
+            .map_or_else(|_| Self::Unknown(name.to_owned()), Self::Known)
+    }
+
+    /// Returns the variant, or `None` if it is unknown or missing.
+    pub fn known(&self) -> Option<T> {
+        match self {
+            Self::Known(value) => Some(*value),
+            Self::Unknown(_) => None,
+        }
+    }
+
+    /// Returns the serialised name.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Known(value) => (*value).into(),
+            Self::Unknown(name) => name,
+        }
+    }
+
+    /// Returns true if the value is missing.
+    pub fn is_empty(&self) -> bool {
+        self.as_str().is_empty()
+    }
+}
+
+impl<T> Default for OpenEnum<T> {
+    fn default() -> Self {
+        Self::Unknown(String::new())
+    }
+}
+
+impl<T> From<T> for OpenEnum<T> {
+    fn from(value: T) -> Self {
+        Self::Known(value)
+    }
+}
+
+impl<T> From<Option<T>> for OpenEnum<T> {
+    fn from(value: Option<T>) -> Self {
+        value.map(Self::Known).unwrap_or_default()
+    }
+}
+
+impl<T: PartialEq> PartialEq<T> for OpenEnum<T> {
+    fn eq(&self, other: &T) -> bool {
+        matches!(self, Self::Known(value) if value == other)
+    }
+}
+
+impl<T: Copy + FromStr + Into<&'static str>> fmt::Display for OpenEnum<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl<T: Copy + FromStr + Into<&'static str>> Serialize for OpenEnum<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de, T: Copy + FromStr + Into<&'static str>> Deserialize<'de> for OpenEnum<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer).map(|name| Self::from_name(&name))
+    }
+}
+
+/// The schema is a plain string, because clients must also accept names from later versions.
+impl<T> JsonSchema for OpenEnum<T> {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        String::schema_name()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        String::json_schema(generator)
+    }
+}
 
 /// The state of a replica on this node. The names are a stable interface.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display,
+)]
 #[serde(rename_all = "UPPERCASE")]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum State {
     /// Primary whose secondary has every acknowledged operation.
     Prim,
@@ -20,8 +125,23 @@ pub enum State {
 }
 
 /// The state of this node's data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    Display,
+    EnumString,
+    IntoStaticStr,
+    VariantNames,
+)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum DataState {
     /// Holds every acknowledged operation.
     Uptodate,
@@ -60,6 +180,96 @@ pub enum Cause {
     Failed,
 }
 
+/// The reason code of an engine's state, session or notice.
+///
+/// The names are a stable interface. `docs/reason-codes.md` explains each of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "snake_case")]
+pub enum EngineReason {
+    // Engine states.
+    Connecting,
+    Waiting,
+    Resync,
+    InSync,
+    StartedAlone,
+    Promoted,
+    #[strum(serialize = "holding")]
+    Suspended,
+    #[strum(serialize = "put_back")]
+    SnapshotRestored,
+    Stopping,
+    Fenced,
+    Failed,
+
+    // The end of a session.
+    Unreachable,
+    PeerSilent,
+    PrimarySilent,
+    PeerClosed,
+    ConnectionLost,
+    PrimaryLost,
+    #[strum(serialize = "peer_stands_still")]
+    PeerStalled,
+    PeerFailed,
+    #[strum(serialize = "cannot_follow")]
+    CannotReplicate,
+    PathStalled,
+    PathMtu,
+    ResyncFailed,
+    ResyncStuck,
+    ResyncBlocked,
+    #[strum(serialize = "disk")]
+    DiskError,
+    #[strum(serialize = "protocol")]
+    ProtocolError,
+    #[strum(serialize = "internal")]
+    InternalError,
+    #[strum(serialize = "primary_left")]
+    PrimaryStopped,
+    #[strum(serialize = "sealed")]
+    Quiesced,
+    #[strum(serialize = "asked")]
+    ResyncRequested,
+    VerifyRepair,
+    #[strum(serialize = "changed_underneath")]
+    ModifiedOutOfBand,
+    ExcludedRenamed,
+
+    // Acceptance of a primary.
+    LocalEmpty,
+    CopyUnfinished,
+    SameGeneration,
+    LocalOutdated,
+    LocalDiscarded,
+
+    // Refusal of a connection.
+    Diverged,
+    OtherSet,
+    UnrelatedData,
+    LocalNewer,
+    SenderLostPower,
+    SenderIncomplete,
+    Replaced,
+    SenderReplaced,
+    DirectoriesDiffer,
+    #[strum(serialize = "keys")]
+    KeyMismatch,
+    #[strum(serialize = "version")]
+    VersionMismatch,
+    #[strum(serialize = "stranger")]
+    UnknownProtocol,
+    Usage,
+    Busy,
+    #[strum(serialize = "session")]
+    SessionEnded,
+    Refused,
+
+    // Notices.
+    #[strum(serialize = "mount_put_back")]
+    MountRestored,
+    WritebackRestarted,
+}
+
 /// A state change, as it is printed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateLine {
@@ -70,7 +280,7 @@ pub struct StateLine {
     /// The explanation for the operator.
     pub reason: String,
     /// The stable, machine-readable form of `reason`.
-    pub reason_code: String,
+    pub reason_code: OpenEnum<EngineReason>,
     /// The cause, if the cluster has to act on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
@@ -84,7 +294,7 @@ pub struct EngineNotice {
     /// Describes the event, any data loss and the action taken.
     pub text: String,
     /// The stable reason code.
-    pub code: String,
+    pub code: OpenEnum<EngineReason>,
 }
 
 /// An event that a running engine reports.
@@ -188,4 +398,36 @@ pub fn to_single_line(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn decode_and_check_round_trip(name: &str) -> OpenEnum<EngineReason> {
+        let code: OpenEnum<EngineReason> = serde_json::from_value(json!(name)).unwrap();
+        assert_eq!(json!(code), json!(name));
+        assert_eq!(format!("{code:<30}"), format!("{name:<30}"));
+        code
+    }
+
+    #[test]
+    fn known_names_are_decoded_as_variants() {
+        assert_eq!(decode_and_check_round_trip("in_sync"), EngineReason::InSync);
+        for name in EngineReason::VARIANTS {
+            let code = decode_and_check_round_trip(name);
+            assert!(code.known().is_some(), "{name}");
+        }
+    }
+
+    #[test]
+    fn unknown_names_are_preserved_and_equal_no_variant() {
+        for name in ["from_a_later_version", "IN_SYNC", ""] {
+            let code = decode_and_check_round_trip(name);
+            assert_eq!(code.known(), None);
+            assert_ne!(code, EngineReason::InSync);
+            assert_eq!(code.is_empty(), name.is_empty());
+        }
+    }
 }

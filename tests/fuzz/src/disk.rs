@@ -15,6 +15,7 @@ use cluster::module::application::StartRecord;
 use cluster::module::events::{self, EventLog, LogEvent};
 use cluster::witness::WitnessedCluster;
 use cluster_console::login::Users;
+use cluster_core::failover::{ReasonCode, State};
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::witness::WitnessRequest;
 use fsrepl::activity_log::{ActivityLog, Limits};
@@ -314,9 +315,9 @@ fn fuzz_event_log(input: &[u8]) -> bool {
     let log = EventLog::open(&path, "node1", "pg", 1 << 20, 1).expect("open the log");
     let event = LogEvent {
         kind: events::EventKind::State,
-        state: "PRIM".into(),
+        state: Some(State::Prim),
         reason: "appended".into(),
-        reason_code: "appended".into(),
+        reason_code: ReasonCode::InSync.into(),
         consequence: String::new(),
     };
     let seq = log.append(event).expect("append an event");

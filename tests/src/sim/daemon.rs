@@ -518,9 +518,7 @@ impl World {
             };
             format!(
                 "{:<6} {}  [{phase}, {}]",
-                step.state.as_str(),
-                step.reason,
-                step.reason_code
+                step.state, step.reason, step.reason_code
             )
         });
     }

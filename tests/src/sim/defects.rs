@@ -1,7 +1,7 @@
 //! Deliberate defects. The checkers must detect each of them, which shows that the checks are
 //! effective.
 
-use cluster_core::failover::{Action, Guard, Phase, Row, Trigger, View, table};
+use cluster_core::failover::{Action, Guard, Phase, ReasonCode, Row, Trigger, View, table};
 use cluster_core::heartbeat::Presence;
 use std::sync::Arc;
 
@@ -46,7 +46,8 @@ impl Defects {
 pub fn inject_promotion_ignoring_data_state(mut rows: Vec<Row>) -> Vec<Row> {
     let lost = |view: &View| view.presence == Presence::Lost && view.replica.current.is_some();
     for row in rows.iter_mut().filter(|row| {
-        row.code == "asking" && row.when.description == "peer lost, this node may be promoted"
+        row.code == ReasonCode::AwaitingGrant
+            && row.when.description == "peer lost, this node may be promoted"
     }) {
         row.when = Guard {
             description: "peer lost",
@@ -55,11 +56,11 @@ pub fn inject_promotion_ignoring_data_state(mut rows: Vec<Row>) -> Vec<Row> {
     }
     rows.retain(|row| {
         ![
-            "outdated",
-            "inconsistent",
-            "power_cut",
-            "secondary_waits",
-            "right_at_peer",
+            ReasonCode::Outdated,
+            ReasonCode::Inconsistent,
+            ReasonCode::PowerCut,
+            ReasonCode::SecondaryWaits,
+            ReasonCode::LeaseAtPeer,
         ]
         .contains(&row.code)
     });
@@ -68,7 +69,10 @@ pub fn inject_promotion_ignoring_data_state(mut rows: Vec<Row>) -> Vec<Row> {
 
 /// A node that may have been fenced starts without its peer.
 pub fn inject_start_without_peer_after_fencing(mut rows: Vec<Row>) -> Vec<Row> {
-    for row in rows.iter_mut().filter(|row| row.code == "consent_needed") {
+    for row in rows
+        .iter_mut()
+        .filter(|row| row.code == ReasonCode::ConsentNeeded)
+    {
         row.to = Some(Phase::Promoting);
         row.actions = &[Action::CreateSet, Action::PromoteEngine];
     }
@@ -84,7 +88,7 @@ pub fn inject_promotion_without_arbitration(mut rows: Vec<Row>) -> Vec<Row> {
         .collect();
     for row in rows
         .iter_mut()
-        .filter(|row| row.code == "asking" && row.to == Some(Phase::Asking))
+        .filter(|row| row.code == ReasonCode::AwaitingGrant && row.to == Some(Phase::Asking))
     {
         (row.to, row.actions) = (granted[0].to, &[Action::CreateSet, Action::PromoteEngine]);
     }
@@ -99,6 +103,10 @@ pub fn inject_never_requesting_promotion(mut rows: Vec<Row>) -> Vec<Row> {
 
 /// A node keeps serving after arbitration has refused to let it continue as primary.
 pub fn inject_serving_after_losing_arbitration(mut rows: Vec<Row>) -> Vec<Row> {
-    rows.retain(|row| row.code != "fenced" && row.code != "superseded" && row.code != "split_lost");
+    rows.retain(|row| {
+        row.code != ReasonCode::Fenced
+            && row.code != ReasonCode::Superseded
+            && row.code != ReasonCode::SplitLost
+    });
     rows
 }

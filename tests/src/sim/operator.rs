@@ -7,19 +7,19 @@ use super::log::node_name;
 use super::queue::{Ms, SimEvent};
 use super::world::World;
 use cluster_core::controller::Input;
-use cluster_core::failover::{Command, Event, Phase};
+use cluster_core::failover::{Command, Event, Phase, ReasonCode};
 
 /// The time after the last repair within which the cluster must be ready.
 pub(super) const RECOVERY_TIMEOUT: Ms = 12_000;
 /// The interval between readiness checks.
 const POLL_INTERVAL: Ms = 100;
 /// The reason codes that require an operator.
-const OPERATOR_REASONS: [&str; 5] = [
-    "split",
-    "unusable",
-    "unrelated",
-    "first_start",
-    "split_serving",
+const OPERATOR_REASONS: [ReasonCode; 5] = [
+    ReasonCode::Split,
+    ReasonCode::Unusable,
+    ReasonCode::Unrelated,
+    ReasonCode::FirstStart,
+    ReasonCode::SplitServing,
 ];
 
 impl World {

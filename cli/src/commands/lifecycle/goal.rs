@@ -6,6 +6,7 @@ use crate::model::{ModuleOnNode, ModuleStatus};
 use crate::{node, output, render};
 use cluster::api::{self, LogRequest, LogResponse, Request};
 use cluster::module::events::{Entry, EventKind};
+use cluster_core::failover::{ReasonCode, State};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -19,24 +20,24 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason codes of a waiting node that cannot proceed until an operator intervenes or the other
 /// node returns.
-const BLOCKING_REASON_CODES: [&str; 17] = [
-    "directory_unavailable",
-    "first_start",
-    "split",
-    "unrelated",
-    "unusable",
-    "exhausted",
-    "may_lag",
-    "failover_off",
-    "peer_unwilling",
-    "outdated",
-    "inconsistent",
-    "right_at_peer",
-    "power_cut",
-    "secondary_waits",
-    "consent_needed",
-    "refused",
-    "check_waits",
+const BLOCKING_REASON_CODES: [ReasonCode; 17] = [
+    ReasonCode::DirectoryUnavailable,
+    ReasonCode::FirstStart,
+    ReasonCode::Split,
+    ReasonCode::Unrelated,
+    ReasonCode::Unusable,
+    ReasonCode::Exhausted,
+    ReasonCode::MayLag,
+    ReasonCode::FailoverOff,
+    ReasonCode::PeerUnwilling,
+    ReasonCode::Outdated,
+    ReasonCode::Inconsistent,
+    ReasonCode::LeaseAtPeer,
+    ReasonCode::PowerCut,
+    ReasonCode::SecondaryWaits,
+    ReasonCode::ConsentNeeded,
+    ReasonCode::Refused,
+    ReasonCode::CheckWaits,
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,14 +194,17 @@ impl Goal {
                 node_status.state, node_status.node, node_status.reason
             )
         };
-        match node_status.state.as_str() {
+        let is_blocking = BLOCKING_REASON_CODES
+            .iter()
+            .any(|code| node_status.reason_code == *code);
+        match node_status.state.known() {
             // `trouble` is set when the node keeps retrying and failing for the same reason.
-            "WAIT" | "SECOND" if node_status.trouble.is_some() => Progress::Blocked(reason()),
-            _ if node_status.is_in_transition() => Progress::Pending,
-            "STOP" if self.has_changed_state(node_status) => Progress::Failed(reason()),
-            "WAIT" if BLOCKING_REASON_CODES.contains(&node_status.reason_code.as_str()) => {
+            Some(State::Wait | State::Second) if node_status.trouble.is_some() => {
                 Progress::Blocked(reason())
             }
+            _ if node_status.is_in_transition() => Progress::Pending,
+            Some(State::Stop) if self.has_changed_state(node_status) => Progress::Failed(reason()),
+            Some(State::Wait) if is_blocking => Progress::Blocked(reason()),
             _ => Progress::Pending,
         }
     }
@@ -211,7 +215,7 @@ impl Goal {
         status: &ModuleStatus,
         waited: Duration,
     ) -> Progress {
-        if node_status.state != "STOP" {
+        if node_status.state != State::Stop {
             return Progress::Pending;
         }
         let was_primary = self
@@ -244,7 +248,8 @@ impl Goal {
             .other_node(&node_status.node)
             .is_some_and(ModuleOnNode::is_serving);
         if peer_is_serving {
-            let is_secondary = node_status.state == "SECOND" && !node_status.is_in_transition();
+            let is_secondary =
+                node_status.state == State::Second && !node_status.is_in_transition();
             return if is_secondary || waited >= HANDOVER_TIMEOUT {
                 Progress::Completed
             } else {
@@ -252,10 +257,9 @@ impl Goal {
             };
         }
         // The other node failed to start the application and handed the primary role back.
-        let start_failure = events
-            .iter()
-            .rev()
-            .find(|event| event.node != node_status.node && event.reason_code == "start_failed");
+        let start_failure = events.iter().rev().find(|event| {
+            event.node != node_status.node && event.reason_code == ReasonCode::StartFailed
+        });
         if let Some(event) = start_failure {
             return if node_status.is_serving() {
                 Progress::Failed(format!(
@@ -267,11 +271,11 @@ impl Goal {
             };
         }
         let aborted = events.iter().rev().find(|event| {
-            event.node == node_status.node && event.reason_code == "handover_given_up"
+            event.node == node_status.node && event.reason_code == ReasonCode::HandoverAborted
         });
         match aborted {
             Some(event) if node_status.is_serving() => Progress::Failed(event.reason.clone()),
-            _ if node_status.state == "STOP" && self.has_changed_state(node_status) => {
+            _ if node_status.state == State::Stop && self.has_changed_state(node_status) => {
                 Progress::Failed(node_status.reason.clone())
             }
             _ => Progress::Pending,
@@ -281,7 +285,8 @@ impl Goal {
 
 /// Returns true if the node is a secondary that receives the primary's writes.
 fn is_replicating(node_status: &ModuleOnNode) -> bool {
-    node_status.state == "SECOND" && (node_status.is_ready() || node_status.session == Some(true))
+    node_status.state == State::Second
+        && (node_status.is_ready() || node_status.session == Some(true))
 }
 
 /// How long a node holds a long poll open while there are no new events.

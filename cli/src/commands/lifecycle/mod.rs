@@ -12,6 +12,7 @@ use cluster::api::{
     NodeFailure, Request,
 };
 use cluster::health::snapshot::build_promotion_warning;
+use cluster_core::failover::ReasonCode;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use goal::{CommandKind, Goal, LogFollower, Progress};
@@ -313,18 +314,22 @@ impl<'a> Invocation<'a> {
         reason: &str,
         status: &ModuleStatus,
     ) -> Failure {
-        let has_reason_code = |codes: &[&str]| {
+        let has_reason_code = |codes: &[ReasonCode]| {
             status
                 .nodes
                 .iter()
-                .any(|node_status| codes.contains(&node_status.reason_code.as_str()))
+                .any(|node_status| codes.iter().any(|code| node_status.reason_code == *code))
         };
-        let hint = if has_reason_code(&["first_start"]) {
+        let hint = if has_reason_code(&[ReasonCode::FirstStart]) {
             format!(
                 "on the node that has the data to keep, run `understudy promote {} --accept first`",
                 self.module
             )
-        } else if has_reason_code(&["split", "split_serving", "unusable"]) {
+        } else if has_reason_code(&[
+            ReasonCode::Split,
+            ReasonCode::SplitServing,
+            ReasonCode::Unusable,
+        ]) {
             format!(
                 "see `understudy promote --help` and `understudy log {}`",
                 self.module
@@ -560,7 +565,8 @@ fn describe_data_loss(
              {target}, the sync source"
         ),
         Accept::Outdated
-            if target_status.is_some_and(|node_status| node_status.reason_code == "may_lag") =>
+            if target_status
+                .is_some_and(|node_status| node_status.reason_code == ReasonCode::MayLag) =>
         {
             format!(
                 "the latest changes on {other}, even flushed ones: up to {} s and {} per \

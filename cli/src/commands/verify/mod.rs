@@ -15,6 +15,7 @@ use crate::model::ModuleStatus;
 use crate::replica::Replica;
 use crate::{node, output, render};
 use cluster::api::{self, CommandResponse, EngineRequest, EngineResponse};
+use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
 use fsrepl::verify::Side;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -425,7 +426,7 @@ impl Verification<'_> {
                     return fail(FailureKind::Failed, cause);
                 }
                 Some(primary) if primary.node != source => {}
-                Some(primary) if primary.state == "PRIM" => return Ok(()),
+                Some(primary) if primary.state == State::Prim => return Ok(()),
                 Some(_) => was_primary = true,
                 None => {}
             }

@@ -11,6 +11,8 @@
 #[cfg(test)]
 mod tests;
 
+use crate::ModuleKind;
+use fsrepl_types::report::OpenEnum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +27,7 @@ pub struct Template {
     /// The name to pass to `--from`.
     pub name: &'static str,
     /// `mirror`, `farm` or `service`.
-    pub kind: String,
+    pub kind: OpenEnum<ModuleKind>,
     /// A one-line description.
     pub summary: String,
     /// True if the scripts have been tested against the real application.
@@ -130,7 +132,7 @@ pub enum Error {
 #[serde(deny_unknown_fields)]
 struct Description {
     schema: u32,
-    kind: String,
+    kind: OpenEnum<ModuleKind>,
     summary: String,
     proven: bool,
     proven_on: String,

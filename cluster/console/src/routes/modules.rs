@@ -15,6 +15,7 @@ use cluster::api::status::ClusterStatus;
 use cluster::api::{self, Request, SCHEMA};
 use cluster::daemon::console::DaemonHandle;
 use cluster::module::events::{EventKind, LogEvent};
+use cluster_core::failover::ReasonCode;
 use fsrepl::engine::control::{self, api as engine};
 use fsrepl::engine::options::Ack;
 use serde_json::json;
@@ -246,14 +247,14 @@ fn log_command(
         principal.name,
         from.to_canonical()
     );
-    let (state, consequence) = (String::new(), String::new());
+    let (state, consequence) = (None, String::new());
     daemon.append_event(
         module,
         LogEvent {
             kind: EventKind::Command,
             state,
             reason,
-            reason_code: "ordered".into(),
+            reason_code: ReasonCode::ConsoleCommand.into(),
             consequence,
         },
     );

@@ -2,8 +2,8 @@
 //! changes and supersedes all earlier ones, so a transition that was not reported is inferred from
 //! the next report.
 
-use super::{Controller, Effect, ScriptContext};
-use crate::failover::{Event, Phase, State};
+use super::{Controller, Effect, ScriptAction, ScriptContext};
+use crate::failover::{Event, Phase, ReasonCode, State};
 use fsrepl_types::report::Cause;
 
 /// The status of an engine.
@@ -131,7 +131,7 @@ impl Controller {
             phase,
             in_sync,
             "the module was already running when the daemon restarted",
-            "found",
+            ReasonCode::Adopted,
         );
         (self.engine_running, self.report) = (true, report.clone());
         self.wants_addresses = phase.is_primary();
@@ -139,7 +139,7 @@ impl Controller {
             self.effects.push(Effect::StartApplication(ScriptContext {
                 state: State::Alone,
                 next: State::Alone,
-                action: "start",
+                action: ScriptAction::Start,
             }));
         }
         if report.in_sync && report.primary {

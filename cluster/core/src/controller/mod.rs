@@ -21,7 +21,7 @@ pub use fsrepl_types::identity::IdentityChange;
 pub use fsrepl_types::report::Cause;
 pub use lease::LeaseState;
 
-use crate::failover::{Accept, Action, Command, Event, Machine, Phase, State, Step};
+use crate::failover::{Accept, Action, Command, Event, Machine, Phase, ReasonCode, State, Step};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
 use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent_to_peer_request};
@@ -29,6 +29,7 @@ use crate::replica::{Candidate, DataState, Generation, LeaseHolder, Replica, Rol
 use crate::{Moment, NodeId};
 use std::collections::VecDeque;
 use std::time::Duration;
+use strum::{IntoStaticStr, VariantNames};
 
 /// The time after a forced `stop` at which the application is killed.
 const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,8 +93,21 @@ pub struct ScriptContext {
     pub state: State,
     /// The state after the transition.
     pub next: State,
-    /// The cause of the transition: `start`, `stop`, `restart`, `swap`, `failover`, …
-    pub action: &'static str,
+    /// The cause of the transition.
+    pub action: ScriptAction,
+}
+
+/// The cause of a transition, as passed to scripts in `UNDERSTUDY_ACTION`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "snake_case")]
+pub enum ScriptAction {
+    Start,
+    Stop,
+    Restart,
+    Swap,
+    Failback,
+    Failover,
+    Fence,
 }
 
 /// The parameters for starting the engine as primary.
@@ -191,7 +205,7 @@ impl Refusal {
         let required_accept = machine
             .decision_inputs()
             .accept_flag_required_for_promotion()
-            .filter(|_| step.reason_code == "word_needed");
+            .filter(|_| step.reason_code == ReasonCode::AcceptRequired);
         step.is_refusal().then(|| Refusal {
             reason: step.reason.clone(),
             required_accept,
@@ -248,7 +262,7 @@ pub struct Controller {
     lease: LeaseState,
     stopping: StopProgress,
     wants_addresses: bool,
-    action: &'static str,
+    action: ScriptAction,
     last_refusal: Option<Refusal>,
     queue: VecDeque<Event>,
     effects: Vec<Effect>,
@@ -275,7 +289,7 @@ impl Controller {
             lease: LeaseState::new(epoch),
             stopping: StopProgress::Idle,
             wants_addresses: false,
-            action: "start",
+            action: ScriptAction::Start,
             last_refusal: None,
             queue: VecDeque::new(),
             effects: Vec::new(),
@@ -465,7 +479,7 @@ impl Controller {
             self.last_refusal = Some(refusal);
             return;
         }
-        self.action = script_action_name(step.from, step.reason_code);
+        self.action = select_script_action(step.from, step.reason_code);
         let is_serving = matches!(self.machine.phase(), Phase::Alone | Phase::Prim);
         self.effects
             .push(Effect::PublishTransition(step.clone(), is_serving));
@@ -717,17 +731,27 @@ impl Controller {
     }
 }
 
-/// Returns the name of the action that is passed to scripts.
-fn script_action_name(from: Phase, code: &str) -> &'static str {
+/// Returns the action that is passed to scripts.
+fn select_script_action(from: Phase, code: ReasonCode) -> ScriptAction {
     match code {
-        "swap" => "swap",
-        "failback" => "failback",
-        "starting_application" if from == Phase::Promoting => "start",
-        "restart" | "starting_application" => "restart",
-        "fenced" | "superseded" | "split_lost" | "held_too_long" => "fence",
-        "application_failed" | "check_failover" | "start_failed" | "engine_died" => "failover",
-        "stopping" | "stopped" | "exhausted" | "check_stop" | "check_waits" => "stop",
-        _ => "start",
+        ReasonCode::Swap => ScriptAction::Swap,
+        ReasonCode::Failback => ScriptAction::Failback,
+        ReasonCode::StartingApplication if from == Phase::Promoting => ScriptAction::Start,
+        ReasonCode::Restart | ReasonCode::StartingApplication => ScriptAction::Restart,
+        ReasonCode::Fenced
+        | ReasonCode::Superseded
+        | ReasonCode::SplitLost
+        | ReasonCode::SuspendTimeout => ScriptAction::Fence,
+        ReasonCode::ApplicationFailed
+        | ReasonCode::CheckFailover
+        | ReasonCode::StartFailed
+        | ReasonCode::EngineDied => ScriptAction::Failover,
+        ReasonCode::Stopping
+        | ReasonCode::Stopped
+        | ReasonCode::Exhausted
+        | ReasonCode::CheckStop
+        | ReasonCode::CheckWaits => ScriptAction::Stop,
+        _ => ScriptAction::Start,
     }
 }
 
@@ -892,7 +916,7 @@ mod tests {
             effects.iter().any(|effect| matches!(
                 effect,
                 Effect::StartApplication(ScriptContext {
-                    action: "start",
+                    action: ScriptAction::Start,
                     ..
                 })
             )),

@@ -6,6 +6,7 @@ use crate::heartbeat::Presence;
 use crate::replica::{Candidate, Replica};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
 
 /// The state of a module that a node advertises to its peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,8 +123,11 @@ pub enum Command {
 }
 
 /// The `--accept` override, with which the operator confirms a possible data loss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Display, IntoStaticStr,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Accept {
     /// At the first start, use this node's data as the initial copy.
     First,
@@ -134,18 +138,6 @@ pub enum Accept {
     Inconsistent,
     /// After a split brain, accept the loss of the other node's changes.
     Split,
-}
-
-impl Accept {
-    /// Returns the value as it is given on the command line.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Accept::First => "first",
-            Accept::Outdated => "outdated",
-            Accept::Inconsistent => "inconsistent",
-            Accept::Split => "split",
-        }
-    }
 }
 
 /// The kinds of events on which the rows of the transition table match.

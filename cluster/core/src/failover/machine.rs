@@ -2,13 +2,13 @@
 //! returns its actions.
 
 use super::Accept;
-use super::Policy;
 use super::event::{Action, Timer};
 use super::event::{AdvertisedState, Command, Event, OnFailure, Trigger};
 use super::table::{self, Row};
 use super::view;
 use super::view::{FailedComponent, LastFailure, View};
 use super::{Phase, State};
+use super::{Policy, ReasonCode};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
 use crate::replica::DataState;
@@ -33,7 +33,7 @@ pub struct Step {
     /// The reason, as a message for the operator.
     pub reason: String,
     /// The stable, machine-readable reason.
-    pub reason_code: &'static str,
+    pub reason_code: ReasonCode,
 }
 
 impl Step {
@@ -60,7 +60,7 @@ pub struct Machine {
     view: View,
     deadline: Option<Moment>,
     reason: String,
-    code: &'static str,
+    code: ReasonCode,
 }
 
 impl Machine {
@@ -90,7 +90,7 @@ impl Machine {
             view,
             deadline: None,
             reason: "stopped".to_owned(),
-            code: "stopped",
+            code: ReasonCode::Stopped,
         }
     }
 
@@ -101,7 +101,7 @@ impl Machine {
         phase: Phase,
         in_sync: bool,
         reason: &str,
-        code: &'static str,
+        code: ReasonCode,
     ) {
         self.view.phase = phase;
         self.view.in_sync = in_sync;
@@ -138,7 +138,7 @@ impl Machine {
     }
 
     /// Returns the reason for the current state, and its stable code.
-    pub fn reason_and_code(&self) -> (&str, &'static str) {
+    pub fn reason_and_code(&self) -> (&str, ReasonCode) {
         (&self.reason, self.code)
     }
 
@@ -474,7 +474,7 @@ impl Machine {
 
     fn render_reason(&self, template: &str) -> String {
         let view = &self.view;
-        let accept_name = |accept: Option<Accept>| accept.map_or("nothing", Accept::as_str);
+        let accept_name = |accept: Option<Accept>| accept.map_or("nothing", Accept::into);
         let pause = view
             .restart_budget
             .earliest_restart_time()

@@ -8,6 +8,7 @@
 
 mod event;
 mod machine;
+mod reason_code;
 pub mod table;
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ mod view;
 
 pub use event::{Accept, Action, AdvertisedState, Command, Event, OnFailure, Timer, Trigger};
 pub use machine::{Machine, Step};
+pub use reason_code::ReasonCode;
 pub use table::{Row, render_transition_table_markdown};
 pub use view::{FailedComponent, Guard, LastFailure, View};
 
@@ -25,10 +27,24 @@ use crate::{Moment, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 
-/// The externally visible state of a mirror module on a node. The names are a stable interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The externally visible state of a module on a node. The names are a stable interface.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    Display,
+    EnumString,
+    IntoStaticStr,
+    VariantNames,
+)]
 #[serde(rename_all = "UPPERCASE")]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum State {
     /// The module is stopped.
     Stop,
@@ -40,24 +56,34 @@ pub enum State {
     Prim,
     /// The node is replicating from a primary.
     Second,
+    /// The node is serving a farm or a service. A mirror never has this state.
+    Up,
 }
 
 impl State {
-    /// Returns the name that status output uses.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            State::Stop => "STOP",
-            State::Wait => "WAIT",
-            State::Alone => "ALONE",
-            State::Prim => "PRIM",
-            State::Second => "SECOND",
-        }
+    /// Returns true for the primary of a mirror, and for a running farm server or service.
+    pub fn is_primary(self) -> bool {
+        matches!(self, State::Prim | State::Alone | State::Up)
     }
 }
 
 /// Whether a module has reached its intended state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    Display,
+    IntoStaticStr,
+    VariantNames,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Readiness {
     /// The module is in its intended state.
     Ready,
@@ -67,17 +93,6 @@ pub enum Readiness {
     #[default]
     #[serde(other)]
     NotReady,
-}
-
-impl Readiness {
-    /// Returns the stable name of the value.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Readiness::Ready => "ready",
-            Readiness::Transient => "transient",
-            Readiness::NotReady => "not_ready",
-        }
-    }
 }
 
 /// The internal state of the failover state machine.

@@ -112,7 +112,7 @@ fn transitions_are_unique_and_every_phase_is_entered_and_left() {
     let rows = table::build_transition_table();
     let mut seen = BTreeSet::new();
     for row in &rows {
-        assert!(!row.because.is_empty() && !row.code.is_empty());
+        assert!(!row.because.is_empty());
         for from in row.from {
             assert!(
                 seen.insert((*from, row.on.label(), row.when.description)),
@@ -234,7 +234,7 @@ fn secondary_whose_peer_is_not_primary_waits_and_can_be_promoted() {
     );
     assert_eq!(
         (machine.phase(), machine.reason_and_code().1),
-        (Phase::Waiting, "unusable")
+        (Phase::Waiting, ReasonCode::Unusable)
     );
     machine.handle_event(
         moment_at_ms(200),
@@ -260,7 +260,7 @@ fn two_primaries_report_split_brain() {
     );
     assert_eq!(
         (machine.phase(), machine.reason_and_code().1),
-        (Phase::Alone, "split_serving")
+        (Phase::Alone, ReasonCode::SplitServing)
     );
     let steps = machine.handle_event(
         moment_at_ms(200),
@@ -383,7 +383,7 @@ fn secondary_that_let_primary_continue_alone_never_requests_promotion() {
     machine.handle_event(moment_at_ms(1000), Event::Replication(false));
     machine.handle_event(moment_at_ms(1500), Event::Presence(Presence::Lost));
     assert_eq!(machine.phase(), Phase::Waiting);
-    assert_eq!(machine.reason_and_code().1, "outdated");
+    assert_eq!(machine.reason_and_code().1, ReasonCode::Outdated);
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn switchover_proceeds_in_steps_and_can_be_aborted() {
         "the offer expired, so the node requests promotion again"
     );
     let refused = given_up.handle_event(moment_at_ms(10_010), Event::Command(Command::Swap));
-    assert!(refused[0].is_refusal() && refused[0].reason_code == "swap_not_ready");
+    assert!(refused[0].is_refusal() && refused[0].reason_code == ReasonCode::SwapNotReady);
 }
 
 /// Returns node 2 just after node 1 has handed over to it, while the application starts.
@@ -510,7 +510,7 @@ fn primary_role_returns_only_to_eligible_peer_that_handed_it_over() {
     unwilling.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (unwilling.phase(), unwilling.reason_and_code().1),
-        (Phase::StopApp, "exhausted")
+        (Phase::StopApp, ReasonCode::Exhausted)
     );
 
     let mut off = make_primary_after_switchover(policy);
@@ -549,13 +549,16 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
     primary_node.handle_event(moment_at_ms(110), Event::AppStopped);
     assert_eq!(
         (primary_node.phase(), primary_node.reason_and_code()),
-        (Phase::Waiting, ("this server was replaced", "replaced"))
+        (
+            Phase::Waiting,
+            ("this server was replaced", ReasonCode::Replaced)
+        )
     );
     for wait in [200, 5_000, 100_000] {
         primary_node.handle_event(moment_at_ms(wait), Event::Presence(Presence::Lost));
         assert_eq!(
             (primary_node.phase(), primary_node.reason_and_code().1),
-            (Phase::Waiting, "replaced"),
+            (Phase::Waiting, ReasonCode::Replaced),
             "even when the peer is unreachable"
         );
     }
@@ -563,7 +566,7 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
         moment_at_ms(100_001),
         Event::Command(Command::Promote(Some(Accept::Outdated))),
     );
-    assert!(steps[0].is_refusal() && steps[0].reason_code == "replaced");
+    assert!(steps[0].is_refusal() && steps[0].reason_code == ReasonCode::Replaced);
     assert!(!primary_node.advertised_state().candidate.willing);
     let mut secondary_node = make_secondary_machine(QuorumKind::Witness);
     let steps = secondary_node.handle_event(moment_at_ms(100), replaced());
@@ -580,7 +583,7 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
     requesting_node.handle_event(moment_at_ms(110), replaced());
     assert_eq!(
         (requesting_node.phase(), requesting_node.reason_and_code().1),
-        (Phase::Waiting, "replaced")
+        (Phase::Waiting, ReasonCode::Replaced)
     );
 }
 
@@ -602,14 +605,14 @@ fn failures_escalate_from_restart_to_failover_to_stop() {
     machine.handle_event(moment_at_ms(180_000), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (machine.phase(), machine.reason_and_code().1),
-        (Phase::HandStop, "application_failed")
+        (Phase::HandStop, ReasonCode::ApplicationFailed)
     );
     alone.handle_event(moment_at_ms(180_000), Event::Suspended("silent".into()));
     alone.handle_event(moment_at_ms(180_010), Event::Degraded);
     alone.handle_event(moment_at_ms(180_020), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (alone.phase(), alone.reason_and_code().1),
-        (Phase::StopApp, "exhausted")
+        (Phase::StopApp, ReasonCode::Exhausted)
     );
     let mut later = make_primary_machine(QuorumKind::Witness);
     for day in 0..10 {
@@ -675,7 +678,7 @@ fn commands_interrupt_the_restart_backoff() {
         }
         assert_eq!(
             (machine.phase(), machine.reason_and_code().1),
-            (Phase::Pausing, "restart_pause")
+            (Phase::Pausing, ReasonCode::RestartPause)
         );
         machine
     };
@@ -728,7 +731,7 @@ fn forced_promotion_requires_matching_accept_flag() {
     machine.handle_event(moment_at_ms(0), Event::Replica(local));
     machine.handle_event(moment_at_ms(0), Event::Command(Command::Start));
     machine.handle_event(moment_at_ms(5000), Event::Presence(Presence::Lost));
-    assert_eq!(machine.reason_and_code().1, "power_cut");
+    assert_eq!(machine.reason_and_code().1, ReasonCode::PowerCut);
     for wrong in [None, Some(Accept::First), Some(Accept::Split)] {
         let steps =
             machine.handle_event(moment_at_ms(6000), Event::Command(Command::Promote(wrong)));
@@ -771,7 +774,7 @@ fn the_first_start_waits_for_the_operator_on_both_sides() {
         moment_at_ms(10),
         Event::Peer(make_advertised_state(2, &Replica::default(), State::Wait)),
     );
-    assert_eq!(machine.reason_and_code().1, "first_start");
+    assert_eq!(machine.reason_and_code().1, ReasonCode::FirstStart);
     let steps = machine.handle_event(
         moment_at_ms(20),
         Event::Command(Command::Promote(Some(Accept::First))),

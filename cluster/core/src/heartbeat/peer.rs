@@ -5,6 +5,7 @@ use super::profile::Profile;
 use super::{Heartbeat, HeartbeatId, MAX_NETWORKS};
 use crate::{Moment, NodeId};
 use std::time::Duration;
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 use uuid::Uuid;
 
 /// By how many sequence numbers a heartbeat may lag behind the newest one received on any network.
@@ -294,7 +295,8 @@ impl PeerMonitor {
 }
 
 /// The state of one network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "lowercase")]
 pub enum LinkState {
     /// No heartbeat has been received yet.
     New,

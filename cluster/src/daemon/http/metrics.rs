@@ -2,30 +2,23 @@
 
 use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleSnapshot;
-use cluster_core::failover::Readiness;
+use cluster_core::failover::{Readiness, State};
 use cluster_core::heartbeat::{LinkState, Presence};
 use fsrepl::engine::control::api::{Resync, Status};
+use fsrepl_types::identity::Role;
+use fsrepl_types::report::DataState;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use std::fmt;
 use std::time::Duration;
+use strum::VariantNames;
 
 /// The OpenMetrics content type that the encoder produces.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-const STATES: [&str; 6] = ["STOP", "WAIT", "ALONE", "PRIM", "SECOND", "UP"];
-const ROLES: [&str; 3] = ["primary", "secondary", "none"];
-const DATA: [&str; 3] = ["uptodate", "outdated", "inconsistent"];
-const READINESS: [&str; 3] = ["ready", "transient", "not_ready"];
 const RESULTS: [&str; 3] = ["pass", "fail", "unknown"];
-const LINKS: [(&str, LinkState); 4] = [
-    ("new", LinkState::New),
-    ("up", LinkState::Up),
-    ("deaf", LinkState::Deaf),
-    ("down", LinkState::Down),
-];
 
 /// Encodes one scrape.
 ///
@@ -184,8 +177,8 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         build_one_hot_samples(
             &build_module_labels(module),
             "state",
-            &STATES,
-            &module.snapshot.state,
+            State::VARIANTS,
+            module.snapshot.state.as_str(),
         )
     };
     out.write_gauge(
@@ -194,9 +187,13 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         modules.iter().flat_map(state),
     )?;
     let info = |module: &ModuleMetrics| {
-        let labels = with_label(build_module_labels(module), "kind", &module.snapshot.kind);
+        let labels = with_label(
+            build_module_labels(module),
+            "kind",
+            module.snapshot.kind.as_str(),
+        );
         (
-            with_label(labels, "reason_code", &module.snapshot.reason_code),
+            with_label(labels, "reason_code", module.snapshot.reason_code.as_str()),
             1.0,
         )
     };
@@ -209,8 +206,8 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         build_one_hot_samples(
             &build_module_labels(module),
             "readiness",
-            &READINESS,
-            module.snapshot.readiness.as_str(),
+            Readiness::VARIANTS,
+            module.snapshot.readiness.into(),
         )
     };
     out.write_gauge(
@@ -222,8 +219,8 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         build_one_hot_samples(
             &build_module_labels(module),
             "role",
-            &ROLES,
-            role_label(module),
+            Role::VARIANTS,
+            current_role(module).into(),
         )
     };
     out.write_gauge(
@@ -235,8 +232,8 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         build_one_hot_samples(
             &build_module_labels(module),
             "data",
-            &DATA,
-            module.snapshot.data.as_deref().unwrap_or_default(),
+            DataState::VARIANTS,
+            module.snapshot.data_state().map_or("", Into::into),
         )
     };
     out.write_gauge(
@@ -283,20 +280,20 @@ fn filter_mirror_modules(modules: &[ModuleMetrics]) -> impl Iterator<Item = &Mod
     modules.iter().filter(|module| module.replicates)
 }
 
-fn role_label(module: &ModuleMetrics) -> &'static str {
-    match module.snapshot.state.as_str() {
-        "PRIM" | "ALONE" => "primary",
-        "SECOND" => "secondary",
-        _ => "none",
+fn current_role(module: &ModuleMetrics) -> Role {
+    match module.snapshot.state.known() {
+        Some(State::Prim | State::Alone) => Role::Primary,
+        Some(State::Second) => Role::Secondary,
+        _ => Role::None,
     }
 }
 
 /// Returns true if both replicas are in sync. A secondary that is still resynchronising is not
 /// `Ready`.
 fn is_in_sync(module: &ModuleMetrics) -> bool {
-    match module.snapshot.state.as_str() {
-        "PRIM" => true,
-        "SECOND" => module.snapshot.readiness == Readiness::Ready,
+    match module.snapshot.state.known() {
+        Some(State::Prim) => true,
+        Some(State::Second) => module.snapshot.readiness == Readiness::Ready,
         _ => false,
     }
 }
@@ -607,12 +604,7 @@ fn write_peer_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
         })
     };
     let states = networks().flat_map(|(labels, state, _)| {
-        LINKS.map(|(variant, which)| {
-            (
-                with_label(labels.clone(), "state", variant),
-                bool_to_gauge(which == state),
-            )
-        })
+        build_one_hot_samples(&labels, "state", LinkState::VARIANTS, state.into())
     });
     out.write_gauge(
         "network_state",

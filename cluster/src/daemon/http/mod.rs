@@ -455,7 +455,7 @@ impl ResponseSource for NodeSource {
             version: node.config.version.clone(),
             cluster: node.config.cluster.name.clone(),
             node: node.name().to_owned(),
-            quorum: node.config.quorum().name().to_owned(),
+            quorum: node.config.quorum().backend().to_string(),
             modules: collect_all_module_metrics(node),
             peers: collect_peer_metrics(node),
             connections: self.port_slots.connection_stats().to_vec(),

@@ -11,6 +11,7 @@ use crate::engine::{self, Engine};
 use crate::module::process::{ProcessIdentity, signal_process};
 use cluster_config::Module;
 use cluster_core::controller::{Session, Stored};
+use cluster_core::failover::ReasonCode;
 use cluster_core::replica::{Generation, Replica};
 use fsrepl::conflict_copy::snapshot::RollbackReport;
 use fsrepl::engine::control::api::{ConflictCopyInfo, EngineView};
@@ -392,8 +393,11 @@ impl UnmountWorker {
                             "{user} is still using a replicated directory; terminating it, and \
                              killing it after {HOLDER_KILL_DELAY:?}"
                         );
-                        self.status_store
-                            .log_notice(&self.module, &text, "directory_in_use");
+                        self.status_store.log_notice(
+                            &self.module,
+                            &text,
+                            ReasonCode::DirectoryInUse,
+                        );
                         // An interactive shell ignores SIGTERM but not SIGHUP, and a stopped
                         // process handles neither until it receives SIGCONT.
                         [Signal::TERM, Signal::HUP, Signal::CONT]
@@ -441,7 +445,7 @@ impl UnmountWorker {
              further I/O on it fails"
         );
         self.status_store
-            .log_notice(&self.module, &text, "directory_cut_off");
+            .log_notice(&self.module, &text, ReasonCode::DirectoryCutOff);
         // A second SIGTERM makes an engine stop waiting for the users of its mount.
         self.engine.terminate();
     }

@@ -13,7 +13,7 @@ use crate::module::application::ApplicationRunner;
 use crate::net::Message;
 use cluster_config::AddressLossPolicy;
 use cluster_core::controller::{Effect, Input, Promotion, ScriptContext, Session};
-use cluster_core::failover::{Event, Phase};
+use cluster_core::failover::{Event, Phase, ReasonCode};
 use cluster_core::heartbeat::Presence;
 use cluster_core::quorum::lease::LeaseMessage;
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
@@ -31,9 +31,9 @@ use vip::manager::{DesiredAddress, LossPolicy};
 impl From<ScriptContext> for CallContext {
     fn from(context: ScriptContext) -> CallContext {
         CallContext::new(
-            context.state.as_str(),
-            context.next.as_str(),
-            context.action,
+            context.state.into(),
+            context.next.into(),
+            context.action.into(),
         )
     }
 }
@@ -174,7 +174,7 @@ impl Mirror {
                     self.status_store.log_notice(
                         &self.module.name,
                         &format!("failed to add the virtual address: {cause}"),
-                        "address_failed",
+                        ReasonCode::AddressFailed,
                     );
                     inputs.push_back(Input::AddressesFailed(cause));
                 }
@@ -582,7 +582,7 @@ impl Mirror {
             self.status_store.log_notice(
                 &self.module.name,
                 &format!("failed to remove the virtual address: {cause}"),
-                "address_failed",
+                ReasonCode::AddressFailed,
             );
         }
     }

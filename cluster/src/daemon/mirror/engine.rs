@@ -6,9 +6,9 @@ use crate::daemon::warnings::runs_different_binary;
 use crate::engine::{Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
 use crate::module::systemd::Systemd;
 use cluster_core::controller::{EngineReport, Input};
-use cluster_core::failover::Event;
+use cluster_core::failover::{Event, ReasonCode};
 use fsrepl::engine::control::api::{EngineView, Request};
-use fsrepl_types::report::{Cause, State};
+use fsrepl_types::report::{Cause, EngineReason, OpenEnum, State};
 use std::time::{Duration, Instant};
 
 impl Mirror {
@@ -219,8 +219,11 @@ impl Mirror {
                     .iter()
                     .filter(|notice| !seen_notices.contains(notice))
                 {
-                    self.status_store
-                        .log_notice(&self.module.name, &notice.text, &notice.code);
+                    self.status_store.log_notice(
+                        &self.module.name,
+                        &notice.text,
+                        OpenEnum::<ReasonCode>::from_name(notice.code.as_str()),
+                    );
                 }
                 let is_verifying = view.verifying;
                 self.view = Some(*view);
@@ -279,7 +282,8 @@ fn to_engine_report(view: &EngineView) -> EngineReport {
             .map(|holding| holding.reason.clone()),
         exit_cause: view.exit_cause(),
         refused: view.has_refused_primary(),
-        primary_stopped_cleanly: !view.is_primary() && view.reason_code == "primary_left",
+        primary_stopped_cleanly: !view.is_primary()
+            && view.reason_code == EngineReason::PrimaryStopped,
         reason: view.reason.clone(),
     }
 }

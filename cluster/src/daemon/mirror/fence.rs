@@ -2,7 +2,7 @@
 
 use super::Mirror;
 use crate::fencer::{FenceStatus, run_fence_agent};
-use cluster_core::failover::Event;
+use cluster_core::failover::{Event, ReasonCode};
 
 impl Mirror {
     /// Fences the peer before a promotion, if an agent is configured, and waits for the result.
@@ -33,7 +33,7 @@ impl Mirror {
             Err(err) => {
                 let text = format!("{peer} could not be fenced: {err}");
                 self.status_store
-                    .log_notice(&self.module.name, &text, "fence_failed");
+                    .log_notice(&self.module.name, &text, ReasonCode::FenceFailed);
                 Err(text)
             }
         }
@@ -76,6 +76,6 @@ impl Mirror {
             self.node.config.cluster.node_name(self.peer)
         );
         self.status_store
-            .log_notice(&self.module.name, &text, "peer_fenced");
+            .log_notice(&self.module.name, &text, ReasonCode::PeerFenced);
     }
 }

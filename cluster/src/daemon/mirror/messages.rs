@@ -8,7 +8,7 @@ use crate::daemon::mirror;
 use crate::module::application::AppEvent;
 use crate::module::checks::CheckEvent;
 use cluster_core::controller::Input;
-use cluster_core::failover::{Command, Event, OnFailure, Phase, Step};
+use cluster_core::failover::{Command, Event, OnFailure, Phase, ReasonCode, Step};
 use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::{Request, RestoreResponse, SCHEMA};
@@ -113,7 +113,7 @@ impl Mirror {
                 self.status_store.log_notice(
                     &self.module.name,
                     &format!("the virtual address could not be {verb}: {cause}"),
-                    "address_failed",
+                    ReasonCode::AddressFailed,
                 );
                 if operation == AddressOperation::Add {
                     self.feed_input_to_controller(Input::AddressesFailed(cause));
@@ -212,7 +212,7 @@ impl Mirror {
             self.status_store.log_notice(
                 &name,
                 "restored the snapshot from before the interrupted resync",
-                "put_back",
+                ReasonCode::SnapshotRestored,
             );
             self.feed_input_to_controller(Input::Stored(
                 self.disk.build_persisted_controller_state(),
@@ -255,7 +255,7 @@ impl Mirror {
         }
     }
 
-    fn dry_run_command(&self, command: Command) -> Result<(String, &'static str), Refusal> {
+    fn dry_run_command(&self, command: Command) -> Result<(String, Option<ReasonCode>), Refusal> {
         let steps = self
             .controller
             .dry_run(self.node.time_since_daemon_start(), command)?;
@@ -275,8 +275,8 @@ impl Mirror {
             steps.first()
         };
         Ok(deciding_step.map_or_else(
-            || ("nothing changes".into(), ""),
-            |step| (descriptions.join("; then "), step.reason_code),
+            || ("nothing changes".into(), None),
+            |step| (descriptions.join("; then "), Some(step.reason_code)),
         ))
     }
 
@@ -307,14 +307,14 @@ impl Mirror {
                 self.status_store.log_notice(
                     &self.module.name,
                     &format!("the check `{name}` is failing: {cause}"),
-                    "check_failed",
+                    ReasonCode::CheckFailed,
                 );
             }
             CheckEvent::Passed { name } => {
                 self.status_store.log_notice(
                     &self.module.name,
                     &format!("check {name} passes"),
-                    "check_passed",
+                    ReasonCode::CheckPassed,
                 );
             }
             CheckEvent::WaitCleared => {}

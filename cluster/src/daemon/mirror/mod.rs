@@ -26,6 +26,7 @@ use super::mailbox::ModuleMessage;
 use super::node::{LocalConfig, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
+use crate::api::codes::FailoverReason;
 use crate::api::status::{CanFailOver, ModuleState, Service};
 use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
@@ -34,21 +35,20 @@ use crate::fencer::Fencer;
 use crate::module::application::ApplicationRunner;
 use crate::module::checks::{Checks, DriftCheck, DriftValues};
 use crate::net::heartbeats::HeartbeatService;
-use cluster_config::Module;
 use cluster_config::load::compute_module_digest;
+use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::controller::{Controller, Input, LeaseState};
 use cluster_core::failover::{
-    Event, FailedComponent, Machine, Phase, Policy, Readiness, State, Step,
+    Event, FailedComponent, Machine, Phase, Policy, Readiness, ReasonCode, State, Step,
 };
 use cluster_core::heartbeat::Presence;
 use cluster_core::quorum::ConsentResponse;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
-use fsrepl::engine::control::api::{EngineView, RESYNC_BLOCKED};
+use fsrepl::engine::control::api::EngineView;
 use fsrepl::engine::options::Ack;
 use parking_lot::Mutex;
 use scripted::ScriptedAddresses;
-use serde_json::json;
 use stale::StaleGuard;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -110,7 +110,7 @@ pub struct Mirror {
     guarded: bool,
     /// A dependency of this module that is not serving.
     missing_dependency: Option<String>,
-    last_published: Option<(Phase, &'static str, String)>,
+    last_published: Option<(Phase, ReasonCode, String)>,
 }
 
 impl Mirror {
@@ -316,7 +316,7 @@ impl Mirror {
         if !serves {
             self.status_store.mark_not_serving(&self.module.name);
         }
-        if step.reason_code == "restart" {
+        if step.reason_code == ReasonCode::Restart {
             self.status_store.increment_restart_count(&self.module.name);
         }
         let current = (step.to, step.reason_code, step.reason.clone());
@@ -327,7 +327,7 @@ impl Mirror {
         self.node.log_transition(
             &self.module.name,
             build_state_event(
-                step.state.as_str(),
+                step.state,
                 &step.reason,
                 step.reason_code,
                 step.describe_actions(),
@@ -377,7 +377,7 @@ impl Mirror {
             let quorum_name = self.node.config.quorum().description();
             snapshot.can_fail_over = CanFailOver::not_possible(
                 &format!("the secondary cannot query {quorum_name}: {cause}"),
-                CanFailOver::CANNOT_REQUEST,
+                FailoverReason::CannotQueryQuorum,
             );
         }
         snapshot.addressed = self.controller.should_hold_virtual_ips();
@@ -457,14 +457,15 @@ fn build_module_status(
     let data = disk.is_replica().then(|| disk.replica_state().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
     let blocked = view.and_then(|view| view.resync_blocked.as_deref());
-    let (reason, code) = blocked.map_or((reason, code), |reason| (reason, RESYNC_BLOCKED));
+    let (reason, code) =
+        blocked.map_or((reason, code), |reason| (reason, ReasonCode::ResyncBlocked));
     let module_state = ModuleState {
-        state: state.as_str().into(),
+        state: state.into(),
         readiness: phase.readiness(),
         reason: reason.into(),
         reason_code: code.into(),
         since: Some(String::new()),
-        data: Some(json!(data).as_str().unwrap_or_default().into()),
+        data: Some(data.into()),
         generation: disk.replica_state().current,
         phase: format!("{phase:?}"),
         trouble: machine.decision_inputs().last_failure.clone(),
@@ -481,7 +482,7 @@ fn build_module_status(
     };
     let status = ModuleSnapshot {
         here: module_state,
-        kind: "mirror".into(),
+        kind: ModuleKind::Mirror.into(),
         serves,
         resync: view.and_then(|view| view.resync.clone()),
         directories: view.map_or_else(Vec::new, |view| view.directories.clone()),
@@ -513,7 +514,7 @@ fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnap
                 "in sync, but the application failed too often on this node: {}",
                 failure.reason
             );
-            status.reason_code = "exhausted".into();
+            status.reason_code = ReasonCode::Exhausted.into();
         }
         Phase::Waiting | Phase::Joining
             if failure.component == FailedComponent::Copy
@@ -532,19 +533,21 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
     match machine.phase().state(view.in_sync) {
         State::Prim | State::Second if view.policy.is_async && !view.policy.failover => no(
             "the secondary may lack the latest changes (ack = async), so failover is manual",
-            "may_lag",
+            FailoverReason::MayLag,
         ),
-        State::Prim if !view.policy.failover => no("automatic failover is off", "failover_off"),
+        State::Prim if !view.policy.failover => {
+            no("automatic failover is off", FailoverReason::FailoverOff)
+        }
         State::Prim if view.presence != Presence::Reachable => {
-            no("the peer is unreachable", "peer_lost")
+            no("the peer is unreachable", FailoverReason::PeerLost)
         }
         State::Prim if view.is_peer_ready_for_promotion() && view.peer_config_differs => no(
             "the secondary has a different configuration for this module",
-            "other_configuration",
+            FailoverReason::OtherConfiguration,
         ),
         State::Prim if !view.is_peer_ready_for_promotion() => no(
             "the secondary has not yet confirmed that it can run the application",
-            "secondary_not_ready",
+            FailoverReason::SecondaryNotReady,
         ),
         State::Prim
             if lease.can_survive_either_node_failure() == Some(false)
@@ -552,21 +555,24 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
         {
             no(
                 "the nodes are still agreeing on which of them may continue if they lose contact",
-                "agreeing",
+                FailoverReason::Agreeing,
             )
         }
         State::Prim if lease.can_survive_either_node_failure() == Some(false) => no(
             "the quorum is unreachable: until it returns, the primary can continue but the \
              secondary cannot be promoted",
-            "quorum_away",
+            FailoverReason::QuorumUnreachable,
         ),
-        State::Prim => CanFailOver::possible("the secondary is in sync", "in_sync"),
+        State::Prim => CanFailOver::possible("the secondary is in sync", FailoverReason::InSync),
         State::Second if machine.phase() == Phase::Second => {
-            CanFailOver::possible("this node is in sync", "in_sync")
+            CanFailOver::possible("this node is in sync", FailoverReason::InSync)
         }
-        State::Second => no("this node is not in sync yet", "resync"),
-        State::Alone => no("there is no in-sync secondary", "alone"),
-        _ => no("the module is not serving on this node", "not_serving"),
+        State::Second => no("this node is not in sync yet", FailoverReason::Resync),
+        State::Alone => no("there is no in-sync secondary", FailoverReason::Alone),
+        _ => no(
+            "the module is not serving on this node",
+            FailoverReason::NotServing,
+        ),
     }
 }
 

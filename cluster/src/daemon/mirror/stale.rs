@@ -10,6 +10,7 @@ use super::super::status_store::StatusStore;
 use crate::module::stale::{Inspector, StaleError};
 use crate::module::unit_guard::{DropIns, uses_default_system_directories};
 use cluster_config::Module;
+use cluster_core::failover::ReasonCode;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -140,13 +141,16 @@ impl StaleGuard {
                  data: killing it"
             );
             self.status_store
-                .log_notice(&self.module.name, &text, "stale_instance");
+                .log_notice(&self.module.name, &text, ReasonCode::StaleInstance);
         })
     }
 
     fn log_failure(&self, err: &StaleError) {
-        self.status_store
-            .log_notice(&self.module.name, &err.to_string(), "stale_check_failed");
+        self.status_store.log_notice(
+            &self.module.name,
+            &err.to_string(),
+            ReasonCode::StaleCheckFailed,
+        );
     }
 
     /// Installs or removes the systemd drop-ins that keep the application from starting on the
@@ -234,5 +238,5 @@ fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &str) {
         "failed to update the systemd drop-ins that prevent the service from starting on the \
          secondary: {err}; correct this and restart the daemon"
     );
-    status_store.log_notice(module, &text, "unit_guard_failed");
+    status_store.log_notice(module, &text, ReasonCode::UnitGuardFailed);
 }

@@ -18,7 +18,7 @@ use super::status_store::StatusStore;
 use crate::arbiter::{ArbiterSettings, ClusterArbiter};
 use crate::health::notify::Notifier;
 use crate::module::events::{EventKind, LogEvent};
-use cluster_core::failover::AdvertisedState;
+use cluster_core::failover::{AdvertisedState, ReasonCode, State};
 use cluster_core::{Moment, NodeId};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -79,8 +79,8 @@ impl Node {
     pub fn log_transition(&self, module: &str, event: LogEvent) {
         tracing::info!(
             module,
-            state = event.state,
-            code = event.reason_code,
+            state = event.state.map(<&str>::from),
+            code = event.reason_code.as_str(),
             "{}",
             event.reason
         );
@@ -108,12 +108,17 @@ impl Node {
 }
 
 /// Builds the log event of a state transition.
-pub fn build_state_event(state: &str, reason: &str, code: &str, consequence: String) -> LogEvent {
+pub fn build_state_event(
+    state: State,
+    reason: &str,
+    code: ReasonCode,
+    consequence: String,
+) -> LogEvent {
     LogEvent {
         kind: EventKind::State,
-        state: state.to_owned(),
+        state: Some(state),
         reason: reason.to_owned(),
-        reason_code: code.to_owned(),
+        reason_code: code.into(),
         consequence,
     }
 }

@@ -13,7 +13,7 @@ use crate::health::preview::{describe_last_outage, predict_command_steps};
 use crate::health::snapshot::build_promotion_warning;
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
-use cluster_core::failover::{Accept, Command};
+use cluster_core::failover::{Accept, Command, State};
 use crossbeam::channel::bounded;
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::RestoreResponse;
@@ -249,7 +249,7 @@ pub fn run_local_command(
             let stopped = node
                 .status_store
                 .local_module_status(module)
-                .is_some_and(|snapshot_entry| snapshot_entry.state == "STOP");
+                .is_some_and(|snapshot_entry| snapshot_entry.state == State::Stop);
             if !on && !stopped {
                 let operation =
                     format!("cannot remove the write protection from the directories of {module}");
@@ -286,12 +286,12 @@ pub fn run_local_command(
         let _ = handle.inputs.send(ModuleMessage::Command(command, sender));
         receiver
             .recv_timeout(COMMAND_TIMEOUT)
-            .map(|response| response.map(|text| (text, "")))
+            .map(|response| response.map(|text| (text, None)))
     };
     let operation = || format!("cannot {} {module}", request.command_name());
     match response {
         Ok(Ok((text, code))) => Ok(NodeOutcome {
-            reason_code: code.to_owned(),
+            reason_code: code.into(),
             ..effect(text)
         }),
         Ok(Err(Refusal {
@@ -315,8 +315,7 @@ pub fn run_local_command(
                     );
                 }
                 format!(
-                    "to accept the possible loss, run `understudy promote {module} --accept {}`",
-                    accept.as_str()
+                    "to accept the possible loss, run `understudy promote {module} --accept {accept}`"
                 )
             };
             let advice = required.map_or_else(|| "see `understudy status`".to_owned(), accept_hint);
@@ -388,7 +387,7 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
     let stopped = |handle: &ModuleHandle| {
         node.status_store
             .local_module_status(&handle.module.name)
-            .is_none_or(|snapshot_entry| snapshot_entry.state == "STOP")
+            .is_none_or(|snapshot_entry| snapshot_entry.state == State::Stop)
     };
     // The application's stop is forced after `stop_timeout`, and remaining processes get one more
     // attempt, so allow twice that time.

@@ -22,6 +22,7 @@ use cluster_config::Module;
 use cluster_config::compare::NodeFacts;
 use cluster_config::push::FileImage;
 use cluster_core::NodeId;
+use cluster_core::failover::ReasonCode;
 use cluster_core::heartbeat::Presence;
 use crossbeam::channel::bounded;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -461,7 +462,7 @@ pub fn record_node_replacement(
              from now on, and the new server gets a full initial copy"
         );
         node.status_store
-            .log_notice(module, &message, "peer_replaced");
+            .log_notice(module, &message, ReasonCode::PeerReplaced);
         modules.push(module.clone());
     }
     Ok(NodeReplaceResult {

@@ -7,6 +7,7 @@
 
 use super::super::node::{ModuleHandle, Node};
 use super::{build_refusal_failure, build_usage_failure};
+use crate::api::codes::SourceProblem;
 use crate::api::{DataSummary, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning};
 use crate::daemon::operator;
 use cluster_config::ModuleKind;
@@ -33,15 +34,6 @@ const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(3600);
 /// 1/`TOLERANCE_DIVISOR`, to allow for logs, caches and another version's files.
 const TOLERANCE_DIVISOR: u64 = 20;
 
-/// The reason why the node chosen as the source of the initial sync looks like the wrong one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SourceProblem {
-    Empty,
-    Smaller,
-    Older,
-    NoSpace,
-}
-
 impl SourceProblem {
     /// Describes the problem. `target` is the chosen source, and `other` would be overwritten.
     fn describe(self, target: &str, other: &str) -> String {
@@ -55,15 +47,6 @@ impl SourceProblem {
                 "{other} lacks the free space for both a conflict copy of its own files and a \
                  copy of the files on {target}"
             ),
-        }
-    }
-
-    fn code(self) -> &'static str {
-        match self {
-            SourceProblem::Empty => "empty",
-            SourceProblem::Smaller => "emptier",
-            SourceProblem::Older => "older",
-            SourceProblem::NoSpace => "no_room",
         }
     }
 }
@@ -248,7 +231,7 @@ pub fn compare_node_data_for_first_start(
         .and_then(|(source, theirs)| find_problem_with_initial_sync_source(source, theirs));
     let doubt = problem.map(|problem| SourceWarning {
         reason: problem.describe(&names[0], &names[1]),
-        reason_code: problem.code().to_owned(),
+        reason_code: problem.into(),
     });
     let side = |(name, result): (&String, Result<DataSummary, Failure>)| match result {
         Ok(side) => NodeDataSummary {
@@ -294,12 +277,7 @@ pub fn validate_first_start_source(
         } else {
             other()
         };
-        status_entry.is_some_and(|status_entry| {
-            status_entry
-                .data
-                .as_deref()
-                .is_some_and(|data| !data.is_empty())
-        })
+        status_entry.is_some_and(|status_entry| status_entry.has_data())
     };
     if handle.module.kind != ModuleKind::Mirror || handle.module.nodes.iter().any(has_copy) {
         return Ok(());
@@ -510,7 +488,7 @@ mod tests {
         let query = |doubt: Option<&str>, replace| {
             let doubt = doubt.map(|reason| SourceWarning {
                 reason: reason.into(),
-                reason_code: "empty".into(),
+                reason_code: SourceProblem::Empty.into(),
             });
             require_confirmation_for_suspicious_source(
                 "db",

@@ -11,10 +11,11 @@ pub(super) use engine::query_engine_status as engine_status;
 
 use super::node::{LocalConfig, ModuleHandle, Node};
 use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
-use crate::net::Message;
+use crate::net::{ErrorCode, Message};
 use cluster_core::NodeId;
+use cluster_core::failover::State;
 use fsrepl::engine::control::api::Confirmed;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, OpenEnum};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -283,7 +284,7 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
             cause,
             hint,
         )),
-        Message::Error { code, reason } if code == "no_daemon" => Err(Failure::new(
+        Message::Error { code, reason } if code == ErrorCode::NoDaemon => Err(Failure::new(
             FailureKind::Failed,
             operation.clone(),
             reason,
@@ -319,7 +320,7 @@ pub fn execute_request_on_node(
 
 /// Returns the node that serves the module, or `None` if none is known.
 pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
-    let is_serving = |state: &str| matches!(state, "PRIM" | "ALONE" | "UP");
+    let is_serving = |state: &OpenEnum<State>| state.known().is_some_and(State::is_primary);
     if node
         .status_store
         .local_module_status(module)

@@ -4,6 +4,7 @@
 //! that serves it, or by the first reachable node if none does.
 
 use super::super::node::{LocalConfig, ModuleHandle, Node};
+use crate::api::codes::FailoverReason;
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, TextFile, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
@@ -14,12 +15,13 @@ use crate::health::{HealthSummary, evaluate_module_health};
 use crate::{health, support};
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
-use cluster_core::failover::Readiness;
-use cluster_core::heartbeat::Presence;
+use cluster_core::failover::{Readiness, ReasonCode, State};
+use cluster_core::heartbeat::{LinkState, Presence};
 use fsrepl::conflict_copy::snapshot;
 use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request};
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::options::Ack;
+use fsrepl_types::report::DataState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -73,7 +75,7 @@ pub fn reset_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
     let up = nodes
         .iter_mut()
         .flat_map(|node| &mut node.networks)
-        .filter(|network| network.state == "up");
+        .filter(|network| network.state == LinkState::Up);
     up.for_each(|network| network.silence_seconds = 0.0);
 }
 
@@ -160,7 +162,7 @@ pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, Heal
 fn build_quorum_status(node: &Node) -> api::QuorumStatus {
     let quorum = node.config.quorum();
     api::QuorumStatus {
-        kind: quorum.name().into(),
+        kind: quorum.backend().into(),
         description: quorum.description().into(),
         is_explicit: Some(
             node.config.cluster.quorum.is_some() || node.config.cluster.fence.is_some(),
@@ -199,7 +201,7 @@ fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
             .unwrap_or_default();
         let network = |link: &crate::net::heartbeats::LinkView| api::NetworkStatus {
             network: link.network.into(),
-            state: format!("{:?}", link.state).to_lowercase(),
+            state: link.state.into(),
             silence_seconds: link.silence.as_secs_f64(),
         };
         let other = node.status_store.remote_status(id);
@@ -237,7 +239,7 @@ fn build_module_status(
     let snapshot = &stored.snapshot;
     let mut value = api::ModuleStatus {
         name: module.name.clone(),
-        kind: kind_name(module.kind).to_owned(),
+        kind: module.kind.into(),
         node: node.name().to_owned(),
         local: snapshot.here.clone(),
         nodes: module
@@ -276,11 +278,15 @@ fn build_module_status(
             )
             .collect();
     }
-    if value.can_fail_over.reason_code == "other_configuration" {
-        for on in value.nodes.iter_mut().filter(|on| on.state == "SECOND") {
+    if value.can_fail_over.reason_code == FailoverReason::OtherConfiguration {
+        for on in value
+            .nodes
+            .iter_mut()
+            .filter(|on| on.state == State::Second)
+        {
             on.readiness = Readiness::NotReady;
             on.reason = "in sync, but would run the module with a different configuration".into();
-            on.reason_code = "other_configuration".into();
+            on.reason_code = ReasonCode::OtherConfiguration.into();
         }
     }
     value
@@ -314,14 +320,6 @@ fn remote_primary_health_checks(
     )
 }
 
-fn kind_name(kind: ModuleKind) -> &'static str {
-    match kind {
-        ModuleKind::Mirror => "mirror",
-        ModuleKind::Farm => "farm",
-        ModuleKind::Service => "service",
-    }
-}
-
 fn build_module_state_on_node(
     node: &Node,
     id: NodeId,
@@ -339,9 +337,9 @@ fn build_module_state_on_node(
     };
     let mut last_reported = snapshot.map_or_else(
         || ModuleState {
-            state: "STOP".into(),
+            state: State::Stop.into(),
             reason: "no status has been received from this node".into(),
-            reason_code: "unknown".into(),
+            reason_code: ReasonCode::NotReported.into(),
             ..ModuleState::default()
         },
         |snapshot| snapshot.here.clone(),
@@ -352,7 +350,7 @@ fn build_module_state_on_node(
             "unreachable; last known state was {}: {}",
             snapshot.state, snapshot.reason
         );
-        last_reported.reason_code = "unreachable".into();
+        last_reported.reason_code = ReasonCode::Unreachable.into();
     }
     // Prefer the digest of the running configuration, which may differ from the files.
     let running = snapshot
@@ -395,7 +393,8 @@ fn assess_failover_readiness(
     handle: &ModuleHandle,
     local: &PeerStatus,
 ) -> api::CanFailOver {
-    let is_primary = |shown: &ModuleSnapshot| matches!(shown.state.as_str(), "PRIM" | "ALONE");
+    let is_primary =
+        |shown: &ModuleSnapshot| matches!(shown.state.known(), Some(State::Prim | State::Alone));
     let peer = handle
         .peer_of(node.config.local_id)
         .and_then(|id| node.status_store.remote_status(id));
@@ -412,7 +411,7 @@ fn assess_failover_readiness(
         remote => (local.snapshot.clone(), remote),
     };
     let veto = other.map(|other| other.can_fail_over).filter(|other| {
-        one.can_fail_over.now && other.reason_code == api::CanFailOver::CANNOT_REQUEST
+        one.can_fail_over.now && other.reason_code == FailoverReason::CannotQueryQuorum
     });
     veto.unwrap_or(one.can_fail_over)
 }
@@ -445,7 +444,8 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
 }
 
 fn query_local_lag(config: &LocalConfig, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
-    if !matches!(handle.module.ack, Ack::Fsync | Ack::Async) || local.snapshot.state != "PRIM" {
+    if !matches!(handle.module.ack, Ack::Fsync | Ack::Async) || local.snapshot.state != State::Prim
+    {
         return None;
     }
     let counters =
@@ -552,7 +552,7 @@ fn query_peer_resync_snapshot(
     module: &api::ModuleStatus,
 ) -> Option<snapshot::SnapshotStatus> {
     let peer = module.other_node(node.name())?;
-    let is_inconsistent = peer.data.as_deref() == Some("inconsistent");
+    let is_inconsistent = peer.data_state() == Some(DataState::Inconsistent);
     if !(peer.reachable && is_inconsistent && module.state_on_node(node.name())?.is_serving()) {
         return None;
     }

@@ -13,9 +13,9 @@ use crate::api::status;
 use crate::module::CallContext;
 use crate::module::application::{AppEvent, ApplicationRunner};
 use crate::module::checks::{CheckEvent, Checks};
-use cluster_config::{FailurePolicy, Module};
+use cluster_config::{FailurePolicy, Module, ModuleKind};
 use cluster_core::NodeId;
-use cluster_core::failover::{Command, Readiness};
+use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use parking_lot::Mutex;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ pub struct Standalone {
     /// The message to show if this server has been replaced.
     replaced: Option<String>,
     farm: Option<Arc<FarmMembership>>,
-    last_logged: Option<(&'static str, String)>,
+    last_logged: Option<(ReasonCode, String)>,
 }
 
 impl Standalone {
@@ -122,7 +122,7 @@ impl Standalone {
                 self.status_store.log_notice(
                     &self.module.name,
                     &format!("these processes of the application could not be killed: {survivors}"),
-                    "still_held",
+                    ReasonCode::StillHeld,
                 );
                 self.handle_service_event(ServiceEvent::AppStopped);
             }
@@ -139,7 +139,7 @@ impl Standalone {
                 drop(reply.send(self.run_command(command)))
             }
             ModuleMessage::DryRun(command, reply) => {
-                drop(reply.send(self.dry_run_command(command).map(|message| (message, ""))))
+                drop(reply.send(self.dry_run_command(command).map(|message| (message, None))))
             }
             ModuleMessage::Checks(on) => {
                 self.checks_on = on;
@@ -189,7 +189,7 @@ impl Standalone {
                 self.status_store.log_notice(
                     &self.module.name,
                     &format!("the check `{name}` is failing: {reason}"),
-                    "check_failed",
+                    ReasonCode::CheckFailed,
                 );
                 match on_failure {
                     // There is no node to fail over to. The other servers of a farm are serving
@@ -209,7 +209,7 @@ impl Standalone {
             CheckEvent::Passed { name } => self.status_store.log_notice(
                 &self.module.name,
                 &format!("check {name} passes"),
-                "check_passed",
+                ReasonCode::CheckPassed,
             ),
             CheckEvent::WaitCleared => self.handle_service_event(ServiceEvent::WaitCleared),
         }
@@ -252,11 +252,11 @@ impl Standalone {
         if !self.machine.is_serving() {
             self.status_store.mark_not_serving(&self.module.name);
         }
-        if step.code == "restart" && step.actions.contains(&ServiceAction::Start) {
+        if step.code == ReasonCode::Restart && step.actions.contains(&ServiceAction::Start) {
             self.status_store.increment_restart_count(&self.module.name);
         }
         self.log_step(step);
-        let context = CallContext::new(step.state, step.state, step.code);
+        let context = CallContext::new(step.state.into(), step.state.into(), step.code.into());
         for action in &step.actions {
             match action {
                 ServiceAction::Start => self.app.start(context.clone()),
@@ -284,27 +284,27 @@ impl Standalone {
 
     fn publish_status(&mut self) {
         let kind = if self.farm.is_some() {
-            "farm"
+            ModuleKind::Farm
         } else {
-            "service"
+            ModuleKind::Service
         };
         let (reason, code) = self.machine.reason_and_code();
         let drained = self.farm.as_ref().is_some_and(|farm| farm.is_drained());
         let readiness = match self.machine.state() {
-            "UP" if drained => Readiness::Transient,
-            "UP" if self.machine.is_serving() => Readiness::Ready,
-            "STOP" | "WAIT" => Readiness::NotReady,
+            State::Up if drained => Readiness::Transient,
+            State::Up if self.machine.is_serving() => Readiness::Ready,
+            State::Stop | State::Wait => Readiness::NotReady,
             _ => Readiness::Transient,
         };
         let (reason, code) = if drained && self.machine.is_serving() {
-            ("drained; accepting no new clients", "drained")
+            ("drained; accepting no new clients", ReasonCode::Drained)
         } else {
             (reason, code)
         };
         let (reason, code) = self
             .replaced
             .as_deref()
-            .map_or((reason, code), |message| (message, "replaced"));
+            .map_or((reason, code), |message| (message, ReasonCode::Replaced));
         let mut snapshot =
             ModuleSnapshot::without_replica(kind, self.machine.state(), readiness, reason, code);
         snapshot.checks = if self.module.checks.is_empty() {
@@ -390,7 +390,7 @@ impl FarmMembership {
         notices.iter().for_each(|notice| {
             self.node
                 .status_store
-                .log_notice(&self.module.name, notice, "farm_changed")
+                .log_notice(&self.module.name, notice, ReasonCode::FarmChanged)
         });
         beats
             .iter()
@@ -422,7 +422,7 @@ impl FarmMembership {
                     self.node.status_store.log_notice(
                         &self.module.name,
                         &format!("failed to start the farm on this node: {message}"),
-                        "farm_failed",
+                        ReasonCode::FarmFailed,
                     );
                     *last_error = Some(message);
                 }
@@ -438,7 +438,7 @@ impl FarmMembership {
             self.node.status_store.log_notice(
                 &self.module.name,
                 &format!("failed to remove the farm's load-balancing rules: {err}"),
-                "farm_failed",
+                ReasonCode::FarmFailed,
             );
         }
     }

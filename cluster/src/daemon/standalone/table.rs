@@ -14,7 +14,7 @@
 
 use cluster_config::Application;
 use cluster_core::Moment;
-use cluster_core::failover::RestartBudget;
+use cluster_core::failover::{ReasonCode, RestartBudget, State};
 use std::time::Duration;
 
 /// Timeout for each forced stop or kill.
@@ -51,10 +51,10 @@ pub enum ServiceAction {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceStep {
-    pub state: &'static str,
+    pub state: State,
     pub actions: Vec<ServiceAction>,
     pub reason: String,
-    pub code: &'static str,
+    pub code: ReasonCode,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub struct ServiceMachine {
     max_restarts: usize,
     window: Duration,
     reason: String,
-    code: &'static str,
+    code: ReasonCode,
     /// The reason why the service must stay suspended, if any.
     wait_reason: Option<String>,
 }
@@ -106,23 +106,23 @@ impl ServiceMachine {
             max_restarts: application.map_or(3, |app| app.max_restarts),
             window: application.map_or(hour, |app| app.restart_window),
             reason: "stopped".into(),
-            code: "stopped",
+            code: ReasonCode::Stopped,
             wait_reason: None,
         }
     }
 
-    /// Returns the state name that `status` shows.
-    pub fn state(&self) -> &'static str {
+    /// Returns the state that `status` shows.
+    pub fn state(&self) -> State {
         match self.phase {
-            ServicePhase::Stopped => "STOP",
-            ServicePhase::Waiting | ServicePhase::Backoff(_) => "WAIT",
-            ServicePhase::Up => "UP",
-            ServicePhase::Starting | ServicePhase::Stopping(..) => "WAIT",
+            ServicePhase::Stopped => State::Stop,
+            ServicePhase::Waiting | ServicePhase::Backoff(_) => State::Wait,
+            ServicePhase::Up => State::Up,
+            ServicePhase::Starting | ServicePhase::Stopping(..) => State::Wait,
         }
     }
 
     /// Returns the reason for the current state and its reason code.
-    pub fn reason_and_code(&self) -> (&str, &'static str) {
+    pub fn reason_and_code(&self) -> (&str, ReasonCode) {
         (&self.reason, self.code)
     }
 
@@ -147,7 +147,7 @@ impl ServiceMachine {
         if let ServicePhase::Backoff(until) = self.phase
             && now >= until
         {
-            steps.push(self.begin_start("restarting the application", "restart"));
+            steps.push(self.begin_start("restarting the application", ReasonCode::Restart));
         }
         steps
     }
@@ -157,44 +157,55 @@ impl ServiceMachine {
         match event {
             ServiceEvent::Start if self.phase == ServicePhase::Stopped => {
                 Some(match self.wait_reason.clone() {
-                    Some(reason) => {
-                        self.transition(ServicePhase::Waiting, vec![], &reason, "check_waits")
-                    }
-                    None => self.begin_start("starting the application", "starting_application"),
+                    Some(reason) => self.transition(
+                        ServicePhase::Waiting,
+                        vec![],
+                        &reason,
+                        ReasonCode::CheckWaits,
+                    ),
+                    None => self
+                        .begin_start("starting the application", ReasonCode::StartingApplication),
                 })
             }
             ServiceEvent::Adopted if self.phase == ServicePhase::Stopped => Some(self.transition(
                 ServicePhase::Up,
                 vec![],
                 "the module was already running when the daemon restarted",
-                "found",
+                ReasonCode::Adopted,
             )),
             ServiceEvent::Stop => self.on_stop_command(),
             ServiceEvent::Restart if is_running => Some(self.begin_stop(
                 AfterStop::Start,
                 "restart requested by the operator",
-                "restart",
+                ReasonCode::Restart,
             )),
             ServiceEvent::Reset => {
                 self.restart_budget.reset();
                 None
             }
             ServiceEvent::AppStarted if self.phase == ServicePhase::Starting => {
-                Some(self.transition(ServicePhase::Up, vec![], "the application is running", "up"))
+                Some(self.transition(
+                    ServicePhase::Up,
+                    vec![],
+                    "the application is running",
+                    ReasonCode::Up,
+                ))
             }
             ServiceEvent::AppFailed(reason) if is_running => Some(self.on_failure(&reason)),
             ServiceEvent::AppStopped => self.on_stopped(),
             ServiceEvent::GiveUp(reason) if is_running => {
-                Some(self.begin_stop(AfterStop::Stop, &reason, "check_stop"))
+                Some(self.begin_stop(AfterStop::Stop, &reason, ReasonCode::CheckStop))
             }
             ServiceEvent::Wait(reason) => {
                 self.wait_reason = Some(reason.clone());
-                is_running.then(|| self.begin_stop(AfterStop::Wait, &reason, "check_waits"))
+                is_running
+                    .then(|| self.begin_stop(AfterStop::Wait, &reason, ReasonCode::CheckWaits))
             }
             ServiceEvent::WaitCleared => {
                 self.wait_reason = None;
-                (self.phase == ServicePhase::Waiting)
-                    .then(|| self.begin_start("starting the application", "starting_application"))
+                (self.phase == ServicePhase::Waiting).then(|| {
+                    self.begin_start("starting the application", ReasonCode::StartingApplication)
+                })
             }
             _ => None,
         }
@@ -202,14 +213,16 @@ impl ServiceMachine {
 
     fn on_stop_command(&mut self) -> Option<ServiceStep> {
         match self.phase {
-            ServicePhase::Starting | ServicePhase::Up => {
-                Some(self.begin_stop(AfterStop::Stop, "stopped by the operator", "stopping"))
-            }
+            ServicePhase::Starting | ServicePhase::Up => Some(self.begin_stop(
+                AfterStop::Stop,
+                "stopped by the operator",
+                ReasonCode::Stopping,
+            )),
             ServicePhase::Waiting | ServicePhase::Backoff(_) => Some(self.transition(
                 ServicePhase::Stopped,
                 vec![],
                 "stopped by the operator",
-                "stopped",
+                ReasonCode::Stopped,
             )),
             ServicePhase::Stopping(_, attempts) => {
                 self.phase = ServicePhase::Stopping(AfterStop::Stop, attempts);
@@ -229,7 +242,11 @@ impl ServiceMachine {
                 ServicePhase::Stopped,
                 vec![],
                 &format!("stopped: {reason}"),
-                if code == "stopping" { "stopped" } else { code },
+                if code == ReasonCode::Stopping {
+                    ReasonCode::Stopped
+                } else {
+                    code
+                },
             ),
             AfterStop::Wait => self.transition(ServicePhase::Waiting, vec![], &reason, code),
             AfterStop::Start => {
@@ -251,13 +268,13 @@ impl ServiceMachine {
             return self.begin_stop(
                 AfterStop::Stop,
                 &format!("the application failed too often ({reason}); stopping"),
-                "exhausted",
+                ReasonCode::Exhausted,
             );
         }
         self.begin_stop(
             AfterStop::Start,
             &format!("the application failed ({reason}); restarting it"),
-            "restart",
+            ReasonCode::Restart,
         )
     }
 
@@ -274,7 +291,7 @@ impl ServiceMachine {
                     ServicePhase::Stopping(then, attempts + 1),
                     vec![action],
                     "the application did not stop in time; killing it",
-                    "killing",
+                    ReasonCode::Killing,
                 );
                 self.deadline = Some(self.now + FORCE_TIMEOUT);
                 Some(step)
@@ -283,7 +300,7 @@ impl ServiceMachine {
         }
     }
 
-    fn begin_start(&mut self, reason: &str, code: &'static str) -> ServiceStep {
+    fn begin_start(&mut self, reason: &str, code: ReasonCode) -> ServiceStep {
         let step = self.transition(
             ServicePhase::Starting,
             vec![ServiceAction::Start],
@@ -294,7 +311,7 @@ impl ServiceMachine {
         step
     }
 
-    fn begin_stop(&mut self, then: AfterStop, reason: &str, code: &'static str) -> ServiceStep {
+    fn begin_stop(&mut self, then: AfterStop, reason: &str, code: ReasonCode) -> ServiceStep {
         let step = self.transition(
             ServicePhase::Stopping(then, 0),
             vec![ServiceAction::Stop],
@@ -310,7 +327,7 @@ impl ServiceMachine {
         to: ServicePhase,
         actions: Vec<ServiceAction>,
         reason: &str,
-        code: &'static str,
+        code: ReasonCode,
     ) -> ServiceStep {
         self.phase = to;
         self.deadline = None;
@@ -357,12 +374,12 @@ mod tests {
                 .remove(0);
             assert_eq!(
                 (step.code, step.actions),
-                ("restart", vec![ServiceAction::Stop])
+                (ReasonCode::Restart, vec![ServiceAction::Stop])
             );
             let stopped = machine.handle_event(moment_at_seconds(now), ServiceEvent::AppStopped);
             assert_eq!(
                 (machine.state(), stopped.len()),
-                ("WAIT", if pause == 0 { 2 } else { 1 }),
+                (State::Wait, if pause == 0 { 2 } else { 1 }),
                 "the first restart is immediate"
             );
             assert!(
@@ -394,12 +411,12 @@ mod tests {
                 ServiceEvent::AppFailed("died".into())
             )[0]
             .code,
-            "exhausted"
+            ReasonCode::Exhausted
         );
         machine.handle_event(moment_at_seconds(51), ServiceEvent::AppStopped);
         assert_eq!(
             (machine.state(), machine.reason_and_code().1),
-            ("STOP", "exhausted")
+            (State::Stop, ReasonCode::Exhausted)
         );
         machine.handle_event(moment_at_seconds(52), ServiceEvent::Reset);
         assert_eq!(
@@ -421,7 +438,7 @@ mod tests {
             [ServiceAction::Kill]
         );
         machine.handle_event(moment_at_seconds(4012), ServiceEvent::AppStopped);
-        assert_eq!(machine.state(), "STOP");
+        assert_eq!(machine.state(), State::Stop);
     }
 
     #[test]
@@ -431,7 +448,7 @@ mod tests {
         machine.handle_event(moment_at_seconds(11), ServiceEvent::AppStopped);
         assert_eq!(
             (machine.state(), machine.reason_and_code().0),
-            ("WAIT", "no disk")
+            (State::Wait, "no disk")
         );
         assert_eq!(
             machine.handle_event(moment_at_seconds(12), ServiceEvent::WaitCleared)[0].actions,
@@ -440,6 +457,6 @@ mod tests {
         let mut machine = ServiceMachine::new(None, moment_at_seconds(0));
         machine.handle_event(moment_at_seconds(0), ServiceEvent::Wait("no disk".into()));
         machine.handle_event(moment_at_seconds(1), ServiceEvent::Start);
-        assert_eq!(machine.state(), "WAIT");
+        assert_eq!(machine.state(), State::Wait);
     }
 }

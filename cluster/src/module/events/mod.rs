@@ -13,6 +13,8 @@
 mod tests;
 
 use super::limits;
+use cluster_core::failover::{ReasonCode, State};
+use fsrepl_types::report::OpenEnum;
 use parking_lot::{Condvar, Mutex};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -49,12 +51,12 @@ pub enum EventKind {
 pub struct LogEvent {
     /// The kind of the event.
     pub kind: EventKind,
-    /// The module state after the event, or empty if it is not relevant.
-    pub state: String,
+    /// The module state after the event, if it is relevant.
+    pub state: Option<State>,
     /// The cause as text for the operator. For output events, the line of output.
     pub reason: String,
     /// The cause as a stable code.
-    pub reason_code: String,
+    pub reason_code: OpenEnum<ReasonCode>,
     /// The consequence as text for the operator. May be empty.
     pub consequence: String,
 }
@@ -63,15 +65,17 @@ impl LogEvent {
     /// Creates an event from a line of application output or a message about the application.
     pub fn from_output(line: &super::output::OutputLine) -> LogEvent {
         let (kind, code) = match line.source {
-            super::output::OutputSource::Application => (EventKind::Output, "output"),
-            super::output::OutputSource::Understudy => (EventKind::Application, "application"),
+            super::output::OutputSource::Application => (EventKind::Output, ReasonCode::Output),
+            super::output::OutputSource::Understudy => {
+                (EventKind::Application, ReasonCode::Application)
+            }
         };
-        let (state, consequence) = (String::new(), String::new());
+        let (state, consequence) = (None, String::new());
         LogEvent {
             kind,
             state,
             reason: line.text.clone(),
-            reason_code: code.to_owned(),
+            reason_code: code.into(),
             consequence,
         }
     }
@@ -91,12 +95,12 @@ pub struct Entry {
     /// The kind of the event.
     pub kind: EventKind,
     /// The module state after the event, or empty if it is not relevant.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub state: String,
+    #[serde(default, skip_serializing_if = "OpenEnum::is_empty")]
+    pub state: OpenEnum<State>,
     /// The cause as text for the operator. For output events, the line of output.
     pub reason: String,
     /// The cause as a stable code.
-    pub reason_code: String,
+    pub reason_code: OpenEnum<ReasonCode>,
     /// The consequence as text for the operator. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub consequence: String,
@@ -169,7 +173,7 @@ impl EventLog {
             node: self.node.clone(),
             module: self.module.clone(),
             kind: event.kind,
-            state: event.state,
+            state: event.state.into(),
             reason: truncate_text(event.reason),
             reason_code: event.reason_code,
             consequence: truncate_text(event.consequence),

@@ -4,12 +4,12 @@ use std::io::Write;
 use std::sync::Arc;
 
 fn build_state_event(text: &str) -> LogEvent {
-    let (state, consequence) = ("PRIM".into(), "replies are held".into());
+    let (state, consequence) = (Some(State::Prim), "replies are held".into());
     LogEvent {
         kind: EventKind::State,
         state,
         reason: text.into(),
-        reason_code: "holding".into(),
+        reason_code: ReasonCode::Suspended.into(),
         consequence,
     }
 }

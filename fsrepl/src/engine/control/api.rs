@@ -7,17 +7,21 @@
 
 use crate::conflict_copy::snapshot::{RollbackReport, SnapshotStatus};
 use crate::conflict_copy::{MoveStage, NewestFile};
+use crate::engine::options::Ack;
 use crate::op::{PreserveFailure, Preserved};
 use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
-use fsrepl_types::identity::Identity;
 use fsrepl_types::identity::IdentityChange;
-use fsrepl_types::report::{Cause, DataState, EngineNotice, Failure, State};
+use fsrepl_types::identity::{Identity, Role};
+use fsrepl_types::report::{
+    Cause, DataState, EngineNotice, EngineReason, Failure, OpenEnum, State,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use strum::Display;
 use uuid::Uuid;
 
 /// The schema version of all responses.
@@ -175,12 +179,12 @@ pub struct EngineView {
     #[serde(default)]
     pub program_version: String,
     /// `primary` or `secondary`.
-    pub role: String,
+    pub role: OpenEnum<Role>,
     pub state: State,
     pub data: DataState,
     pub reason: String,
     /// The stable reason code.
-    pub reason_code: String,
+    pub reason_code: OpenEnum<EngineReason>,
     /// The machine-readable cause of a failure or refusal, on which the daemon bases its decisions.
     #[serde(default)]
     pub cause: Option<Cause>,
@@ -236,10 +240,6 @@ pub struct EngineView {
     pub directories: Vec<Directory>,
 }
 
-/// The reason code that a secondary reports when it declines a resync because it failed to save the
-/// data that would be overwritten as a conflict copy.
-pub const RESYNC_BLOCKED: &str = "resync_blocked";
-
 /// The key in [`Status::counters`] that counts the replication sessions which the secondary ended
 /// with an error.
 pub const SECONDARY_FAILURES: &str = "secondary_failures";
@@ -247,7 +247,7 @@ pub const SECONDARY_FAILURES: &str = "secondary_failures";
 impl EngineView {
     /// Returns true if this engine is the primary.
     pub fn is_primary(&self) -> bool {
-        self.role == "primary"
+        self.role == Role::Primary
     }
 
     /// Returns the cause if this is a primary engine that has failed and will exit once its
@@ -256,8 +256,9 @@ impl EngineView {
     /// A missing cause counts as a generic failure. Whether a newer generation has superseded this
     /// replica is checked again before anything restarts.
     pub fn exit_cause(&self) -> Option<Cause> {
-        let is_exiting =
-            self.is_primary() && self.state == State::Wait && self.reason_code == "failed";
+        let is_exiting = self.is_primary()
+            && self.state == State::Wait
+            && self.reason_code == EngineReason::Failed;
         is_exiting.then(|| self.cause.unwrap_or_default())
     }
 
@@ -283,7 +284,7 @@ pub struct Directory {
     pub state: State,
     pub data: DataState,
     pub reason: String,
-    pub reason_code: String,
+    pub reason_code: OpenEnum<EngineReason>,
     pub in_sync: bool,
     pub generation: Option<Uuid>,
     pub resync: Option<Resync>,
@@ -335,7 +336,7 @@ pub struct Status {
     pub schema: u32,
     pub name: String,
     /// `primary` or `secondary`.
-    pub role: String,
+    pub role: OpenEnum<Role>,
     pub directory: PathBuf,
     pub peer: Option<String>,
     /// The transport of the replication stream; `None` while disconnected.
@@ -343,12 +344,12 @@ pub struct Status {
     pub state: State,
     pub data: DataState,
     pub reason: String,
-    pub reason_code: String,
+    pub reason_code: OpenEnum<EngineReason>,
     /// When this state was entered (RFC 3339).
     pub since: String,
     pub generation: Option<Uuid>,
     /// The `ack` mode of a primary.
-    pub ack: Option<String>,
+    pub ack: Option<OpenEnum<Ack>>,
     pub resync: Option<Resync>,
     /// The latest verify since the engine started.
     pub verify: Option<VerifyStatus>,
@@ -489,8 +490,9 @@ pub struct RecordResponse {
 }
 
 /// The phase of a verify.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum VerifyPhase {
     Comparing,
     /// Conflict copies are being written.

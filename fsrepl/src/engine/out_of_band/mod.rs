@@ -20,6 +20,7 @@ use crate::op::{Query, QueryRequest, QueryResult};
 use crate::resync::{BulkChannel, BulkError, Progress};
 use crate::sys::Sys;
 use ctime_scan::{Scan, StartupScan};
+use fsrepl_types::report::EngineReason;
 use markers::{Marker, Span};
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
@@ -153,7 +154,8 @@ impl OutOfBand {
 
     fn disconnect(&self) {
         let reason = "the directory was modified while replication was stopped";
-        self.sink.disconnect(reason, "changed_underneath");
+        self.sink
+            .disconnect(reason, EngineReason::ModifiedOutOfBand);
     }
 
     /// Marks the objects that were modified in `spans` as dirty.

@@ -13,7 +13,7 @@ use crate::resync::{BulkChannel, BulkError};
 use fsrepl_net::transport::{self, Link, ReaderThread, Receiver};
 use fsrepl_net::wire::{self, Channel, Established, FrameReader, HandshakeError, Header, Sealer};
 use fsrepl_types::identity::Identity;
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{EngineReason, Failure};
 use std::fmt::Display;
 use std::io;
 use std::net::TcpStream;
@@ -63,7 +63,7 @@ fn build_dial_error(peer: String, err: io::Error) -> ConnectError {
     ConnectError::Unreachable(UnreachableError::Dial { peer, err })
 }
 
-fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> ConnectError {
+fn build_refusal(code: EngineReason, reason: impl Into<String>, hint: &str) -> ConnectError {
     ConnectError::Refused(Refusal {
         reason: reason.into(),
         code: code.into(),
@@ -77,33 +77,35 @@ impl From<HandshakeError> for ConnectError {
         match error {
             HandshakeError::Refused(text) => ConnectError::Refused(Refusal::from_text(&text)),
             HandshakeError::Version { .. } => build_refusal(
-                "version",
+                EngineReason::VersionMismatch,
                 message,
                 "run the same version of understudy on both nodes",
             ),
             HandshakeError::PeerInsecure => build_refusal(
-                "keys",
+                EngineReason::KeyMismatch,
                 message,
                 "use the same --key FILE on both nodes, or --insecure on both",
             ),
             HandshakeError::PeerKeyed => build_refusal(
-                "keys",
+                EngineReason::KeyMismatch,
                 message,
                 "use the same --key FILE on both nodes, or --insecure on both",
             ),
             HandshakeError::DifferentKeys { .. } => build_refusal(
-                "keys",
+                EngineReason::KeyMismatch,
                 message,
                 "copy the key file of one node to the other",
             ),
             HandshakeError::UnknownProtocol => build_refusal(
-                "stranger",
+                EngineReason::UnknownProtocol,
                 message,
                 "check the address and port of the receiver",
             ),
-            HandshakeError::HelloTooLong(_) => {
-                build_refusal("protocol", message, "use fewer or shorter exclude patterns")
-            }
+            HandshakeError::HelloTooLong(_) => build_refusal(
+                EngineReason::ProtocolError,
+                message,
+                "use fewer or shorter exclude patterns",
+            ),
             other => ConnectError::Unreachable(UnreachableError::Handshake(other)),
         }
     }
@@ -144,7 +146,7 @@ pub fn connect_to_secondary(
     let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
     let invalid_hello = |reason: &dyn Display| {
         build_refusal(
-            "protocol",
+            EngineReason::ProtocolError,
             format!("its handshake message is invalid: {reason}"),
             "see the secondary's log",
         )
@@ -185,7 +187,7 @@ fn open_tcp_connection(options: &MountOptions) -> Result<TcpStream, ConnectError
     }
     let to = options.to.ok_or_else(|| {
         build_refusal(
-            "usage",
+            EngineReason::Usage,
             "no secondary is configured",
             "specify it with --to IP:PORT",
         )

@@ -17,8 +17,8 @@ use crate::op::kind;
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::Mode;
 use crossbeam::channel::bounded;
-use fsrepl_types::identity::IdentityChange;
-use fsrepl_types::report::{Failure, FailureKind, State};
+use fsrepl_types::identity::{IdentityChange, Role};
+use fsrepl_types::report::{EngineReason, Failure, FailureKind, State};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,7 +95,7 @@ pub(crate) fn handle_primary_request(
         Request::Resync { full: false } => {
             shared
                 .primary
-                .disconnect_peer("a resync was requested", "asked");
+                .disconnect_peer("a resync was requested", EngineReason::ResyncRequested);
             // Without a session, the next attempt would otherwise wait for the reconnect backoff.
             shared.retry.set();
             encode_response(DONE)
@@ -185,7 +185,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
         .map(|verify| verify.left_count.unwrap_or(verify.difference_count))
         .sum(),
         verifying: verify.is_some_and(|verify| verify.running),
-        role: "primary".into(),
+        role: Role::Primary.into(),
         serving: shared.mounted.load(SeqCst),
         session: shared.primary.connected_session_epoch().is_some(),
         transport: shared.primary.transport(),
@@ -272,12 +272,12 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
     let generation = shared.identity.lock().current;
     Status {
         name: shared.options.name.clone(),
-        role: "primary".into(),
+        role: Role::Primary.into(),
         directory: shared.directories[selected[0]].options.path.clone(),
         peer: shared.options.peer_label(),
         transport: shared.primary.transport(),
         generation: Some(generation),
-        ack: Some(format!("{:?}", shared.options.ack).to_lowercase()),
+        ack: Some(shared.options.ack.into()),
         resync: read_resync_progress(shared).filter(|_| is_resyncing),
         verify: shared.verify.summary(selected),
         kept: list_conflict_copies(shared, selected).kept,

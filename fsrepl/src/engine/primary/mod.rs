@@ -37,7 +37,7 @@ use crate::parallel::map_in_parallel;
 use crate::replica::primary::{DirectoryStream, Mode, Primary};
 use crossbeam::channel::bounded;
 use fsrepl_types::report::{
-    DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine,
+    DataState, EngineEvent, EngineReason, Failure, FailureKind, Reporter, State, StateLine,
 };
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
@@ -133,7 +133,7 @@ fn run_replicated(
         state: State::Wait,
         data: DataState::Uptodate,
         reason: "connecting to the secondary".into(),
-        reason_code: "connecting".into(),
+        reason_code: EngineReason::Connecting.into(),
         cause: None,
     };
     let shared = Arc::new(PrimaryShared {
@@ -350,7 +350,7 @@ fn mark_out_of_band_changes_dirty(
             );
             shared.primary.disconnect_peer(
                 "the directory was modified while the mount was missing",
-                "changed_underneath",
+                EngineReason::ModifiedOutOfBand,
             );
         }
         Ok(found) => tracing::debug!(
@@ -443,7 +443,10 @@ fn serve_until_stopped(
     };
     let (first_sender, first) = bounded(1);
     if options.alone && options.clustered.is_none() {
-        shared.enter_degraded_mode("started without a secondary, as requested", "started_alone")?;
+        shared.enter_degraded_mode(
+            "started without a secondary, as requested",
+            EngineReason::StartedAlone,
+        )?;
     }
     let supervisor =
         supervise::start_supervisor(shared.clone(), losses, first_sender, stop.sender())
@@ -582,7 +585,11 @@ fn mount_replica(
         fuse::mount(directory.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
     guard.keep_replica_mounted(mounted.device())?;
     let reporting = shared.clone();
-    let on_exit = move |text| reporting.status.add_notice(text, "writeback_restarted");
+    let on_exit = move |text| {
+        reporting
+            .status
+            .add_notice(text, EngineReason::WritebackRestarted)
+    };
     directory
         .writeback
         .start(
@@ -602,7 +609,7 @@ fn mount_replica(
         Ok(found) => {
             notify_shared
                 .status
-                .add_notice(found.describe(&dir, true), "mount_put_back");
+                .add_notice(found.describe(&dir, true), EngineReason::MountRestored);
             if found.was_exposed {
                 // If a scan is already queued, it starts later than this event and covers it.
                 let _ = scan_requests.try_send(Instant::now());

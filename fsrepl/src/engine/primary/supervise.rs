@@ -31,13 +31,14 @@ use crate::limits::{
 };
 use crate::objects::Objects;
 use crate::parallel::map_in_parallel;
-use crate::replica::mode::PEER_STALLED;
 use crate::replica::primary::{DirectoryStream, Lost, Mode, Primary};
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Refusal, Welcome};
 use crate::resync::{BulkError, Plan, Progress, ResyncActivity, ResyncError, ResyncSource};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use fsrepl_types::identity::{Activity, Identity, Origin, Side};
-use fsrepl_types::report::{DataState, Failure, FailureKind, State, StateLine};
+use fsrepl_types::report::{
+    DataState, EngineReason, Failure, FailureKind, OpenEnum, State, StateLine,
+};
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -46,9 +47,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
-
-/// The reason code for a stalled resync.
-const RESYNC_STUCK: &str = "resync_stuck";
 
 /// The reason why the resync of one directory failed.
 #[derive(Debug, thiserror::Error)]
@@ -315,7 +313,7 @@ impl PrimaryShared {
         self.primary.fence(rustix::io::Errno::IO);
         self.primary.disconnect_peer(
             "this node is no longer allowed to act as the primary",
-            "fenced",
+            EngineReason::Fenced,
         );
     }
 
@@ -324,8 +322,11 @@ impl PrimaryShared {
         self.primary.fail_suspended_ops(rustix::io::Errno::IO);
         if self.serving.load(SeqCst) {
             // `status` reports this state until all open files have been closed.
-            let (reason, reason_code, cause) =
-                (failure.to_string(), "failed".into(), Some(failure.cause));
+            let (reason, reason_code, cause) = (
+                failure.to_string(),
+                EngineReason::Failed.into(),
+                Some(failure.cause),
+            );
             self.status.set_state_line(StateLine {
                 state: State::Wait,
                 data: DataState::Uptodate,
@@ -348,7 +349,7 @@ impl PrimaryShared {
         self.retry.set();
         self.verify.request_stop();
         self.primary
-            .disconnect_peer("this node is stopping", "stopping");
+            .disconnect_peer("this node is stopping", EngineReason::Stopping);
     }
 
     fn build_engine_run_info(&self) -> RunInfo {
@@ -474,9 +475,10 @@ impl Supervisor {
                         delay = RECONNECT_MIN_DELAY;
                     }
                 }
-                Err(ConnectError::Unreachable(err)) => {
-                    self.report_secondary_unavailable(&err.to_string(), "unreachable")
-                }
+                Err(ConnectError::Unreachable(err)) => self.report_secondary_unavailable(
+                    &err.to_string(),
+                    EngineReason::Unreachable.into(),
+                ),
                 Err(ConnectError::Refused(refusal)) => self.handle_refusal(refusal)?,
                 Err(ConnectError::Local(failure)) => return Err(failure),
             }
@@ -505,7 +507,7 @@ impl Supervisor {
         retry_requested
     }
 
-    fn report_secondary_unavailable(&self, reason: &str, code: &str) {
+    fn report_secondary_unavailable(&self, reason: &str, code: OpenEnum<EngineReason>) {
         if self.shared.serving.load(SeqCst) {
             tracing::debug!(reason, "the secondary is unavailable");
         } else {
@@ -521,13 +523,13 @@ impl Supervisor {
     /// Handles a refusal by the secondary. Before the application has started, it is fatal.
     /// Afterwards it is only reported.
     fn handle_refusal(&self, refusal: Refusal) -> Result<(), Failure> {
-        if refusal.code == "session" {
+        if refusal.code == EngineReason::SessionEnded {
             // The replication session ended before its second (bulk) connection was established.
             // The next attempt starts a new session.
-            self.report_secondary_unavailable(&refusal.reason, &refusal.code);
+            self.report_secondary_unavailable(&refusal.reason, refusal.code);
             return Ok(());
         }
-        let busy = refusal.code == "busy" && self.started.elapsed() < BUSY_TIMEOUT;
+        let busy = refusal.code == EngineReason::Busy && self.started.elapsed() < BUSY_TIMEOUT;
         if self.shared.serving.load(SeqCst) {
             let reason = format!(
                 "the secondary refused the connection: {}; {}",
@@ -535,11 +537,11 @@ impl Supervisor {
             );
             self.shared
                 .status
-                .set(State::Alone, DataState::Uptodate, reason, &refusal.code);
+                .set(State::Alone, DataState::Uptodate, reason, refusal.code);
             return Ok(());
         }
         if busy {
-            self.report_secondary_unavailable(&refusal.reason, &refusal.code);
+            self.report_secondary_unavailable(&refusal.reason, refusal.code);
             return Ok(());
         }
         let operation = format!(
@@ -570,7 +572,7 @@ impl Supervisor {
             // Shutdown was requested while connecting, so no other thread will close this session.
             shared
                 .primary
-                .disconnect_peer("this node is stopping", "stopping");
+                .disconnect_peer("this node is stopping", EngineReason::Stopping);
         }
         let welcomes = &connected.welcome.directories;
         for (directory, welcome) in shared.directories.iter().zip(welcomes) {
@@ -585,9 +587,12 @@ impl Supervisor {
         }
         let progress = Arc::new(Progress::default());
         if self.last_failure.is_none() {
-            shared
-                .status
-                .set(State::Alone, DataState::Uptodate, reason, "resync");
+            shared.status.set(
+                State::Alone,
+                DataState::Uptodate,
+                reason,
+                EngineReason::Resync,
+            );
         }
         self.flush_data_received_as_secondary(&shared);
         *shared.progress.lock() = Some(progress.clone());
@@ -614,7 +619,7 @@ impl Supervisor {
             Ok(()) => self.received_data_flushed = true,
             Err(err) => shared.primary.disconnect_peer(
                 format!("failed to flush the local disk: {}", err.reason),
-                "disk",
+                EngineReason::DiskError,
             ),
         }
     }
@@ -650,7 +655,9 @@ impl Supervisor {
             };
             let next = (first + 1) % shared.directories.len();
             shared.next_resync_start.store(next, SeqCst);
-            shared.primary.disconnect_peer(reason, "resync_failed");
+            shared
+                .primary
+                .disconnect_peer(reason, EngineReason::ResyncFailed);
             return None;
         }
         let in_sync = self.finish_resync()?;
@@ -730,7 +737,9 @@ impl Supervisor {
         let side = shared.role_when_in_sync();
         if let Err(err) = shared.store_identity(|identity| identity.begin_mirroring(side, boot)) {
             let reason = format!("failed to record the start of mirroring: {err}");
-            shared.primary.disconnect_peer(reason, "disk");
+            shared
+                .primary
+                .disconnect_peer(reason, EngineReason::DiskError);
             return None;
         }
         let (sender, in_sync) = bounded(1);
@@ -767,9 +776,12 @@ impl Supervisor {
                 reported = true;
                 let reason = "resync of the secondary: all data has been sent, waiting for its \
                      disk to flush";
-                shared
-                    .status
-                    .set(State::Alone, DataState::Uptodate, reason, "resync");
+                shared.status.set(
+                    State::Alone,
+                    DataState::Uptodate,
+                    reason,
+                    EngineReason::Resync,
+                );
             }
             if shared.primary.connected_session_epoch().is_none() {
                 return Ok(());
@@ -805,7 +817,7 @@ impl Supervisor {
             State::Prim,
             DataState::Uptodate,
             format!("in sync with {to}"),
-            "in_sync",
+            EngineReason::InSync,
         );
         Ok(())
     }
@@ -827,11 +839,16 @@ impl Supervisor {
             return Ok(());
         }
         if self.last_failure.as_ref() != Some(&lost.reason) {
-            tracing::warn!(reason = lost.reason, code = lost.code, "lost the secondary");
+            tracing::warn!(
+                reason = lost.reason,
+                code = <&str>::from(lost.code),
+                "lost the secondary"
+            );
         }
         // A secondary whose disk has stalled is likely to stall again, which would block
         // applications most of the time.
-        let is_stalled = lost.code == RESYNC_STUCK || lost.code == PEER_STALLED && !lost.suspended;
+        let is_stalled = lost.code == EngineReason::ResyncStuck
+            || lost.code == EngineReason::PeerStalled && !lost.suspended;
         self.stalled_resyncs = if is_stalled {
             self.stalled_resyncs + 1
         } else {

@@ -18,13 +18,10 @@ use crate::verify::{
     Differences, PeerError, Side, Verifier, VerifyError, VerifyOptions, VerifyProgress,
 };
 use crate::{conflict_copy, faults};
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{EngineReason, Failure, FailureKind};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering::Relaxed, Ordering::SeqCst};
 use std::time::{Duration, Instant};
-
-/// The reason code for the disconnect that starts a repair.
-const REPAIR_REASON_CODE: &str = "verify_repair";
 
 /// Starts verifying `directories`. Fails if a verify is already running or, except for a full
 /// resync, if the pair is not in sync.
@@ -327,11 +324,14 @@ fn overwrite_secondary_by_resync(
         }
     }
     let (reason, code) = if first_job.request.full {
-        ("a full comparison was requested", "asked")
+        (
+            "a full comparison was requested",
+            EngineReason::ResyncRequested,
+        )
     } else {
         (
             "verify is repairing the secondary from this node",
-            REPAIR_REASON_CODE,
+            EngineReason::VerifyRepair,
         )
     };
     shared.primary.disconnect_peer(reason, code);

@@ -17,7 +17,8 @@ use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
 use super::out_of_band::ctime_scan;
 use super::records::registry::Registry;
 use super::stop::{StopReason, StopSignal};
-use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
+use fsrepl_types::identity::Role;
+use fsrepl_types::report::{EngineEvent, EngineReason, Failure, FailureKind, Reporter};
 use listen::start_listener;
 use serde_json::Value;
 use session::{Secondary, SecondaryDirectory};
@@ -121,7 +122,7 @@ fn start_mount_guard(
         Ok(found) => {
             notify_secondary
                 .status
-                .add_notice(found.describe(&dir, false), "mount_put_back");
+                .add_notice(found.describe(&dir, false), EngineReason::MountRestored);
             if found.was_exposed {
                 // If a scan is already queued, it starts later than this event and covers it.
                 let _ = scan_requests.try_send(Instant::now());
@@ -311,7 +312,7 @@ fn build_status(secondary: &Arc<Secondary>, selected: &[usize]) -> Status {
     );
     Status {
         name: secondary.options.name.clone(),
-        role: "secondary".into(),
+        role: Role::Secondary.into(),
         directory: directories[selected[0]].path.clone(),
         peer: secondary.peer_address(),
         transport: secondary.transport_status(),
@@ -339,11 +340,11 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
         conflict_commands::list_copies(&directory.meta_dir, &directory.options.path)
     });
     let mut view = EngineView {
-        role: "secondary".into(),
+        role: Role::Secondary.into(),
         serving: true,
         session,
         transport: secondary.transport_status(),
-        in_sync: session && line.reason_code == "in_sync",
+        in_sync: session && line.reason_code == EngineReason::InSync,
         is_retired: secondary.is_quiesced(),
         resync_blocked: secondary.resync_blocked_reason(),
         notices: secondary.status.notices(),

@@ -12,7 +12,6 @@ mod untracked;
 pub(crate) use directory::SecondaryDirectory;
 
 use self::error::{IdentityChangeError, QuiesceError, ResyncBlocked};
-use crate::engine::control::api::RESYNC_BLOCKED;
 use crate::identity::{IdentityStore, boot_id};
 use fsrepl_types::identity::IdentityChange;
 use fsrepl_types::identity::{Cache, Identity, Side};
@@ -37,7 +36,9 @@ use crate::verify;
 use fsrepl_net::connection_limiter::{LogRateLimiter, PortSlot};
 use fsrepl_net::transport::{self, Link, ReaderThread, Receiver, TransportStatus};
 use fsrepl_net::wire::{self, Channel, Established, FrameReader, HandshakeError, Header};
-use fsrepl_types::report::{DataState, Failure, FailureKind, Reporter, State, StateLine};
+use fsrepl_types::report::{
+    DataState, EngineReason, Failure, FailureKind, Reporter, State, StateLine,
+};
 use parking_lot::Mutex;
 
 use std::io;
@@ -128,7 +129,7 @@ impl Secondary {
             state: State::Wait,
             data,
             reason: "waiting for the primary".into(),
-            reason_code: "waiting".into(),
+            reason_code: EngineReason::Waiting.into(),
             cause: None,
         };
         Arc::new(Secondary {
@@ -178,7 +179,7 @@ impl Secondary {
                 session.close_with_reason(
                     "this node disconnected from the primary to prepare for a change of roles"
                         .into(),
-                    "sealed",
+                    EngineReason::Quiesced,
                 );
             }
             drop(current);
@@ -457,7 +458,7 @@ impl Secondary {
             Ok(()) => session.serve(reader),
             Err(err) => {
                 let reason = err.to_string();
-                session.set_end_cause(reason.clone(), RESYNC_BLOCKED);
+                session.set_end_cause(reason.clone(), EngineReason::ResyncBlocked);
                 session.decline_session(reader, &reason)
             }
         };
@@ -473,11 +474,17 @@ impl Secondary {
             }
         }
         let (reason, code) = if self.primary_stopped_cleanly.load(SeqCst) {
-            ("the primary stopped".to_owned(), "primary_left")
+            (
+                "the primary stopped".to_owned(),
+                EngineReason::PrimaryStopped,
+            )
         } else {
-            session
-                .end_cause()
-                .unwrap_or_else(|| (format!("lost the primary: {ended}"), "primary_lost"))
+            session.end_cause().unwrap_or_else(|| {
+                (
+                    format!("lost the primary: {ended}"),
+                    EngineReason::PrimaryLost,
+                )
+            })
         };
         if session.has_failed()
             && session.has_been_in_sync()
@@ -535,7 +542,7 @@ impl Secondary {
                 State::Second,
                 DataState::Inconsistent,
                 reason.clone(),
-                "resync",
+                EngineReason::Resync,
             );
         }
     }
@@ -763,7 +770,7 @@ impl SessionObserver for Secondary {
             State::Second,
             DataState::Uptodate,
             format!("in sync with {}", from.ip()),
-            "in_sync",
+            EngineReason::InSync,
         );
         Ok(())
     }
@@ -908,8 +915,12 @@ impl Secondary {
         self.restoring.store(false, SeqCst);
         let report = outcome?;
         let reason = "the pre-resync snapshot was restored".to_owned();
-        self.status
-            .set(State::Wait, self.data_state(), reason, "put_back");
+        self.status.set(
+            State::Wait,
+            self.data_state(),
+            reason,
+            EngineReason::SnapshotRestored,
+        );
         Ok(Some(report))
     }
 }

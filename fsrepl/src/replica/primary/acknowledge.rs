@@ -12,6 +12,7 @@ use crate::op::{self, kind};
 use crate::replica::mode::{ReadError, Reason};
 use fsrepl_net::transport::{Link, Receiver, SendQueue};
 use fsrepl_net::wire::FrameReader;
+use fsrepl_types::report::EngineReason;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -103,7 +104,10 @@ impl Primary {
             )
         });
         let reason = match send_error {
-            Some(err) => (format!("sending failed: {err}"), "connection_lost"),
+            Some(err) => (
+                format!("sending failed: {err}"),
+                EngineReason::ConnectionLost,
+            ),
             None => read_error.into_reason(),
         };
         self.refine_disconnect_reason(queue.link(), reason)

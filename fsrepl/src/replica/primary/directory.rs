@@ -6,6 +6,7 @@ use crate::id::Seq;
 use crate::limits::MAX_DIRECTORIES;
 use crate::op::Op;
 use crate::resync::ResyncStream;
+use fsrepl_types::report::EngineReason;
 use std::sync::Arc;
 
 /// Sends the operations of one directory.
@@ -52,7 +53,7 @@ impl ReplicationSink for DirectoryStream {
         self.primary.ack == Ack::Disk
     }
 
-    fn disconnect(&self, reason: &str, code: &'static str) {
+    fn disconnect(&self, reason: &str, code: EngineReason) {
         self.primary.disconnect_peer(reason, code);
     }
 }

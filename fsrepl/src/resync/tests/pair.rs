@@ -11,6 +11,7 @@ use crate::resync::source::{BulkChannel, BulkError, ResyncError, ResyncSource, R
 use crate::resync::target::ResyncTarget;
 use crate::resync::{Plan, Progress, digest};
 use crate::verify;
+use fsrepl_types::report::EngineReason;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use std::cell::Cell;
@@ -184,7 +185,7 @@ impl ReplicationSink for Pipe {
         seq
     }
 
-    fn disconnect(&self, _: &str, _: &'static str) {
+    fn disconnect(&self, _: &str, _: EngineReason) {
         let mut state = self.state.lock();
         let seq = state.seq;
         if state.mirror {

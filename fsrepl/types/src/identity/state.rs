@@ -5,6 +5,7 @@
 
 use crate::report::DataState;
 use serde::{Deserialize, Serialize};
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 
 /// The durable state of a replica: whether its data is complete and current, and what it was
 /// last doing (replicating, running alone, or cleanly stopped).
@@ -53,8 +54,22 @@ pub enum Side {
 }
 
 /// The most recent role of a replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    Display,
+    EnumString,
+    IntoStaticStr,
+    VariantNames,
+)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// It accepted the application's writes.
     Primary,

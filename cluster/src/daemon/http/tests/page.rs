@@ -6,9 +6,11 @@ use crate::daemon::ModuleSnapshot;
 use crate::daemon::http::metrics::{
     AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics,
 };
-use cluster_core::failover::Readiness;
+use cluster_config::ModuleKind;
+use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::heartbeat::{LinkState, Presence};
 use fsrepl::engine::control::api::Resync;
+use fsrepl_types::report::DataState;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,13 +21,13 @@ fn from_json<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
 
 fn build_mirror_metrics() -> ModuleMetrics {
     let mut snapshot = ModuleSnapshot::without_replica(
-        "mirror",
-        "PRIM",
+        ModuleKind::Mirror,
+        State::Prim,
         Readiness::Ready,
         "in sync with node2",
-        "in_sync",
+        ReasonCode::InSync,
     );
-    snapshot.data = Some("uptodate".into());
+    snapshot.data = Some(DataState::Uptodate.into());
     snapshot.serves = true;
     snapshot.failover_on = true;
     snapshot.can_fail_over.now = true;
@@ -69,8 +71,13 @@ fn build_mirror_metrics() -> ModuleMetrics {
 
 fn build_farm_metrics() -> ModuleMetrics {
     let farm = json!({ "drained": true, "trouble": null, "map": { "trouble": null, "servers": [{ "name": "node1", "share": 0.25 }] } });
-    let snapshot =
-        ModuleSnapshot::without_replica("farm", "UP", Readiness::Transient, "drained", "drained");
+    let snapshot = ModuleSnapshot::without_replica(
+        ModuleKind::Farm,
+        State::Up,
+        Readiness::Transient,
+        "drained",
+        ReasonCode::Drained,
+    );
     ModuleMetrics {
         name: "web".into(),
         snapshot,

@@ -7,7 +7,7 @@ use crate::engine::options::Promotion;
 use crate::faults;
 use crate::identity::boot_id;
 use crate::replica::mode::is_locally_detected_peer_loss;
-use fsrepl_types::report::{Cause, DataState, Failure, FailureKind, State};
+use fsrepl_types::report::{Cause, DataState, EngineReason, Failure, FailureKind, State};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
 use uuid::Uuid;
@@ -15,7 +15,7 @@ use uuid::Uuid;
 impl PrimaryShared {
     /// Requests permission to continue without the secondary, and durably records the new
     /// generation.
-    pub fn enter_degraded_mode(&self, reason: &str, code: &str) -> Result<(), Failure> {
+    pub fn enter_degraded_mode(&self, reason: &str, code: EngineReason) -> Result<(), Failure> {
         self.mark_activity_logs_out_of_sync();
         faults::inject_at("alone-before-identity");
         let superseded = self.request_permission_to_degrade(reason, code)?;
@@ -42,7 +42,7 @@ impl PrimaryShared {
     fn request_permission_to_degrade(
         &self,
         reason: &str,
-        code: &str,
+        code: EngineReason,
     ) -> Result<Vec<Uuid>, Failure> {
         if self.arbiter.requires_consent_to_degrade() {
             self.store_identity(|identity| {
@@ -56,7 +56,7 @@ impl PrimaryShared {
                     "{reason}: I/O is suspended until the peer or the quorum allows this node to \
                      continue alone"
                 ),
-                "holding",
+                EngineReason::Suspended,
             );
         }
         let identity = self.identity.lock().clone();
@@ -97,8 +97,12 @@ impl PrimaryShared {
             }
         })?;
         self.request_flush_if_degraded();
-        self.status
-            .set(State::Alone, DataState::Uptodate, "promoted", "promoted");
+        self.status.set(
+            State::Alone,
+            DataState::Uptodate,
+            "promoted",
+            EngineReason::Promoted,
+        );
         Ok(())
     }
 }

@@ -2,15 +2,15 @@
 //! that another thread holds while waiting for the secondary, and it does not send when the queue
 //! is full.
 
-use super::{PrimaryShared, RESYNC_STUCK, spawn_named_thread};
+use super::{PrimaryShared, spawn_named_thread};
 use crate::limits::{
     APPLY_STALL_TIMEOUT, FLUSH_STALL_TIMEOUT, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY,
 };
 use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
-use crate::replica::mode::{self, PATH_STALLED, PEER_SILENT, PEER_STALLED, Reason};
+use crate::replica::mode::{self, Reason};
 use crate::resync::ResyncWatchdog;
 use fsrepl_net::transport::{Link, TcpSendStats};
-use fsrepl_types::report::{DataState, State};
+use fsrepl_types::report::{DataState, EngineReason, State};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,7 +33,7 @@ pub(super) fn spawn_session_monitor(
     if let Err(err) = spawn_named_thread("keepalive", monitor) {
         shared.primary.disconnect_peer(
             format!("failed to start the keepalive thread: {err}"),
-            "internal",
+            EngineReason::InternalError,
         );
     }
 }
@@ -69,9 +69,12 @@ fn monitor_session(
             && started.elapsed() > RETRY_REPORT_DELAY
             && let Some(resync_reason) = resync_reason.take()
         {
-            shared
-                .status
-                .set(State::Alone, DataState::Uptodate, resync_reason, "resync");
+            shared.status.set(
+                State::Alone,
+                DataState::Uptodate,
+                resync_reason,
+                EngineReason::Resync,
+            );
         }
         drop(running);
         let (last_received, last_sent) = primary.last_receive_and_send_times();
@@ -85,7 +88,7 @@ fn monitor_session(
                     "the secondary has been silent for {:.1} s",
                     silence.as_secs_f32()
                 );
-                primary.disconnect_peer(reason, PEER_SILENT);
+                primary.disconnect_peer(reason, EngineReason::PeerSilent);
             }
         }
         if congested != primary.is_congested() {
@@ -102,7 +105,7 @@ fn monitor_session(
                     "the resync has made no progress for {:.0} s: {cause}",
                     stalled_for.as_secs_f32()
                 ),
-                RESYNC_STUCK,
+                EngineReason::ResyncStuck,
             );
         }
         // If nothing is received either, the timeout for a silent secondary expires at the same
@@ -136,7 +139,7 @@ fn monitor_session(
                  and its log",
                 stalled_for.as_secs_f32()
             );
-            primary.disconnect_peer(reason, PEER_STALLED);
+            primary.disconnect_peer(reason, EngineReason::PeerStalled);
         }
         let flush = primary.oldest_pending_flush();
         if let Some(stalled_for) = flush_stall.check_for_stall(
@@ -149,7 +152,7 @@ fn monitor_session(
                 "the secondary has not completed a flush for {:.0} s: check its disk",
                 stalled_for.as_secs_f32()
             );
-            primary.disconnect_peer(reason, PEER_STALLED);
+            primary.disconnect_peer(reason, EngineReason::PeerStalled);
         }
     }
 }
@@ -171,7 +174,7 @@ fn detect_send_stall(
     if ordered_stalled {
         let fallback = (
             "data sent to the secondary does not arrive".to_owned(),
-            PATH_STALLED,
+            EngineReason::PathStalled,
         );
         return Some(shared.primary.refine_disconnect_reason(&links[0], fallback));
     }

@@ -12,7 +12,7 @@ use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, 
 use crate::{conflict_copy, op};
 use fsrepl_net::wire::Channel;
 use fsrepl_types::identity::{Identity, MemberState};
-use fsrepl_types::report::{Cause, State, StateLine};
+use fsrepl_types::report::{Cause, EngineReason, State, StateLine};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use uuid::Uuid;
 /// The decision to accept the primary's data for one directory.
 struct Accepted {
     reason: String,
-    reason_code: &'static str,
+    reason_code: EngineReason,
     compare: Compare,
     preserve: Preserve,
     /// True if the directory holds a copy of the sender's directory, however old or incomplete.
@@ -41,7 +41,7 @@ impl Secondary {
     ) -> Result<Vec<u8>, Refusal> {
         let hello: Hello = op::decode(hello).map_err(|err| {
             build_refusal(
-                "protocol",
+                EngineReason::ProtocolError,
                 format!("the primary's handshake message is invalid: {err}"),
                 "",
             )
@@ -66,7 +66,11 @@ impl Secondary {
                 let excludes = (directories.iter().map(|hello| Exclude::new(&hello.exclude)))
                     .collect::<Result<Vec<_>, _>>()
                     .map_err(|err| {
-                        build_refusal("protocol", err.to_string(), "correct the exclude patterns")
+                        build_refusal(
+                            EngineReason::ProtocolError,
+                            err.to_string(),
+                            "correct the exclude patterns",
+                        )
                     })?;
                 let welcome = self.admit_primary(&sender, lost_power)?;
                 let directories = (directories
@@ -87,7 +91,7 @@ impl Secondary {
                 let mut current = self.current.lock();
                 if self.restoring.load(SeqCst) {
                     return Err(build_refusal(
-                        "busy",
+                        EngineReason::Busy,
                         "the secondary is restoring its pre-resync snapshot",
                         "try again",
                     ));
@@ -119,7 +123,7 @@ impl Secondary {
                     .is_some_and(|current| current.session_id == session_id);
                 if !is_current {
                     return Err(build_refusal(
-                        "session",
+                        EngineReason::SessionEnded,
                         "the replication connection was closed",
                         "connect again",
                     ));
@@ -127,7 +131,7 @@ impl Secondary {
                 Ok(op::encode(&Welcome::default()))
             }
             _ => Err(build_refusal(
-                "protocol",
+                EngineReason::ProtocolError,
                 "the primary sent the wrong handshake message for this connection",
                 "run the same version on both nodes",
             )),
@@ -139,21 +143,21 @@ impl Secondary {
     fn ensure_no_other_session(&self, sender: &Identity) -> Result<(), Refusal> {
         if self.quiesced.load(SeqCst) {
             return Err(build_refusal(
-                "sealed",
+                EngineReason::Quiesced,
                 "the secondary is changing roles and no longer accepts data from this primary",
                 "let the secondary take over as the primary, or wait until it accepts data again",
             ));
         }
         if self.restoring.load(SeqCst) {
             return Err(build_refusal(
-                "busy",
+                EngineReason::Busy,
                 "the secondary is restoring its pre-resync snapshot",
                 "try again",
             ));
         }
         if self.stopping.load(SeqCst) {
             return Err(build_refusal(
-                "stopping",
+                EngineReason::Stopping,
                 "the secondary is being stopped",
                 "start `understudy receive` again",
             ));
@@ -167,7 +171,7 @@ impl Secondary {
             if existing.sender.node != sender.node || Instant::now() > deadline {
                 let reason = format!("the secondary is already receiving from {}", existing.from);
                 return Err(build_refusal(
-                    "busy",
+                    EngineReason::Busy,
                     reason,
                     "a replica can have only one primary: stop the other one first",
                 ));
@@ -203,7 +207,7 @@ impl Secondary {
             return Ok(());
         }
         Err(build_refusal(
-            "directories_differ",
+            EngineReason::DirectoriesDiffer,
             format!(
                 "the primary replicates the directories {}, but the secondary is configured for {}",
                 remote.join(", "),
@@ -227,7 +231,7 @@ impl Secondary {
             .for_directory(directory.index)
             .ok_or_else(|| {
                 build_refusal(
-                    "protocol",
+                    EngineReason::ProtocolError,
                     "the primary has no data for one of its directories",
                     "",
                 )
@@ -299,7 +303,7 @@ impl Secondary {
             .collect();
         let record_failed = |err: String| {
             build_refusal(
-                "disk",
+                EngineReason::DiskError,
                 format!("the secondary failed to record the new primary: {err}"),
                 "see the secondary's log",
             )
@@ -360,7 +364,7 @@ impl Secondary {
             .expect("a replica should have at least one directory");
         tracing::debug!(
             reason = widest.reason,
-            code = widest.reason_code,
+            code = <&str>::from(widest.reason_code),
             compare = ?widest.compare,
             "accepted a connection from the primary"
         );
@@ -395,7 +399,12 @@ impl Secondary {
     pub(super) fn report_refusal(&self, from: SocketAddr, refusal: &Refusal) {
         self.log_rejection(from, &refusal.reason);
         let current = self.current.lock();
-        if current.is_none() && !matches!(refusal.code.as_str(), "busy" | "stopping" | "session") {
+        if current.is_none()
+            && !matches!(
+                refusal.code.known(),
+                Some(EngineReason::Busy | EngineReason::Stopping | EngineReason::SessionEnded)
+            )
+        {
             let reason = format!(
                 "refused the primary at {}: {}; {}",
                 from.ip(),
@@ -446,7 +455,7 @@ fn record_admission(
     identity.peer = sender.node;
 }
 
-fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
+fn build_refusal(code: EngineReason, reason: impl Into<String>, hint: &str) -> Refusal {
     Refusal {
         reason: reason.into(),
         code: code.into(),

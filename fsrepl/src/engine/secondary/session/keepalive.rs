@@ -5,6 +5,7 @@ use crate::limits::RETRY_REPORT_DELAY;
 use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
 use crate::replica::mode::describe_mtu_black_hole;
 use crate::replica::secondary::Session;
+use fsrepl_types::report::EngineReason;
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -49,7 +50,7 @@ fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) 
                     "the primary has been silent for {:.1} s",
                     silence.as_secs_f32()
                 );
-                return session.close_with_reason(reason, "primary_silent");
+                return session.close_with_reason(reason, EngineReason::PrimarySilent);
             }
         }
         // Skip the check if the lock is busy, because its holder may be waiting for this session to

@@ -16,6 +16,7 @@ use crate::objects::{MODIFIED_OUT_OF_BAND, Objects};
 use crate::replica::Compare;
 use crate::replica::secondary::{RecordError, Session};
 use fsrepl_types::identity::ConflictScope;
+use fsrepl_types::report::EngineReason;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -167,7 +168,7 @@ impl Secondary {
     fn close_session_to_resync_modifications(&self) {
         if let Some(session) = self.active_session() {
             let reason = "the directory was modified while replication was stopped";
-            session.close_with_reason(reason.into(), "changed_underneath");
+            session.close_with_reason(reason.into(), EngineReason::ModifiedOutOfBand);
             session.wait_for_end(SESSION_CLOSE_TIMEOUT);
         }
     }
