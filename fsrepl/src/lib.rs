@@ -23,5 +23,6 @@ pub mod panics;
 mod parallel;
 pub mod replica;
 pub mod resync;
+mod sync;
 pub mod sys;
 pub mod verify;

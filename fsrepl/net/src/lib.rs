@@ -7,5 +7,6 @@
 
 pub mod connection_limiter;
 pub mod limits;
+mod sync;
 pub mod transport;
 pub mod wire;

@@ -174,7 +174,7 @@ pub fn diagnose_network_path(flow: TcpSendStats, mtu_stall_at: Option<u64>) -> O
 }
 
 /// The reason why reading acknowledgements stopped.
-pub(super) enum ReadError {
+pub enum ReadError {
     Wire(WireError),
     Protocol(String),
     PeerFailed(String),
@@ -187,7 +187,8 @@ impl From<WireError> for ReadError {
 }
 
 impl ReadError {
-    pub(super) fn into_reason(self) -> Reason {
+    /// Converts the error to the reason that is reported for the loss of the connection.
+    pub fn into_reason(self) -> Reason {
         match self {
             ReadError::Wire(WireError::Closed | WireError::Truncated) => (
                 "the secondary closed the connection".into(),

@@ -7,13 +7,21 @@
 //! Invariant: sequence numbers, frame counters and the bytes in the queue have the same order,
 //! because all three are assigned under the lock of [`Stream`]. Requests are completed outside that
 //! lock, except for large writes that are acknowledged early.
+//!
+//! Lock order: `ack_thread`, the stream, the operations in flight, the current connection. The send
+//! queue's lock is taken alone or under the stream lock.
 
+mod ack_policy;
+mod ack_tracker;
 mod acknowledge;
+mod connection;
 mod directory;
+mod monitoring;
+mod suspension;
 
 pub use directory::DirectoryStream;
 
-use super::in_flight::{Backlog, CompletionPoint, InFlight};
+use super::in_flight::{Backlog, CompletionPoint};
 use super::mode::{self, Ack, Action, Event, Reason};
 pub use super::mode::{Lost, Mode};
 use fsrepl_types::report::EngineReason;
@@ -22,16 +30,20 @@ use crate::apply::Completion;
 use crate::id::{ObjectId, Seq};
 use crate::limits::{DRAIN_POLL_INTERVAL, FRAME_PAYLOAD, MAX_DIRECTORIES, STREAM_BATCH};
 use crate::op::{self, Op, kind};
-use crossbeam::channel::Sender;
+use crate::sync::thread::{self, JoinHandle};
+use crate::sync::{AtomicBool, Instant, Mutex, MutexGuard, Sender};
+use ack_policy::AckPolicy;
+use ack_tracker::AckTracker;
+use connection::{CurrentConnection, is_same_queue};
 use fsrepl_net::transport::{Link, Receiver, SendQueue, TransportStatus};
 use fsrepl_net::wire::{FrameReader, Header, Sealer, WireError};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use monitoring::{BlockedRequests, MtuStall, TrafficTimes};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use suspension::Suspension;
 
 struct Stream {
     mode: Mode,
@@ -44,11 +56,7 @@ struct Stream {
     sealer: Sealer,
     /// The number of encrypted bytes queued since the last immediate flush.
     unflushed: usize,
-    /// The completions of operations that are suspended until the arbiter decides.
-    suspended: Vec<Completion>,
-    /// Set if the loss of the secondary could not be recorded or the arbiter refused degraded mode.
-    /// Suspended operations then fail with this error.
-    refused: Option<rustix::io::Errno>,
+    suspension: Suspension,
     /// For each directory, whether its resync has ended in this session. Its changes are then
     /// replicated in full, even while another directory is still being resynchronised.
     is_resynced: [bool; MAX_DIRECTORIES],
@@ -70,14 +78,6 @@ impl Stream {
         self.mode = next;
         action
     }
-}
-
-/// The current connection, reachable without the stream lock.
-#[derive(Default)]
-struct Connection {
-    queue: Option<Arc<SendQueue>>,
-    /// The first reason given for closing the connection.
-    close_reason: Option<Reason>,
 }
 
 /// When a queued operation must be sent.
@@ -115,13 +115,11 @@ impl Queued {
     }
 }
 
-/// Metrics for the status report.
+/// Metrics for the status report. They do not synchronise anything.
 #[derive(Default)]
 pub struct Counters {
     /// The number of operations sent.
     pub operations: AtomicU64,
-    /// The highest sequence number assigned.
-    pub last_seq: AtomicU64,
     /// The number of bytes sent, after encryption.
     pub bytes: AtomicU64,
     /// Sessions that the secondary ended with an error.
@@ -134,28 +132,15 @@ pub struct Primary {
     stream: Mutex<Stream>,
     /// The thread that reads the acknowledgements of the latest connection.
     ack_thread: Mutex<Option<JoinHandle<()>>>,
-    in_flight: Mutex<InFlight<Completion>>,
-    /// Notified after acknowledgements and after the loss of the secondary. Used with `in_flight`.
-    progress_made: Condvar,
-    acked: AtomicU64,
-    last_received: AtomicU64,
-    last_sent: AtomicU64,
-    connection: Mutex<Connection>,
-    /// 0 unless an MTU black hole is suspected. Otherwise 1 plus the number of bytes that TCP had
-    /// acknowledged when the suspicion arose.
-    mtu_stall_at: AtomicU64,
+    acks: AckTracker,
+    connection: CurrentConnection,
+    policy: AckPolicy,
     losses: Sender<Lost>,
     /// True if this node is fenced and must fail all operations.
     fenced: AtomicBool,
-    start: Instant,
-    ack: Ack,
-    /// True if changes are acknowledged before the secondary has them, so that at most flushes
-    /// wait. Set for [`Ack::Fsync`] and [`Ack::Async`] until this node begins to shut down.
-    write_behind: AtomicBool,
-
-    /// The number of requests that may be blocked on the stream lock or on adding an operation to
-    /// the send queue.
-    blocked_requests: AtomicUsize,
+    traffic: TrafficTimes,
+    mtu_stall: MtuStall,
+    blocked_requests: BlockedRequests,
     /// The replication metrics.
     pub counters: Counters,
 }
@@ -172,49 +157,35 @@ impl Primary {
                 queue: None,
                 sealer: Sealer::insecure(),
                 unflushed: 0,
-                suspended: Vec::new(),
-                refused: None,
+                suspension: Suspension::default(),
                 is_resynced: Default::default(),
             }),
             ack_thread: Mutex::new(None),
-            in_flight: Mutex::default(),
-            progress_made: Condvar::new(),
-            acked: AtomicU64::new(0),
-            last_received: AtomicU64::new(0),
-            last_sent: AtomicU64::new(0),
-            connection: Mutex::default(),
-            mtu_stall_at: AtomicU64::new(0),
+            acks: AckTracker::default(),
+            connection: CurrentConnection::default(),
+            policy: AckPolicy::new(ack),
             losses,
             fenced: AtomicBool::new(false),
-            start: Instant::now(),
-            ack,
-            write_behind: AtomicBool::new(matches!(ack, Ack::Fsync | Ack::Async)),
-
-            blocked_requests: AtomicUsize::new(0),
+            traffic: TrafficTimes::start(),
+            mtu_stall: MtuStall::default(),
+            blocked_requests: BlockedRequests::default(),
             counters: Counters::default(),
         }
     }
 
     /// Returns the time since this primary was created.
     pub fn time_since_start(&self) -> Duration {
-        self.start.elapsed()
+        self.traffic.now()
     }
 
     /// Returns the times of the last receive and the last send.
     pub fn last_receive_and_send_times(&self) -> (Duration, Duration) {
-        (
-            Duration::from_micros(self.last_received.load(SeqCst)),
-            Duration::from_micros(self.last_sent.load(SeqCst)),
-        )
-    }
-
-    fn micros_since_start(&self) -> u64 {
-        self.start.elapsed().as_micros() as u64
+        self.traffic.last_receive_and_send()
     }
 
     /// Returns the highest assigned and the highest acknowledged sequence number. Does not block.
     pub fn assigned_and_acked_seq(&self) -> (Seq, Seq) {
-        (self.counters.last_seq.load(SeqCst), self.acked.load(SeqCst))
+        (self.acks.assigned(), self.acks.acked())
     }
 
     /// Returns the highest sequence number assigned in the current session, or 0 if there is none.
@@ -229,17 +200,17 @@ impl Primary {
 
     /// Returns the oldest flush that the secondary has not completed.
     pub fn oldest_pending_flush(&self) -> Option<Seq> {
-        self.in_flight.lock().oldest_awaiting_flush()
+        self.acks.lock_in_flight().oldest_awaiting_flush()
     }
 
     /// Returns the highest acknowledged sequence number. Does not block.
     pub fn last_acked_seq(&self) -> Seq {
-        self.acked.load(SeqCst)
+        self.acks.acked()
     }
 
     /// Returns the unacknowledged operations and the age of the oldest one.
     pub fn backlog(&self) -> (Backlog, Duration) {
-        let pending = self.in_flight.lock().backlog();
+        let pending = self.acks.lock_in_flight().backlog();
         (
             pending,
             pending.since.map_or(Duration::ZERO, |since| {
@@ -251,33 +222,29 @@ impl Primary {
     /// Returns true if the secondary has throttled write-behind for at least `CONGESTED_AFTER`, so
     /// that the cause is not just a burst of writes.
     pub fn is_congested(&self) -> bool {
-        self.write_behind.load(SeqCst)
-            && self.in_flight.lock().is_congested(self.time_since_start())
+        self.policy.is_write_behind_enabled()
+            && self
+                .acks
+                .lock_in_flight()
+                .is_congested(self.time_since_start())
     }
 
     /// Returns true if operations after `applied` have been submitted. Does not block.
     pub fn has_ops_submitted_after(&self, applied: Seq) -> bool {
-        applied < self.counters.last_seq.load(SeqCst)
+        applied < self.acks.assigned()
     }
 
     /// Returns true if a file system request is blocked waiting for the replication stream. Does
     /// not block.
     pub fn has_blocked_requests(&self) -> bool {
-        self.blocked_requests.load(SeqCst) > 0
+        !self.blocked_requests.is_empty()
     }
 
     /// Locks the stream for a request, which counts as blocked while it waits.
     fn lock_stream_for_request(&self) -> MutexGuard<'_, Stream> {
         self.stream
             .try_lock()
-            .unwrap_or_else(|| self.run_as_blocked_request(|| self.stream.lock()))
-    }
-
-    fn run_as_blocked_request<T>(&self, wait: impl FnOnce() -> T) -> T {
-        self.blocked_requests.fetch_add(1, SeqCst);
-        let outcome = wait();
-        self.blocked_requests.fetch_sub(1, SeqCst);
-        outcome
+            .unwrap_or_else(|| self.blocked_requests.count_during(|| self.stream.lock()))
     }
 
     /// Returns the epoch of the connected session, or `None` without a connection.
@@ -296,13 +263,12 @@ impl Primary {
 
     /// Returns true if a connection is up. Does not block.
     pub fn is_connected(&self) -> bool {
-        self.connection.lock().queue.is_some()
+        self.connection.is_connected()
     }
 
     /// Returns the transport of the current connection, if there is one. Does not block.
     pub fn transport(&self) -> Option<TransportStatus> {
-        let connection = self.connection.lock();
-        Some(connection.queue.as_ref()?.link().transport())
+        self.connection.transport()
     }
 
     /// Returns the current replication mode.
@@ -318,7 +284,6 @@ impl Primary {
     pub fn attach_connection(
         self: &Arc<Self>,
         epoch: u32,
-
         link: Arc<Link>,
         sealer: Sealer,
         reader: FrameReader<Receiver>,
@@ -329,24 +294,18 @@ impl Primary {
             let _ = previous.join();
         }
         let queue = SendQueue::start(link)?;
-        self.mtu_stall_at.store(0, SeqCst);
+        self.mtu_stall.clear();
         let mut stream = self.stream.lock();
-        *self.connection.lock() = Connection {
-            queue: Some(queue.clone()),
-            close_reason: None,
-        };
+        self.connection.attach(queue.clone());
         stream.apply_event(Event::Attached(epoch));
         (stream.epoch, stream.session_start_seq) = (epoch, stream.seq);
         (stream.queue, stream.sealer) = (Some(queue.clone()), sealer);
         stream.is_resynced = Default::default();
         stream.unflushed = 0;
-        self.in_flight.lock().clear_backlog();
-        let now = self.micros_since_start();
-        self.last_received.store(now, SeqCst);
-        self.last_sent.store(now, SeqCst);
-        self.acked.store(stream.seq, SeqCst);
+        self.acks.start_session(stream.seq);
+        self.traffic.reset();
         let primary = self.clone();
-        let spawned = std::thread::Builder::new()
+        let spawned = thread::Builder::new()
             .name("acks".into())
             .spawn(move || primary.read_acks(&queue, reader));
         match spawned {
@@ -361,29 +320,19 @@ impl Primary {
 
     /// Closes the current connection, if there is one, and reports the loss with this reason.
     pub fn disconnect_peer(&self, reason: impl Into<String>, code: EngineReason) {
-        let queue = self.connection.lock().queue.clone();
-        if let Some(queue) = queue {
+        if let Some(queue) = self.connection.queue() {
             self.close_connection(&queue, (reason.into(), code));
         }
     }
 
     /// Closes the connection of `queue`. Has no effect on a later connection.
     fn close_connection(&self, queue: &Arc<SendQueue>, reason: Reason) {
-        let is_current = |current: &Option<Arc<SendQueue>>| {
-            current
-                .as_ref()
-                .is_some_and(|current| Arc::ptr_eq(current, queue))
-        };
-        let mut connection = self.connection.lock();
-        if is_current(&connection.queue) {
-            connection.close_reason.get_or_insert(reason.clone());
-        }
-        drop(connection);
+        self.connection.record_close_reason(queue, reason.clone());
         // Close the queue before taking the stream lock, because the lock's holder may be waiting
         // for capacity in this queue.
         queue.close();
         let mut stream = self.stream.lock();
-        if is_current(&stream.queue) {
+        if is_same_queue(stream.queue.as_ref(), queue) {
             self.handle_connection_loss(&mut stream, reason);
         }
     }
@@ -391,7 +340,7 @@ impl Primary {
     /// Returns the disconnect reason to report: a network path problem if TCP shows that sent data
     /// did not arrive, and otherwise `reason`.
     pub fn refine_disconnect_reason(&self, link: &Link, reason: Reason) -> Reason {
-        let mtu_stall_at = self.mtu_stall_at.load(SeqCst).checked_sub(1);
+        let mtu_stall_at = self.mtu_stall.suspected_at();
         link.send_stats()
             .and_then(|flow| mode::diagnose_network_path(flow, mtu_stall_at))
             .unwrap_or(reason)
@@ -404,20 +353,18 @@ impl Primary {
             return;
         };
         queue.close();
-        let earlier = std::mem::take(&mut *self.connection.lock()).close_reason;
-        let (reason, code) = earlier.unwrap_or(reason);
+        let (reason, code) = self.connection.detach().unwrap_or(reason);
         let is_suspended = stream.apply_event(Event::Lost) == Action::Suspend;
 
         if is_suspended {
             // Changes that were acknowledged early still count towards the write-behind limits, so
             // the same limits apply until the arbiter decides whether this node may continue.
-            stream
-                .suspended
-                .extend(self.in_flight.lock().drain_completions());
+            let completions = self.acks.lock_in_flight().drain_completions();
+            stream.suspension.suspend(completions);
         } else {
-            self.in_flight.lock().clear_backlog();
+            self.acks.lock_in_flight().clear_backlog();
         }
-        self.progress_made.notify_all();
+        self.acks.wake_waiters();
         // The supervisor's receiver is dropped only when the engine exits.
         let _ = self.losses.send(Lost {
             reason,
@@ -429,29 +376,19 @@ impl Primary {
     /// Completes the suspended operations successfully. Call this when the loss of the secondary is
     /// durably recorded and the arbiter has granted degraded mode, or when the engine exits.
     pub fn complete_suspended_ops(&self) {
-        let suspended = {
-            let mut stream = self.stream.lock();
-            stream.apply_event(Event::Granted);
-
-            self.in_flight.lock().clear_backlog();
-            std::mem::take(&mut stream.suspended)
-        };
-        for done in suspended {
-            done(Ok(()));
-        }
+        let mut stream = self.stream.lock();
+        stream.apply_event(Event::Granted);
+        self.acks.lock_in_flight().clear_backlog();
+        let replies = stream.suspension.release();
+        drop(stream);
+        replies.send();
     }
 
     /// Fails all current and future suspended operations with `err`, because this node may not
     /// continue degraded.
     pub fn fail_suspended_ops(&self, err: rustix::io::Errno) {
-        let suspended = {
-            let mut stream = self.stream.lock();
-            stream.refused = Some(err);
-            std::mem::take(&mut stream.suspended)
-        };
-        for done in suspended {
-            done(Err(err));
-        }
+        let replies = self.stream.lock().suspension.refuse(err);
+        replies.send();
     }
 
     /// Fences this node: all further operations fail, regardless of the mode.
@@ -465,7 +402,7 @@ impl Primary {
     ///
     /// Returns false if the secondary could still be promoted while it lacks acknowledged changes.
     pub fn drain_write_behind(&self, timeout: Duration) -> bool {
-        if !self.write_behind.swap(false, SeqCst) {
+        if !self.policy.disable_write_behind() {
             return true;
         }
         // `last` includes every request that was acknowledged early, because such a request queues
@@ -475,11 +412,11 @@ impl Primary {
         loop {
             let (mode, refused) = {
                 let stream = self.stream.lock();
-                (stream.mode, stream.refused.is_some())
+                (stream.mode, stream.suspension.refusal().is_some())
             };
             match mode {
                 Mode::Alone | Mode::Syncing(_) => return true,
-                Mode::Mirror if self.acked.load(SeqCst) >= last => return true,
+                Mode::Mirror if self.acks.acked() >= last => return true,
                 Mode::Mirror | Mode::Suspended if refused || Instant::now() >= deadline => {
                     return false;
                 }
@@ -488,8 +425,7 @@ impl Primary {
             }
             // Wait with a timeout, because the arbiter's decision does not signal this condition
             // variable.
-            self.progress_made
-                .wait_for(&mut self.in_flight.lock(), DRAIN_POLL_INTERVAL);
+            self.acks.wait_for_progress(DRAIN_POLL_INTERVAL);
         }
     }
 
@@ -584,7 +520,7 @@ impl Primary {
 
     /// Flushes the send queue. Returns false if there is no connection.
     pub fn flush_queue(&self) -> bool {
-        let queue = self.connection.lock().queue.clone();
+        let queue = self.connection.queue();
         queue.inspect(|queue| queue.flush()).is_some()
     }
 
@@ -600,22 +536,8 @@ impl Primary {
         let mut ping = Header::new(kind::PING);
         if self.append_frame(&mut stream, &mut ping, &[], &[]).is_ok() {
             drop(stream);
-            self.last_sent.store(self.micros_since_start(), SeqCst);
+            self.traffic.record_send();
             queue.flush();
-        }
-    }
-
-    /// Returns the point at which `op` completes while the pair is in sync.
-    fn completion_point(&self, op: &Op<'_>) -> CompletionPoint {
-        // These flushes are requested by the engine, never by an application.
-        let is_engine_flush = matches!(op.kind, kind::SYNC_ALL | kind::LEAVE | kind::SYNC_DONE);
-        let early = self.write_behind.load(SeqCst);
-        match self.ack {
-            Ack::Async if early && !is_engine_flush => CompletionPoint::Ordered,
-            _ if op.flags & op::STABLE != 0 => CompletionPoint::Stable,
-            Ack::Disk => CompletionPoint::Stable,
-            Ack::Fsync if early => CompletionPoint::Ordered,
-            Ack::Memory | Ack::Fsync | Ack::Async => CompletionPoint::Applied,
         }
     }
 
@@ -632,16 +554,16 @@ impl Primary {
     ) -> Queued {
         stream.seq += 1;
         let seq = stream.seq;
-        self.counters.last_seq.store(seq, SeqCst);
+        self.acks.record_assigned(seq);
         tracing::trace!(seq, kind = op.kind, "sent");
         let (mut flags, mut early_completion) = (op.flags, None);
         let now = self.time_since_start();
 
         {
-            let mut in_flight = self.in_flight.lock();
+            let mut in_flight = self.acks.lock_in_flight();
             in_flight.record_queued_op(seq, op.size(), now);
             if let Some(done) = done {
-                let point = self.completion_point(op);
+                let point = self.policy.completion_point(op);
 
                 flags |= if point == CompletionPoint::Stable {
                     op::STABLE
@@ -683,7 +605,7 @@ impl Primary {
             (urgency, stream.unflushed) = (Urgency::Now, 0);
         }
         if urgency != Urgency::Later {
-            self.last_sent.store(self.micros_since_start(), SeqCst);
+            self.traffic.record_send();
         }
         Queued {
             queue: stream.queue.clone(),
@@ -702,15 +624,15 @@ impl Primary {
         seq: Seq,
         build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
     ) -> bool {
-        if !self.write_behind.load(SeqCst) {
+        if !self.policy.is_write_behind_enabled() {
             return false;
         }
-        let Some(op) =
-            build_op(None).filter(|op| self.completion_point(op) == CompletionPoint::Ordered)
+        let Some(op) = build_op(None)
+            .filter(|op| self.policy.completion_point(op) == CompletionPoint::Ordered)
         else {
             return false;
         };
-        let (mut in_flight, now) = (self.in_flight.lock(), self.time_since_start());
+        let (mut in_flight, now) = (self.acks.lock_in_flight(), self.time_since_start());
         let has_capacity = !in_flight.is_full(now);
         if has_capacity {
             in_flight.record_queued_op(seq, op.size(), now);
@@ -727,7 +649,7 @@ impl Primary {
         flags: u8,
         op: &Op<'_>,
     ) -> Result<(), WireError> {
-        let after = self.acked.load(SeqCst);
+        let after = self.acks.acked();
         let mut rest = op.payload;
         let mut offset = op.offset;
         let mut body: &[u8] = &op.body;
@@ -808,7 +730,7 @@ impl Primary {
             Mode::Syncing(epoch) => {
                 let is_resynced = stream.is_resynced[usize::from(directory)];
                 if let Some(op) = build_op((!is_resynced).then_some(epoch)) {
-                    let mut queued = self.run_as_blocked_request(|| {
+                    let mut queued = self.blocked_requests.count_during(|| {
                         self.encrypt_and_enqueue_op(&mut stream, directory, &op, None, Urgency::Now)
                     });
                     let seq = stream.seq;
@@ -821,11 +743,11 @@ impl Primary {
             }
             Mode::Suspended => {
                 let seq = stream.seq;
-                let outcome = match stream.refused {
+                let outcome = match stream.suspension.refusal() {
                     Some(err) => Err(err),
                     None if self.try_acknowledge_early(seq, build_op) => Ok(()),
                     None => {
-                        stream.suspended.push(done);
+                        stream.suspension.suspend([done]);
                         return seq;
                     }
                 };

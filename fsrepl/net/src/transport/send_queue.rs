@@ -13,10 +13,9 @@
 
 use super::Link;
 use crate::limits::{INLINE_SENDS, SEND_DELAY, SEND_QUEUE_BYTES};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use crate::sync::{Condvar, Instant, Mutex, MutexGuard, thread};
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 /// The sending side of a connection with several writers. See the module documentation.
 pub struct SendQueue {
@@ -76,7 +75,7 @@ impl SendQueue {
             capacity_available: Condvar::new(),
         });
         let background = queue.clone();
-        std::thread::Builder::new()
+        thread::Builder::new()
             .name("send".into())
             .spawn(move || background.run_background_sender())?;
         Ok(queue)

@@ -35,7 +35,7 @@ impl Primary {
         reader: &mut FrameReader<Receiver>,
     ) -> Result<(), ReadError> {
         reader.fill_buffer()?;
-        self.last_received.store(self.micros_since_start(), SeqCst);
+        self.traffic.record_receive();
         let mut completed = Vec::new();
         let result = self.process_ack_frames(link, reader, &mut completed);
         // Complete the requests even after an invalid frame, because they are no longer tracked
@@ -43,7 +43,7 @@ impl Primary {
         for done in completed {
             done(Ok(()));
         }
-        self.progress_made.notify_all();
+        self.acks.wake_waiters();
         result
     }
 
@@ -56,24 +56,16 @@ impl Primary {
         while let Some(frame) = reader.next_frame()? {
             let applied = frame.header.seq.get();
             match frame.header.kind {
-                kind::ACK if applied > self.counters.last_seq.load(SeqCst) => {
+                kind::ACK if applied > self.acks.assigned() => {
                     let reason = format!("operation {applied} was acknowledged but never sent");
                     return Err(ReadError::Protocol(reason));
                 }
                 kind::ACK => {
                     let (stable, _) = frame.body.as_chunks();
                     let stable = stable.iter().copied().map(Seq::from_le_bytes);
-                    self.acked.fetch_max(applied, SeqCst);
-
-                    self.in_flight
-                        .lock()
-                        .acknowledge(applied, stable, completed);
+                    self.acks.acknowledge(applied, stable, completed);
                     if frame.header.aux.get() == op::NOTHING_RECEIVED {
-                        let stalled = link
-                            .send_stats()
-                            .filter(|flow| flow.has_unacked && flow.retransmits > 0);
-                        self.mtu_stall_at
-                            .store(stalled.map_or(0, |flow| flow.bytes_acked + 1), SeqCst);
+                        self.mtu_stall.record_nothing_received(link.send_stats());
                     }
                 }
                 kind::FAILED => {
@@ -117,15 +109,6 @@ impl Primary {
     ///
     /// The keepalive thread bounds the wait: it disconnects a secondary that makes no progress.
     pub fn wait_applied(&self, seq: Seq) -> bool {
-        // No wakeup can be lost: other threads first update `acked` or the connection, then lock
-        // `in_flight`, and only then notify.
-        let mut in_flight = self.in_flight.lock();
-        while self.acked.load(SeqCst) < seq {
-            if !self.is_connected() {
-                return false;
-            }
-            self.progress_made.wait(&mut in_flight);
-        }
-        true
+        self.acks.wait_until_acked(seq, || self.is_connected())
     }
 }

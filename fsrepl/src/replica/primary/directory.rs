@@ -1,6 +1,6 @@
 //! One directory's access to the replication stream that all directories of a module share.
 
-use super::{Ack, Mode, Primary};
+use super::{Mode, Primary};
 use crate::apply::{Completion, ReplicationSink};
 use crate::id::Seq;
 use crate::limits::MAX_DIRECTORIES;
@@ -50,7 +50,7 @@ impl ReplicationSink for DirectoryStream {
     }
 
     fn acks_are_durable(&self) -> bool {
-        self.primary.ack == Ack::Disk
+        self.primary.policy.acks_are_durable()
     }
 
     fn disconnect(&self, reason: &str, code: EngineReason) {

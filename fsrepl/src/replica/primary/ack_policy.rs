@@ -1,0 +1,56 @@
+//! Decides when an operation completes while the pair is in sync.
+
+use crate::op::{self, Op, kind};
+use crate::replica::in_flight::CompletionPoint;
+use crate::replica::mode::Ack;
+use crate::sync::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// The configured acknowledgement mode, and whether it currently allows write-behind.
+///
+/// Invariant: write-behind is never enabled again once it is disabled. Requests read the flag under
+/// the stream lock, so a thread that disables it and then takes that lock has seen every operation
+/// that will be acknowledged early.
+pub(super) struct AckPolicy {
+    ack: Ack,
+    /// True if changes are acknowledged before the secondary has them, so that at most flushes
+    /// wait. Set for [`Ack::Fsync`] and [`Ack::Async`] until this node begins to shut down.
+    write_behind: AtomicBool,
+}
+
+impl AckPolicy {
+    pub fn new(ack: Ack) -> AckPolicy {
+        AckPolicy {
+            ack,
+            write_behind: AtomicBool::new(matches!(ack, Ack::Fsync | Ack::Async)),
+        }
+    }
+
+    /// Returns true if an acknowledgement implies that the data is on stable storage.
+    pub fn acks_are_durable(&self) -> bool {
+        self.ack == Ack::Disk
+    }
+
+    pub fn is_write_behind_enabled(&self) -> bool {
+        self.write_behind.load(SeqCst)
+    }
+
+    /// Disables write-behind. Returns true if it was enabled.
+    pub fn disable_write_behind(&self) -> bool {
+        self.write_behind.swap(false, SeqCst)
+    }
+
+    /// Returns the point at which `op` completes.
+    pub fn completion_point(&self, op: &Op<'_>) -> CompletionPoint {
+        // These flushes are requested by the engine, never by an application.
+        let is_engine_flush = matches!(op.kind, kind::SYNC_ALL | kind::LEAVE | kind::SYNC_DONE);
+        let early = self.is_write_behind_enabled();
+        match self.ack {
+            Ack::Async if early && !is_engine_flush => CompletionPoint::Ordered,
+            _ if op.flags & op::STABLE != 0 => CompletionPoint::Stable,
+            Ack::Disk => CompletionPoint::Stable,
+            Ack::Fsync if early => CompletionPoint::Ordered,
+            Ack::Memory | Ack::Fsync | Ack::Async => CompletionPoint::Applied,
+        }
+    }
+}
