@@ -6,7 +6,8 @@
 //!
 //! Invariant: sequence numbers, frame counters and the bytes in the queue have the same order,
 //! because all three are assigned under the lock of [`Stream`]. Requests are completed outside that
-//! lock, except for large writes that are acknowledged early.
+//! lock, except for large writes that are acknowledged early, and for requests that fail because
+//! the connection is lost after a refusal of degraded mode.
 //!
 //! Lock order: `ack_thread`, the stream, the operations in flight, the current connection. The send
 //! queue's lock is taken alone or under the stream lock.

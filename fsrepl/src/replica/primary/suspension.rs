@@ -6,7 +6,8 @@ use rustix::io::Errno;
 
 /// The completions of the suspended operations. Protected by the stream lock.
 ///
-/// Invariant: a completion succeeds only through [`Suspension::release`].
+/// Invariants: a completion succeeds only through [`Suspension::release`]. After a refusal none is
+/// retained, because no further decision may follow.
 #[derive(Default)]
 pub(super) struct Suspension {
     completions: Vec<Completion>,
@@ -21,9 +22,12 @@ impl Suspension {
         self.refusal
     }
 
-    /// Suspends operations.
+    /// Suspends operations. After a refusal they fail instead, in the calling thread.
     pub fn suspend(&mut self, completions: impl IntoIterator<Item = Completion>) {
         self.completions.extend(completions);
+        if let Some(err) = self.refusal {
+            self.take_replies(Err(err)).send();
+        }
     }
 
     /// Ends the suspension, and returns the operations, which succeed.
