@@ -622,7 +622,7 @@ impl Primary {
     /// changes.
     fn try_acknowledge_early<'a>(
         &self,
-        seq: Seq,
+        last_seq: Seq,
         build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
     ) -> bool {
         if !self.policy.is_write_behind_enabled() {
@@ -636,7 +636,9 @@ impl Primary {
         let (mut in_flight, now) = (self.acks.lock_in_flight(), self.time_since_start());
         let has_capacity = !in_flight.is_full(now);
         if has_capacity {
-            in_flight.record_queued_op(seq, op.size(), now);
+            // The change is not sent, but an acknowledgement of `last_seq` may still be read from
+            // the closed connection. It must not remove the change from the backlog.
+            in_flight.record_queued_op(last_seq + 1, op.size(), now);
         }
         has_capacity
     }
