@@ -5,7 +5,7 @@
 //! fencing state through files in the run directory (docs/formats.md). [`cluster_core::quorum::fence`]
 //! makes the decisions.
 
-use crate::module::process::CommandSpec;
+use crate::module::process::{CommandError, CommandSpec};
 use cluster_config::Fence;
 use cluster_core::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
 use cluster_core::{Moment, NodeId};
@@ -148,7 +148,7 @@ impl Fencer {
 
     /// Fences the peer for an `--accept` override and waits for the result. An earlier run of the
     /// agent does not count, because the peer may since have rebooted and started the module.
-    pub fn fence_now(&self, since_contact: Duration) -> Result<(), String> {
+    pub fn fence_now(&self, since_contact: Duration) -> Result<(), CommandError> {
         if self.is_power_off_confirmed(since_contact, monotonic_now()) {
             return Ok(());
         }
@@ -226,10 +226,10 @@ impl Fencer {
         started
     }
 
-    fn run_attempt(&self, started: Moment) -> Result<(), String> {
+    fn run_attempt(&self, started: Moment) -> Result<(), CommandError> {
         tracing::warn!(peer = self.peer_name, "fencing the peer");
         let result = run_fence_agent(&self.config, &self.module, &self.peer_name);
-        self.record_attempt_result(started, result.clone().err());
+        self.record_attempt_result(started, result.as_ref().err().map(ToString::to_string));
         result
     }
 
@@ -258,7 +258,7 @@ pub fn record_manual_power_off_confirmation(run: &Path, peer: NodeId) -> io::Res
 }
 
 /// Runs the agent against `node` and waits for it. An error means that the node may still be on.
-pub fn run_fence_agent(config: &Fence, module: &str, node: &str) -> Result<(), String> {
+pub fn run_fence_agent(config: &Fence, module: &str, node: &str) -> Result<(), CommandError> {
     let plan = CommandSpec {
         command: config.command.iter().map(Into::into).collect(),
         environment: vec![

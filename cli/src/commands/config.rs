@@ -387,14 +387,14 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
         ));
     }
     for (channel, outcome) in &results {
-        let error = outcome.as_ref().err();
+        let error = outcome.as_ref().err().map(ToString::to_string);
         output::print_line(&if global.json {
             json!({ "schema": output::SCHEMA, "event": "notified", "who": channel, "error": error })
                 .to_string()
         } else {
             output::to_single_line(&format!(
                 "{channel}: {}",
-                error.map_or("sent", String::as_str)
+                error.as_deref().unwrap_or("sent")
             ))
         });
     }
@@ -403,10 +403,10 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
         .find_map(|(channel, outcome)| Some((channel, outcome.as_ref().err()?)))
     {
         None => Ok(()),
-        Some((channel, reason)) => Err(Failure::new(
+        Some((channel, err)) => Err(Failure::new(
             FailureKind::Failed,
             format!("failed to send the test notification ({channel})"),
-            reason,
+            err.to_string(),
             "correct [notify] in cluster.toml",
         )),
     }

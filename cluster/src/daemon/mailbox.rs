@@ -9,6 +9,7 @@ use crate::arbiter;
 use crate::engine::ProcessEvent;
 use crate::module::application::AppEvent;
 use crate::module::checks::{self, CheckEvent, Checks, DriftValues};
+use crate::module::process::CommandError;
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use cluster_core::failover::{AdvertisedState, Command, Readiness, ReasonCode, State};
@@ -109,7 +110,7 @@ pub enum ModuleMessage {
     /// A virtual address was lost and will not be restored.
     AddressLost(String),
     /// A script failed to move a virtual address, for the given reason.
-    AddressScriptFailed(AddressOperation, String),
+    AddressScriptFailed(AddressOperation, CommandError),
     /// The first of this module's dependencies that is not serving on this node, or `None` if all
     /// are serving.
     MissingDependency(Option<String>),

@@ -4,7 +4,7 @@
 use super::mailbox::ModuleMessage;
 use super::node::{LocalConfig, Node};
 use crate::module::application::{self, AppEvent, ApplicationSpec};
-use crate::module::checks::{self, CheckContext, CheckEvent};
+use crate::module::checks::{self, CheckContext, CheckEvent, ModuleUnavailable};
 use crate::module::systemd::Systemd;
 use crate::module::{CallContext, Environment};
 use cluster_config::{Check, CheckKind, Module, ModuleKind};
@@ -92,11 +92,14 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
         systemd: Systemd::detect(),
         module_status: Arc::new(move |other| match others.local_module_status(other) {
             Some(shown) if shown.serves => Ok(()),
-            Some(shown) => Err(format!(
-                "module {other} is in state {}: {}",
-                shown.state, shown.reason
-            )),
-            None => Err(format!("module {other} does not run on this node")),
+            Some(shown) => Err(ModuleUnavailable::NotServing {
+                module: other.to_owned(),
+                state: shown.state.to_string(),
+                reason: shown.reason.clone(),
+            }),
+            None => Err(ModuleUnavailable::NotOnThisNode {
+                module: other.to_owned(),
+            }),
         }),
     }
 }

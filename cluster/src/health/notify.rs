@@ -4,12 +4,11 @@
 //! channel does not delay the others. A failed notification is retried for one hour.
 
 use crate::api::codes::HealthCode;
-use crate::module::limits;
-use crate::module::output::{OutputSink, log_message};
-use crate::module::process::{CommandSpec, RunOutput, summarize_output};
-
 use crate::health::HealthSummary;
 use crate::health::incidents::Incident;
+use crate::module::limits;
+use crate::module::output::{OutputSink, log_message};
+use crate::module::process::{CommandError, CommandSpec, summarize_output};
 use lettre::message::header::ContentType;
 use lettre::{Message, SmtpTransport, Transport};
 use parking_lot::{Condvar, Mutex};
@@ -77,6 +76,24 @@ impl Notification {
     }
 }
 
+/// The reason why a channel did not deliver a notification.
+#[derive(Debug, thiserror::Error)]
+pub enum DeliveryError {
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error(transparent)]
+    Webhook(#[from] ureq::Error),
+    #[error("invalid mail address {address}: {source}")]
+    MailAddress {
+        address: String,
+        source: lettre::address::AddressError,
+    },
+    #[error(transparent)]
+    MailMessage(#[from] lettre::error::Error),
+    #[error(transparent)]
+    Smtp(#[from] lettre::transport::smtp::Error),
+}
+
 /// A notification channel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Channel {
@@ -107,7 +124,7 @@ impl Channel {
         }
     }
 
-    fn deliver(&self, time: &str, notification: &Notification) -> Result<(), String> {
+    fn deliver(&self, time: &str, notification: &Notification) -> Result<(), DeliveryError> {
         match self {
             Channel::Command(command) => run_notify_command(command, time, notification),
             Channel::Webhook(url, body) => post_webhook(url, body.as_deref(), time, notification),
@@ -210,7 +227,7 @@ pub fn send_test_notification(
     config: &cluster_config::Notify,
     cluster: &str,
     node: &str,
-) -> Vec<(&'static str, Result<(), String>)> {
+) -> Vec<(&'static str, Result<(), DeliveryError>)> {
     let summary = format!(
         "This is a test notification from {node} in cluster {cluster}. You will be notified here \
          when a module moves to another node, becomes unprotected, goes down, or recovers."
@@ -315,7 +332,7 @@ fn run_notify_command(
     command: &[String],
     time: &str,
     notification: &Notification,
-) -> Result<(), String> {
+) -> Result<(), DeliveryError> {
     let mut environment: Vec<(String, String)> = notification
         .template_variables()
         .into_iter()
@@ -327,23 +344,10 @@ fn run_notify_command(
         environment,
         working_dir: "/".into(),
     };
-    let RunOutput { exit, output } = spec.run(
-        Some(notification.to_json(time).as_bytes()),
-        limits::NOTIFY_COMMAND_TIMEOUT,
-    )?;
-    match exit {
-        Some(end) if end.success() => Ok(()),
-        Some(end) => Err(format!(
-            "{} {end}: {}",
-            spec.program_name(),
-            summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES)
-        )),
-        None => Err(format!(
-            "{} timed out after {} and was killed",
-            spec.program_name(),
-            humantime::format_duration(limits::NOTIFY_COMMAND_TIMEOUT)
-        )),
-    }
+    let timeout = limits::NOTIFY_COMMAND_TIMEOUT;
+    spec.run(Some(notification.to_json(time).as_bytes()), timeout)?
+        .require_success(&spec.program_name(), timeout)?;
+    Ok(())
 }
 
 /// Posts a notification to a webhook. Errors never include the URL, because it often contains a
@@ -353,7 +357,7 @@ fn post_webhook(
     template: Option<&str>,
     time: &str,
     notification: &Notification,
-) -> Result<(), String> {
+) -> Result<(), DeliveryError> {
     let is_json =
         template.is_none_or(|template| serde_json::from_str::<serde_json::Value>(template).is_ok());
     let body = template.map_or_else(
@@ -375,11 +379,11 @@ fn post_webhook(
     } else {
         "text/plain; charset=utf-8"
     };
-    let response = ureq::Agent::new_with_config(config)
+    ureq::Agent::new_with_config(config)
         .post(url)
         .header("Content-Type", kind)
-        .send(body.as_bytes());
-    response.map(drop).map_err(|error| error.to_string())
+        .send(body.as_bytes())?;
+    Ok(())
 }
 
 /// Replaces each `{name}` in `template` with its value. Values are escaped if the template is JSON.
@@ -398,10 +402,15 @@ fn fill_template(template: &str, is_json: bool, notification: &Notification) -> 
     )
 }
 
-fn send_mail(mail: &cluster_config::Smtp, notification: &Notification) -> Result<(), String> {
+fn send_mail(
+    mail: &cluster_config::Smtp,
+    notification: &Notification,
+) -> Result<(), DeliveryError> {
     let mailbox = |text: &String| {
-        text.parse()
-            .map_err(|error| format!("invalid mail address {text}: {error}"))
+        text.parse().map_err(|source| DeliveryError::MailAddress {
+            address: text.clone(),
+            source,
+        })
     };
     let mut message = Message::builder()
         .from(mailbox(&mail.from)?)
@@ -416,22 +425,18 @@ fn send_mail(mail: &cluster_config::Smtp, notification: &Notification) -> Result
     );
     let message = message
         .subject(format!("[{}] {title}", notification.cluster))
-        .body(text)
-        .map_err(|error| error.to_string())?;
+        .body(text)?;
     // TLS is mandatory: `smtp` uses STARTTLS, and `smtps` uses implicit TLS.
     let url = if mail.server.starts_with("smtp://") {
         format!("{}?tls=required", mail.server)
     } else {
         mail.server.clone()
     };
-    let server = SmtpTransport::from_url(&url)
-        .map_err(|error| error.to_string())?
+    let server = SmtpTransport::from_url(&url)?
         .timeout(Some(limits::MAIL_TIMEOUT))
         .build();
-    server
-        .send(&message)
-        .map(drop)
-        .map_err(|error| error.to_string())
+    server.send(&message)?;
+    Ok(())
 }
 
 #[cfg(test)]

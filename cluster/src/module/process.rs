@@ -242,26 +242,24 @@ impl CommandSpec {
         Process::from_child(command.spawn()?)
     }
 
-    /// Runs the command and returns an error message unless it succeeds within `timeout`. `label`
-    /// names the command in that message.
-    pub fn run_and_require_success(&self, label: &str, timeout: Duration) -> Result<(), String> {
-        let result = self.run(None, timeout)?;
-        match result.exit {
-            Some(exit) if exit.success() => Ok(()),
-            Some(exit) => Err(format!("{label} {exit}: {}", result.output.trim())),
-            None => Err(format!("{label} timed out after {timeout:?}")),
-        }
+    /// Runs the command and fails unless it succeeds within `timeout`. `label` names the command in
+    /// the error, which includes all of the captured output.
+    pub fn run_and_require_success(
+        &self,
+        label: &str,
+        timeout: Duration,
+    ) -> Result<(), CommandError> {
+        self.run(None, timeout)?
+            .into_result(label, timeout, limits::OUTPUT_TAIL_BYTES)
+            .map(drop)
     }
 
     /// Runs the command to completion. After `timeout`, it is killed together with its descendants.
     /// `input` must fit in a pipe buffer.
-    pub fn run(&self, input: Option<&[u8]>, timeout: Duration) -> Result<RunOutput, String> {
-        let fail = |error: io::Error| {
-            format!(
-                "failed to start {}: {}",
-                self.program_name(),
-                describe_spawn_error(&error)
-            )
+    pub fn run(&self, input: Option<&[u8]>, timeout: Duration) -> Result<RunOutput, CommandError> {
+        let fail = |source| CommandError::Spawn {
+            program: self.program_name(),
+            source,
         };
         let (mut reader, output) = io::pipe().map_err(fail)?;
         let mut command = self.build_command().map_err(fail)?;
@@ -295,6 +293,70 @@ pub struct RunOutput {
     pub exit: Option<ProcessExit>,
     /// The end of its combined stdout and stderr.
     pub output: String,
+}
+
+impl RunOutput {
+    /// Returns the output if the command succeeded, and otherwise an error with a summary of the
+    /// output. `label` names the command, and `timeout` is the limit with which it was run.
+    pub fn require_success(self, label: &str, timeout: Duration) -> Result<String, CommandError> {
+        self.into_result(label, timeout, limits::OUTPUT_SUMMARY_BYTES)
+    }
+
+    fn into_result(
+        self,
+        label: &str,
+        timeout: Duration,
+        max_output_bytes: usize,
+    ) -> Result<String, CommandError> {
+        if self.exit.is_some_and(ProcessExit::success) {
+            return Ok(self.output);
+        }
+        let command = label.to_owned();
+        let output = summarize_output(&self.output, max_output_bytes);
+        Err(match self.exit {
+            Some(exit) => CommandError::Failed {
+                command,
+                exit,
+                output,
+            },
+            None => CommandError::TimedOut {
+                command,
+                timeout,
+                output,
+            },
+        })
+    }
+}
+
+/// The reason why a command did not succeed. `output` is the end of its output, as one line.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error("failed to start {program}: {}", describe_spawn_error(.source))]
+    Spawn { program: String, source: io::Error },
+    #[error("{command} {exit}{}", format_output_suffix(.output))]
+    Failed {
+        command: String,
+        exit: ProcessExit,
+        output: String,
+    },
+    #[error(
+        "{command} timed out after {} and was killed{}",
+        humantime::format_duration(*.timeout),
+        format_output_suffix(.output)
+    )]
+    TimedOut {
+        command: String,
+        timeout: Duration,
+        output: String,
+    },
+}
+
+fn format_output_suffix(output: &str) -> String {
+    if output.is_empty() {
+        String::new()
+    } else {
+        format!(": {output}")
+    }
 }
 
 /// How a process exited.
@@ -656,7 +718,32 @@ mod tests {
         assert!(
             spec.run(None, LONG)
                 .unwrap_err()
+                .to_string()
                 .contains("failed to start /nowhere/at/all")
+        );
+    }
+
+    #[test]
+    fn command_error_is_one_line_with_the_output_if_there_is_any() {
+        let message = |script: &str| {
+            let result = shell_command(script).run_and_require_success("agent", LONG);
+            result.unwrap_err().to_string()
+        };
+        assert_eq!(message("exit 3"), "agent exited with status 3");
+        assert_eq!(
+            message("echo one; echo two; exit 3"),
+            "agent exited with status 3: one / two"
+        );
+        let killed = RunOutput {
+            exit: None,
+            output: "connecting".into(),
+        };
+        let err = killed
+            .require_success("agent", Duration::from_secs(2))
+            .unwrap_err();
+        assert_eq!(
+            err.to_string(),
+            "agent timed out after 2s and was killed: connecting"
         );
     }
 

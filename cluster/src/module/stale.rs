@@ -6,8 +6,8 @@
 //! (ADR 65).
 
 use super::checks::{CheckContext, probe::run_probe};
-use super::process::{CommandSpec, summarize_output};
-use super::systemd::Systemd;
+use super::process::{CommandError, CommandSpec, summarize_output};
+use super::systemd::{Systemd, SystemdError};
 use super::{CallContext, limits};
 use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
 use std::ffi::OsString;
@@ -49,16 +49,30 @@ pub struct Findings {
     instances: Vec<String>,
 }
 
+/// The reason why the application's units and instances could not be listed.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to check whether the application is already running: {0}")]
+pub enum InspectionError {
+    ProbeScript(#[source] CommandError),
+    Systemd(#[source] SystemdError),
+}
+
 /// The reason why an application instance from before the current mount may still be running.
 #[derive(Debug, thiserror::Error)]
 pub enum StaleError {
-    #[error("failed to check whether the application is already running: {0}")]
-    Inspection(String),
+    #[error(transparent)]
+    Inspection(#[from] InspectionError),
     #[error(
-        "the application was started outside understudy ({0}) and could not be stopped; it may \
+        "the application was started outside understudy ({found}) and could not be stopped; it may \
          hold stale data, so stop it manually"
     )]
-    Survived(String),
+    Survived { found: Findings },
+    /// The directories are not a replica yet, so the application was not killed.
+    #[error(
+        "the directories are in use by the application ({found}); stop it first (for a service, \
+         run `systemctl disable --now` on both nodes)"
+    )]
+    RunningBeforeFirstMount { found: Findings },
 }
 
 impl Findings {
@@ -95,7 +109,7 @@ impl Inspector {
     ///
     /// # Errors
     /// The probe script or `systemctl` failed or timed out.
-    pub fn find_units_and_instances(&self) -> Result<Findings, StaleError> {
+    pub fn find_units_and_instances(&self) -> Result<Findings, InspectionError> {
         let (mut names, instances) = match &self.application.probe {
             Some(script) => parse_probe_output(&self.run_probe_script(script)?),
             None => (self.list_units_of_legacy_mirror_template(), Vec::new()),
@@ -105,7 +119,7 @@ impl Inspector {
         }
         let units = match &self.context.systemd {
             Some(systemd) => {
-                query_units_and_their_subunits(systemd, &names).map_err(StaleError::Inspection)?
+                query_units_and_their_subunits(systemd, &names).map_err(InspectionError::Systemd)?
             }
             None => Vec::new(),
         };
@@ -160,16 +174,17 @@ impl Inspector {
                 return Ok(found);
             }
             if Instant::now() >= deadline {
-                return Err(StaleError::Survived(found.to_string()));
+                return Err(StaleError::Survived { found });
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(limits::PROCESS_POLL_MAX);
         }
     }
 
-    fn run_probe_script(&self, script: &Path) -> Result<String, StaleError> {
+    fn run_probe_script(&self, script: &Path) -> Result<String, InspectionError> {
         let spec = self.build_script_command(script, "probe", false);
-        run_and_capture_output(&spec, limits::PROBE_SCRIPT_TIMEOUT).map_err(StaleError::Inspection)
+        run_and_capture_output(&spec, limits::PROBE_SCRIPT_TIMEOUT)
+            .map_err(InspectionError::ProbeScript)
     }
 
     /// Runs the stop script with `UNDERSTUDY_FORCE=1`. A failure is only logged, because the next
@@ -184,7 +199,7 @@ impl Inspector {
             let module = &self.context.environment.module;
             tracing::warn!(
                 module,
-                err,
+                %err,
                 "failed to stop an application instance that was started before the current mount"
             );
         }
@@ -213,7 +228,7 @@ impl Inspector {
                 &build_command_spec(systemd.build_systemctl_command(verb, unit)),
                 limits::SYSTEMD_TIMEOUT,
             ) {
-                tracing::debug!(unit, err, "systemctl failed");
+                tracing::debug!(unit, %err, "systemctl failed");
             }
         }
     }
@@ -297,12 +312,15 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
 fn query_units_and_their_subunits(
     systemd: &Systemd,
     names: &[String],
-) -> Result<Vec<Unit>, String> {
+) -> Result<Vec<Unit>, SystemdError> {
     let query = |name: &str| {
         let show = systemd
             .build_systemctl_command(&["show", "--property=Id,ActiveState,ConsistsOf"], name);
         let output = run_and_capture_output(&build_command_spec(show), limits::SYSTEMD_TIMEOUT)?;
-        parse_unit(&output).ok_or_else(|| format!("systemctl reported no state for {name}"))
+        parse_unit(&output).ok_or_else(|| SystemdError::UnexpectedOutput {
+            unit: name.to_owned(),
+            output,
+        })
     };
     let mut units = Vec::new();
     for name in names {
@@ -346,19 +364,9 @@ fn build_command_spec(command: Vec<OsString>) -> CommandSpec {
 }
 
 /// Runs `spec` and returns its output if it exits with 0 within `timeout`.
-fn run_and_capture_output(spec: &CommandSpec, timeout: Duration) -> Result<String, String> {
-    let result = spec.run(None, timeout)?;
-    match result.exit {
-        Some(exit_status) if exit_status.success() => Ok(result.output),
-        Some(exit_status) => {
-            let output = summarize_output(&result.output, limits::OUTPUT_SUMMARY_BYTES);
-            Err(format!("{} {exit_status}: {output}", spec.program_name()))
-        }
-        None => Err(format!(
-            "{} timed out after {timeout:?}",
-            spec.program_name()
-        )),
-    }
+fn run_and_capture_output(spec: &CommandSpec, timeout: Duration) -> Result<String, CommandError> {
+    spec.run(None, timeout)?
+        .require_success(&spec.program_name(), timeout)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! is stopped *after* it. Programs that run during a stop, such as stop scripts, get no scope.
 
 use super::limits;
-use super::process::{CommandSpec, RunOutput, summarize_output};
+use super::process::{CommandError, CommandSpec, summarize_output};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -73,7 +73,7 @@ impl Systemd {
     /// The engine is already running, so a failover never waits for systemd. If systemd refuses, it
     /// keeps running in the daemon's unit, and the only effect is a warning at the daemon's next
     /// start.
-    pub fn move_engine_to_scope(&self, module: &str, pid: u32) -> Result<(), String> {
+    pub fn move_engine_to_scope(&self, module: &str, pid: u32) -> Result<(), CommandError> {
         let cgroup_of = |pid: &str| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
         let daemon_cgroup = cgroup_of("self");
         if daemon_cgroup.is_none() || cgroup_of(&pid.to_string()) != daemon_cgroup {
@@ -133,42 +133,44 @@ impl Systemd {
     }
 
     /// Queries the state of a unit.
-    pub fn query_unit_state(&self, unit: &str, timeout: Duration) -> Result<UnitState, String> {
+    pub fn query_unit_state(
+        &self,
+        unit: &str,
+        timeout: Duration,
+    ) -> Result<UnitState, SystemdError> {
         let command = self.build_systemctl_command(
             &["show", "--property=LoadState,ActiveState,SubState,Result"],
             unit,
         );
-        let result = CommandSpec {
+        let output = CommandSpec {
             command,
             working_dir: "/".into(),
             ..CommandSpec::default()
         }
-        .run(None, timeout)?;
-        match &result {
-            RunOutput {
-                exit: Some(end), ..
-            } if end.success() => UnitState::parse(&result.output)
-                .ok_or_else(|| describe_unexpected_output(unit, &result.output)),
-            RunOutput {
-                exit: Some(end),
-                output,
-            } => Err(format!(
-                "systemctl show {unit} {end}: {}",
-                summarize_output(output, limits::OUTPUT_SUMMARY_BYTES)
-            )),
-            RunOutput { exit: None, .. } => Err(format!(
-                "the systemd query for {unit} timed out after {}",
-                humantime::format_duration(timeout)
-            )),
-        }
+        .run(None, timeout)?
+        .require_success(&format!("systemctl show {unit}"), timeout)?;
+        UnitState::parse(&output).ok_or_else(|| SystemdError::UnexpectedOutput {
+            unit: unit.to_owned(),
+            output,
+        })
     }
 }
 
-fn describe_unexpected_output(unit: &str, output: &str) -> String {
-    format!(
+/// The reason why a unit could not be queried or controlled.
+#[derive(Debug, thiserror::Error)]
+pub enum SystemdError {
+    #[error("systemd is not running")]
+    NotRunning,
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error(
         "unexpected output from systemctl for {unit}: {}",
-        summarize_output(output, limits::OUTPUT_SUMMARY_BYTES)
-    )
+        summarize_output(.output, limits::OUTPUT_SUMMARY_BYTES)
+    )]
+    UnexpectedOutput { unit: String, output: String },
+    /// The unit's state says nothing about the application, because systemd is stopping all units.
+    #[error("unit {unit} is stopping because the system is shutting down")]
+    ShuttingDown { unit: String },
 }
 
 /// Returns the name of the scope for a module's application.

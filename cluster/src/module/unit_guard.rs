@@ -4,7 +4,7 @@
 //! mount table, so it holds at boot and while the daemon is stopped (ADR 65).
 
 use super::limits;
-use super::process::CommandSpec;
+use super::process::{CommandError, CommandSpec};
 use super::systemd::Systemd;
 use fsrepl::engine::mount::mountinfo::FUSE_FS_TYPE;
 use std::fs::{self, File};
@@ -103,7 +103,7 @@ impl DropIns {
         if !selected.is_empty()
             && let Err(err) = self.reload_systemd()
         {
-            tracing::warn!(err, "failed to reload systemd after removing a drop-in");
+            tracing::warn!(%err, "failed to reload systemd after removing a drop-in");
         }
         Ok(())
     }
@@ -112,7 +112,7 @@ impl DropIns {
     ///
     /// # Errors
     /// `systemctl` failed or timed out.
-    pub fn reload_systemd(&self) -> Result<(), String> {
+    pub fn reload_systemd(&self) -> Result<(), CommandError> {
         let plan = CommandSpec {
             command: vec![
                 self.systemd.systemctl.clone().into(),

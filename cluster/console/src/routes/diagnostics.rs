@@ -87,7 +87,7 @@ pub async fn send_test_notifications(
         .into_iter()
         .map(|(principal, outcome)| ChannelResult {
             channel: principal.into(),
-            error: outcome.err(),
+            error: outcome.err().map(|err| err.to_string()),
         })
         .collect();
     Ok(NotifyTestResponse {

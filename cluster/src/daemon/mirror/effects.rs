@@ -2,6 +2,7 @@
 //! inputs.
 
 use super::super::mailbox::{AddressOperation, ModuleMessage, QuorumResponse};
+use super::engine::EngineStartError;
 use super::{
     Mirror, PRIMARY_EXIT_TIMEOUT, PendingPromotion, SECONDARY_EXIT_TIMEOUT,
     WITNESS_OVERRIDE_TIMEOUT,
@@ -26,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 use uuid::Uuid;
-use vip::manager::{DesiredAddress, LossPolicy};
+use vip::manager::{DesiredAddress, LossPolicy, VipError};
 
 impl From<ScriptContext> for CallContext {
     fn from(context: ScriptContext) -> CallContext {
@@ -176,14 +177,14 @@ impl Mirror {
                         &format!("failed to add the virtual address: {cause}"),
                         ReasonCode::AddressFailed,
                     );
-                    inputs.push_back(Input::AddressesFailed(cause));
+                    inputs.push_back(Input::AddressesFailed(cause.to_string()));
                 }
             }
             Effect::RemoveAddresses(context) => self.release_virtual_ips(context.into()),
             Effect::StartApplication(context) => {
                 match self.stale.kill_application_started_during_mount() {
                     Ok(()) => self.send_application_command(ApplicationRunner::start, context),
-                    Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
+                    Err(err) => inputs.push_back(Input::Event(Event::AppFailed(err.to_string()))),
                 }
             }
             Effect::StopApplication(context) => {
@@ -208,7 +209,7 @@ impl Mirror {
         command(&self.app, context.into());
     }
 
-    fn promote(&mut self, promotion: Promotion) -> Result<(), String> {
+    fn promote(&mut self, promotion: Promotion) -> Result<(), EngineStartError> {
         let Promotion {
             generation,
             superseded,
@@ -227,11 +228,10 @@ impl Mirror {
                 .require
                 .iter()
                 .find(|path| !replicate.directory.join(path).exists())?;
-            Some(format!(
-                "the required path {} is missing in {}: is its disk mounted?",
-                missing.display(),
-                replicate.directory.display()
-            ))
+            Some(EngineStartError::RequiredPathMissing {
+                path: missing.clone(),
+                directory: replicate.directory.clone(),
+            })
         });
         if let Some(missing) = missing {
             return Err(missing);
@@ -547,7 +547,7 @@ impl Mirror {
 
     /// Acquires the virtual addresses. Those on interfaces are added here, and scripts move the
     /// others.
-    pub(super) fn acquire_virtual_ips(&self, context: CallContext) -> Result<(), String> {
+    pub(super) fn acquire_virtual_ips(&self, context: CallContext) -> Result<(), VipError> {
         self.scripted
             .queue_address_operation(AddressOperation::Add, context);
         let wanted: Vec<DesiredAddress> = self
@@ -564,7 +564,6 @@ impl Mirror {
             .addresses
             .acquire_addresses(&self.module.name, &wanted)
             .map(drop)
-            .map_err(|cause| cause.to_string())
     }
 
     pub(super) fn release_virtual_ips(&self, context: CallContext) {

@@ -1,29 +1,48 @@
 //! Starts the module's engine, reattaches to that of an earlier daemon, and handles its events.
 
 use super::super::mailbox::ModuleMessage;
+use super::fence::FenceError;
 use super::{APP_KILL_TIMEOUT, Mirror};
 use crate::daemon::warnings::runs_different_binary;
 use crate::engine::{Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
+use crate::module::stale::StaleError;
 use crate::module::systemd::Systemd;
 use cluster_core::controller::{EngineReport, Input};
 use cluster_core::failover::{Event, ReasonCode};
 use fsrepl::engine::control::api::{EngineView, Request};
-use fsrepl_types::report::{Cause, EngineReason, OpenEnum, State};
+use fsrepl_types::report::{Cause, EngineReason, Failure, OpenEnum, State};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
+
+/// The reason why the engine was not started. The last three apply only to a promotion.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EngineStartError {
+    #[error("the previous instance of the application is still using the replicated directory")]
+    ApplicationNotStopped,
+    #[error(transparent)]
+    Spawn(Failure),
+    #[error(transparent)]
+    Fence(#[from] FenceError),
+    #[error(
+        "the required path {} is missing in {}: is its disk mounted?",
+        .path.display(),
+        .directory.display()
+    )]
+    RequiredPathMissing { path: PathBuf, directory: PathBuf },
+    #[error(transparent)]
+    StaleApplication(#[from] StaleError),
+}
 
 impl Mirror {
     /// Starts the engine in the given role.
-    pub(super) fn start_engine(&mut self, role: RoleSpec) -> Result<(), String> {
+    pub(super) fn start_engine(&mut self, role: RoleSpec) -> Result<(), EngineStartError> {
         if !self.ensure_application_stopped() {
-            return Err(
-                "the previous instance of the application is still using the replicated directory"
-                    .into(),
-            );
+            return Err(EngineStartError::ApplicationNotStopped);
         }
         let spec = self.build_engine_spec(role);
         let (id, on_event) = self.create_event_handler();
         let engine = Engine::start(&self.node.config.paths, &spec, on_event)
-            .map_err(|failure| failure.to_string())?;
+            .map_err(EngineStartError::Spawn)?;
         self.engine_outdated = false;
         self.register_engine_pid(engine.pid());
         self.engine = Some((id, engine));
@@ -52,7 +71,7 @@ impl Mirror {
                 .unwrap_or_else(|cause| {
                     tracing::debug!(
                         module = name,
-                        cause,
+                        %cause,
                         "failed to move the replication engine out of the daemon's systemd unit \
                          into its own scope"
                     )
@@ -263,8 +282,8 @@ impl Mirror {
     }
 
     /// Returns the input for an engine that failed to start, which is treated as an exit.
-    pub(super) fn build_engine_start_failure_event(cause: String) -> Input {
-        Input::EngineExited(Some((Cause::Failed, cause)))
+    pub(super) fn build_engine_start_failure_event(err: EngineStartError) -> Input {
+        Input::EngineExited(Some((Cause::Failed, err.to_string())))
     }
 }
 

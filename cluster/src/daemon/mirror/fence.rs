@@ -2,11 +2,25 @@
 
 use super::Mirror;
 use crate::fencer::{FenceStatus, run_fence_agent};
+use crate::module::process::CommandError;
 use cluster_core::failover::{Event, ReasonCode};
+
+/// The reason why the peer could not be fenced before a promotion.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FenceError {
+    #[error("{peer} could not be fenced: {source}")]
+    AgentFailed { peer: String, source: CommandError },
+    /// In a cluster without a quorum, the operator's confirmation can replace the agent.
+    #[error(
+        "{peer} could not be fenced: {source}; if {peer} is powered off, run `understudy fence \
+         confirm {peer}` and repeat the command"
+    )]
+    NeedsConfirmation { peer: String, source: CommandError },
+}
 
 impl Mirror {
     /// Fences the peer before a promotion, if an agent is configured, and waits for the result.
-    pub(super) fn fence_peer(&mut self) -> Result<(), String> {
+    pub(super) fn fence_peer(&mut self) -> Result<(), FenceError> {
         let Some(config) = &self.node.config.cluster.fence else {
             return Ok(());
         };
@@ -17,26 +31,19 @@ impl Mirror {
                     self.controller
                         .time_since_peer_contact(self.node.time_since_daemon_start()),
                 )
-                .map_err(|err| {
-                    format!(
-                        "{err}; if {peer} is powered off, run `understudy fence confirm {peer}` \
-                         and repeat the command"
-                    )
-                }),
-            None => run_fence_agent(config, &self.module.name, &peer),
+                .map_err(|source| FenceError::NeedsConfirmation { peer, source }),
+            None => run_fence_agent(config, &self.module.name, &peer)
+                .map_err(|source| FenceError::AgentFailed { peer, source }),
         };
-        match result {
-            Ok(()) => {
-                self.log_peer_fenced();
-                Ok(())
-            }
-            Err(err) => {
-                let text = format!("{peer} could not be fenced: {err}");
-                self.status_store
-                    .log_notice(&self.module.name, &text, ReasonCode::FenceFailed);
-                Err(text)
-            }
+        match &result {
+            Ok(()) => self.log_peer_fenced(),
+            Err(err) => self.status_store.log_notice(
+                &self.module.name,
+                &err.to_string(),
+                ReasonCode::FenceFailed,
+            ),
         }
+        result
     }
 
     /// Reports the result of the fencing that this module waits for, whether the daemon or an

@@ -116,7 +116,7 @@ impl Mirror {
                     ReasonCode::AddressFailed,
                 );
                 if operation == AddressOperation::Add {
-                    self.feed_input_to_controller(Input::AddressesFailed(cause));
+                    self.feed_input_to_controller(Input::AddressesFailed(cause.to_string()));
                 }
             }
             ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),

@@ -7,7 +7,7 @@
 use crate::daemon::mailbox::{AddressOperation, ModuleMessage};
 use crate::daemon::node::Node;
 use crate::daemon::parts;
-use crate::module::process::CommandSpec;
+use crate::module::process::{CommandError, CommandSpec};
 use crate::module::{CallContext, Environment};
 use cluster_config::{AddressScript, Module, VirtualIp};
 use crossbeam::channel::Sender;
@@ -116,7 +116,7 @@ impl Worker {
         context: &CallContext,
         address: &VirtualIp,
         script: &AddressScript,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommandError> {
         let text = format!("{}/{}", address.address, address.prefix);
         let mut environment = self.environment.build_variables(context, false);
         environment.push(("UNDERSTUDY_VIRTUAL_IP".to_owned(), text.clone()));
@@ -231,7 +231,7 @@ mod tests {
             worker.run();
             match messages.try_recv().unwrap() {
                 ModuleMessage::AddressScriptFailed(AddressOperation::Add, err) => {
-                    assert!(err.contains(expected), "{err}")
+                    assert!(err.to_string().contains(expected), "{err}")
                 }
                 _ => panic!("unexpected message"),
             }

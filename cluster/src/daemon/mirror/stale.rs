@@ -7,7 +7,8 @@
 use super::super::node::Node;
 use super::super::parts;
 use super::super::status_store::StatusStore;
-use crate::module::stale::{Inspector, StaleError};
+use crate::module::process::CommandError;
+use crate::module::stale::{InspectionError, Inspector, StaleError};
 use crate::module::unit_guard::{DropIns, uses_default_system_directories};
 use cluster_config::Module;
 use cluster_core::failover::ReasonCode;
@@ -75,7 +76,7 @@ impl StaleGuard {
 
     /// Kills application instances that are already running before a replica is mounted, because
     /// they would keep using outdated data. An error cancels the promotion.
-    pub(super) fn kill_running_application_before_mount(&mut self) -> Result<(), String> {
+    pub(super) fn kill_running_application_before_mount(&mut self) -> Result<(), StaleError> {
         self.is_mount_verified = false;
         let evicted_at = self.evicted_at.take();
         if evicted_at.is_some_and(|at| at.elapsed() < EVICTION_VALIDITY) {
@@ -90,7 +91,7 @@ impl StaleGuard {
                 self.log_failure(&err);
                 Ok(())
             }
-            Err(err @ StaleError::Survived(_)) => Err(err.to_string()),
+            Err(err) => Err(err),
         }
     }
 
@@ -98,29 +99,23 @@ impl StaleGuard {
     /// replica yet.
     ///
     /// A running instance may hold the only copy of recent data in memory, so it is not killed.
-    pub(super) fn fail_if_application_runs_before_first_mount(&mut self) -> Result<(), String> {
+    pub(super) fn fail_if_application_runs_before_first_mount(&mut self) -> Result<(), StaleError> {
         self.is_mount_verified = false;
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };
-        let found = inspector
-            .find_units_and_instances()
-            .map_err(|err| err.to_string())?;
+        let found = inspector.find_units_and_instances()?;
         if found.is_running() {
-            return Err(format!(
-                "the directories are in use by the application ({found}); stop it first (for a \
-                 service, run `systemctl disable --now` on both nodes)"
-            ));
+            return Err(StaleError::RunningBeforeFirstMount { found });
         }
         Ok(())
     }
 
     /// Kills any application instance that started while the directories were being mounted. An
     /// error fails the application's start.
-    pub(super) fn kill_application_started_during_mount(&mut self) -> Result<(), String> {
+    pub(super) fn kill_application_started_during_mount(&mut self) -> Result<(), StaleError> {
         if !self.is_mount_verified {
-            self.kill_instances_started_before_mount()
-                .map_err(|err| err.to_string())?;
+            self.kill_instances_started_before_mount()?;
             self.is_mount_verified = true;
         }
         Ok(())
@@ -177,7 +172,7 @@ impl StaleGuard {
             None => drop_ins.remove(|module| module == self.module.name),
         };
         if let Err(err) = result {
-            log_drop_in_failure(&self.status_store, &self.module.name, &err.to_string());
+            log_drop_in_failure(&self.status_store, &self.module.name, &err.into());
         }
     }
 
@@ -208,32 +203,38 @@ impl Drop for StaleGuard {
     }
 }
 
+/// The reason why the systemd drop-ins could not be installed or removed.
+#[derive(Debug, thiserror::Error)]
+enum DropInError {
+    #[error(transparent)]
+    ListUnits(#[from] InspectionError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Reload(#[from] CommandError),
+}
+
 fn install_drop_ins(
     inspector: &Inspector,
     drop_ins: &DropIns,
     current: &Mutex<u64>,
     revision: u64,
-) -> Result<(), String> {
-    let found = inspector
-        .find_units_and_instances()
-        .map_err(|err| err.to_string())?;
+) -> Result<(), DropInError> {
+    let found = inspector.find_units_and_instances()?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
     let environment = &inspector.context.environment;
     let changed = {
         let current = current.lock();
         *current == revision
-            && drop_ins
-                .install(&environment.module, &units, &environment.directories)
-                .map_err(|err| err.to_string())?
+            && drop_ins.install(&environment.module, &units, &environment.directories)?
     };
     if changed {
-        drop_ins.reload_systemd()
-    } else {
-        Ok(())
+        drop_ins.reload_systemd()?;
     }
+    Ok(())
 }
 
-fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &str) {
+fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &DropInError) {
     let text = format!(
         "failed to update the systemd drop-ins that prevent the service from starting on the \
          secondary: {err}; correct this and restart the daemon"

@@ -7,7 +7,7 @@ use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService}
 use crate::api::{Diff, Request, SCHEMA};
 use crate::daemon::operator;
 use crate::module::process::CommandSpec;
-use crate::module::systemd::Systemd;
+use crate::module::systemd::{Systemd, SystemdError};
 use cluster_config::check::{Severity, check_module};
 use cluster_config::compare::{
     NodeFacts, collect_node_properties_for_comparison, list_differences_between_nodes,
@@ -234,10 +234,10 @@ fn disable_application_services(
         &new.values,
         load_module(&config.dir, &new.name, &config.cluster),
     );
-    let failed = |unit: &str, err| {
+    let failed = |unit: &str, err: SystemdError| {
         build_refusal_failure(
             format!("cannot stop {unit} on {}", config.node_name()),
-            err,
+            err.to_string(),
             "",
         )
     };
@@ -261,16 +261,17 @@ fn disable_application_services(
     Ok(checked)
 }
 
-fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), String> {
+fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), SystemdError> {
     let command = Systemd::detect()
-        .ok_or("systemd is not running")?
+        .ok_or(SystemdError::NotRunning)?
         .build_systemctl_command(verb, unit);
     CommandSpec {
         command,
         working_dir: "/".into(),
         ..CommandSpec::default()
     }
-    .run_and_require_success("systemctl", STOP_TIMEOUT)
+    .run_and_require_success("systemctl", STOP_TIMEOUT)?;
+    Ok(())
 }
 
 /// Returns the systemd unit that the distribution provides for the application if it is enabled,

@@ -11,7 +11,7 @@ use crate::module::process::{
     CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, list_session_members,
     signal_session,
 };
-use crate::module::systemd::UnitState;
+use crate::module::systemd::{SystemdError, UnitState};
 use crate::module::{CallContext, limits};
 use cluster_config::Launch;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
@@ -21,6 +21,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
+
+/// The reason why the application, or a command that starts or stops it, could not be run. `name`
+/// describes the process, such as "the start script".
+#[derive(Debug, thiserror::Error)]
+enum LaunchError {
+    #[error(
+        "unit {unit} needs systemd, which is not running on this machine; use `run`, or start and \
+         stop scripts"
+    )]
+    SystemdNotRunning { unit: String },
+    #[error("{name} ({program}) cannot be started: {}", describe_spawn_error(.source))]
+    Spawn {
+        name: String,
+        program: String,
+        source: io::Error,
+    },
+    #[error("failed to monitor {name}: {source}")]
+    Monitor { name: String, source: io::Error },
+}
 
 /// The lifecycle stage of the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -225,10 +244,7 @@ impl Actor {
                     systemd.build_systemctl_command(&["start"], &unit),
                     context,
                 ),
-                None => Err(format!(
-                    "unit {unit} needs systemd, which is not running on this machine; use `run`, \
-                     or start and stop scripts"
-                )),
+                None => Err(LaunchError::SystemdNotRunning { unit }),
             },
         };
         match spawned {
@@ -236,7 +252,7 @@ impl Actor {
                 self.leader = (!self.is_systemd_unit()).then_some(identity);
                 self.save_started_application_record(false);
             }
-            Err(reason) => self.on_failed(reason),
+            Err(err) => self.on_failed(err.to_string()),
         }
     }
 
@@ -256,7 +272,7 @@ impl Actor {
         purpose: ProcessPurpose,
         command: Vec<OsString>,
         context: &CallContext,
-    ) -> Result<ProcessIdentity, String> {
+    ) -> Result<ProcessIdentity, LaunchError> {
         let name = match (purpose, self.launch_method()) {
             (ProcessPurpose::Main, _) => "the application".to_owned(),
             (_, Some(Launch::Unit(unit))) => format!("systemctl {} {unit}", purpose.action_name()),
@@ -279,12 +295,10 @@ impl Actor {
             working_dir: self.spec.module_dir.clone(),
         };
         let started = plan.spawn(self.output.file());
-        let process = started.map_err(|error| {
-            format!(
-                "{name} ({}) cannot be started: {}",
-                plan.program_name(),
-                describe_spawn_error(&error)
-            )
+        let process = started.map_err(|source| LaunchError::Spawn {
+            name: name.clone(),
+            program: plan.program_name(),
+            source,
         })?;
         self.monitor_process(process, purpose, name)
     }
@@ -294,7 +308,7 @@ impl Actor {
         mut process: Process,
         purpose: ProcessPurpose,
         name: String,
-    ) -> Result<ProcessIdentity, String> {
+    ) -> Result<ProcessIdentity, LaunchError> {
         let (token, identity, sender) = (self.next_token, process.identity, self.sender.clone());
         self.next_token += 1;
         let wait = move || {
@@ -303,12 +317,12 @@ impl Actor {
                 let _ = sender.send(ActorMessage::ProcessExited(token, end));
             }
         };
-        if let Err(error) = thread::Builder::new()
+        if let Err(source) = thread::Builder::new()
             .name("app-wait".to_owned())
             .spawn(wait)
         {
             signal_session(identity, Signal::KILL);
-            return Err(format!("failed to monitor {name}: {error}"));
+            return Err(LaunchError::Monitor { name, source });
         }
         self.watched.push(MonitoredProcess {
             token,
@@ -492,9 +506,7 @@ impl Actor {
             let is_system_shutdown =
                 state.as_ref().is_ok_and(UnitState::is_stopped) && systemd.is_shutting_down();
             let state = if is_system_shutdown {
-                Err(format!(
-                    "unit {unit} is stopping because the system is shutting down"
-                ))
+                Err(SystemdError::ShuttingDown { unit })
             } else {
                 state
             };
@@ -510,7 +522,7 @@ impl Actor {
         }
     }
 
-    fn on_unit_state(&mut self, state: Result<UnitState, String>) {
+    fn on_unit_state(&mut self, state: Result<UnitState, SystemdError>) {
         self.unit_query_pending = false;
         if self.stage != ApplicationStage::Up {
             return;
@@ -524,7 +536,7 @@ impl Actor {
             }
             Ok(_) => {}
             // An unresponsive systemd is not a failure of the application.
-            Err(reason) => self.log(reason),
+            Err(err) => self.log(err.to_string()),
         }
         self.wake_at = Some(Instant::now() + limits::UNIT_POLL_INTERVAL);
     }
@@ -585,8 +597,8 @@ impl Actor {
                 } else {
                     ApplicationStage::Starting
                 });
-                if let Err(reason) = self.monitor_process(process, purpose, name.to_owned()) {
-                    self.on_failed(reason);
+                if let Err(err) = self.monitor_process(process, purpose, name.to_owned()) {
+                    self.on_failed(err.to_string());
                 }
             }
         }

@@ -93,7 +93,7 @@ enum ActorMessage {
     Kill(CallContext),
     Adopt(Sender<bool>),
     ProcessExited(u64, super::process::ProcessExit),
-    UnitPolled(Result<super::systemd::UnitState, String>),
+    UnitPolled(Result<super::systemd::UnitState, super::systemd::SystemdError>),
     SweepFinished(Option<String>),
     Shutdown,
 }

@@ -17,7 +17,7 @@ pub mod scheduler;
 #[cfg(test)]
 mod tests;
 
-use super::process::{CommandSpec, RunOutput};
+use super::process::{CommandError, CommandSpec, RunOutput};
 use super::systemd::Systemd;
 use super::{CallContext, Environment, limits};
 use cluster_config::{Check, FailurePolicy};
@@ -31,7 +31,21 @@ use std::{io, thread};
 
 /// A callback that returns `Ok` if the named module is serving on this node, and otherwise the
 /// reason.
-pub type ModuleStatusFn = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
+pub type ModuleStatusFn = Arc<dyn Fn(&str) -> Result<(), ModuleUnavailable> + Send + Sync>;
+
+/// The reason why another module is not serving on this node.
+#[derive(Debug, thiserror::Error)]
+pub enum ModuleUnavailable {
+    #[error("module {module} does not run on this node")]
+    NotOnThisNode { module: String },
+    /// `state` and `reason` are those that the module's status shows.
+    #[error("module {module} is in state {state}: {reason}")]
+    NotServing {
+        module: String,
+        state: String,
+        reason: String,
+    },
+}
 
 /// The context that checks need to run.
 #[derive(Clone)]
@@ -50,7 +64,11 @@ pub struct CheckContext {
 
 impl CheckContext {
     /// Runs one of the module's scripts with the module's environment.
-    pub(super) fn run_script(&self, script: &Path, timeout: Duration) -> Result<RunOutput, String> {
+    pub(super) fn run_script(
+        &self,
+        script: &Path,
+        timeout: Duration,
+    ) -> Result<RunOutput, CommandError> {
         let command = vec![self.directory.join(script).into_os_string()];
         let environment = self.environment.build_variables(&(self.context)(), false);
         CommandSpec {

@@ -1,11 +1,13 @@
 //! The probes of each kind of check. Every probe enforces its own timeout; a `ping` probe repeats
 //! its echo request until then.
 
-use super::CheckContext;
+use super::{CheckContext, ModuleUnavailable};
 use crate::module::limits;
-use crate::module::process::{RunOutput, all_processes, summarize_output};
+use crate::module::process::{CommandError, all_processes, summarize_output};
+use crate::module::systemd::{SystemdError, UnitState};
 use crate::net::ping::{open_icmp_socket, send_echo};
 use cluster_config::CheckKind;
+use humantime::format_duration;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -13,34 +15,135 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The result of a probe, with a description for both success and failure.
-pub type ProbeResult = Result<String, String>;
+/// The result of a probe. On success, it describes the observation for the check's status.
+pub type ProbeResult = Result<String, ProbeError>;
+
+/// The reason why a probe failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbeError {
+    #[error("connection to {address} timed out after {}", format_duration(*.timeout))]
+    ConnectTimedOut {
+        address: SocketAddr,
+        timeout: Duration,
+    },
+    #[error("connection to {address} failed: {source}")]
+    Connect {
+        address: SocketAddr,
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Ping(#[from] PingError),
+    #[error(transparent)]
+    Interface(#[from] InterfaceError),
+    #[error("no process named {name} is running")]
+    NoProcess { name: String },
+    #[error("too few processes named {name} are running: found {found}, expected {expected}")]
+    TooFewProcesses {
+        name: String,
+        found: usize,
+        expected: usize,
+    },
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error(
+        "cannot check unit {unit}: systemd is not running on this machine; use another kind of \
+         check"
+    )]
+    SystemdNotRunning { unit: String },
+    #[error(transparent)]
+    UnitQuery(#[from] SystemdError),
+    #[error("{unit} {}", .state.describe())]
+    UnitNotRunning { unit: String, state: Box<UnitState> },
+    #[error(transparent)]
+    Script(#[from] CommandError),
+    #[error(transparent)]
+    Module(#[from] ModuleUnavailable),
+    /// The probe did not enforce its timeout, and the scheduler stopped waiting for it.
+    #[error("the check hung and did not complete within {}", format_duration(*.timeout))]
+    Hung { timeout: Duration },
+}
+
+/// The reason why a `ping` probe failed.
+#[derive(Debug, thiserror::Error)]
+pub enum PingError {
+    #[error("cannot ping {address}: no permission for ICMP (requires CAP_NET_RAW)")]
+    NotPermitted { address: IpAddr },
+    #[error("{address} is unreachable: {source}")]
+    Unreachable { address: IpAddr, source: io::Error },
+    #[error("{address} did not respond within {}", format_duration(*.timeout))]
+    NoResponse { address: IpAddr, timeout: Duration },
+}
+
+/// The reason why an `interface` probe failed.
+#[derive(Debug, thiserror::Error)]
+pub enum InterfaceError {
+    #[error("interface {name} does not exist")]
+    Missing { name: String },
+    #[error("interface {name} is administratively down (ip link set {name} up)")]
+    AdministrativelyDown { name: String },
+    #[error("interface {name} has no carrier: check the cable")]
+    NoCarrier { name: String },
+    /// `state` is the kernel's `operstate`, such as `dormant`.
+    #[error("interface {name} is {state}")]
+    NotOperational { name: String, state: String },
+}
+
+/// The reason why an `http` probe failed.
+#[derive(Debug, thiserror::Error)]
+pub enum HttpError {
+    #[error("request to {url} failed: {source}")]
+    Request { url: String, source: ureq::Error },
+    #[error("{url} returned {status}, expected {expected}")]
+    UnexpectedStatus {
+        url: String,
+        status: u16,
+        expected: u16,
+    },
+    /// No status is configured, and this one is neither a success nor a redirect.
+    #[error("{url} returned {status}")]
+    ErrorStatus { url: String, status: u16 },
+    #[error("{url} returned {status}, but reading the body failed: {source}")]
+    ReadBody {
+        url: String,
+        status: u16,
+        source: io::Error,
+    },
+    #[error("{url} returned {status} without {expected:?}")]
+    MissingText {
+        url: String,
+        status: u16,
+        expected: String,
+    },
+}
 
 /// Runs one probe.
 pub fn run_probe(kind: &CheckKind, timeout: Duration, context: &CheckContext) -> ProbeResult {
     match kind {
         CheckKind::Tcp { addresses } => {
-            let found: Result<Vec<String>, String> = addresses
+            let found: Result<Vec<String>, ProbeError> = addresses
                 .iter()
                 .map(|address| probe_tcp(*address, timeout / addresses.len() as u32))
                 .collect();
             found.map(|results| results.join("; "))
         }
-        CheckKind::Ping { address } => ping(*address, timeout)
-            .map(|elapsed| format!("{address} responded in {} ms", elapsed.as_millis())),
+        CheckKind::Ping { address } => {
+            let elapsed = ping(*address, timeout)?;
+            Ok(format!("{address} responded in {} ms", elapsed.as_millis()))
+        }
         CheckKind::Interface { interface } => {
-            probe_interface(Path::new("/sys/class/net"), interface)
+            Ok(probe_interface(Path::new("/sys/class/net"), interface)?)
         }
         CheckKind::Process { process, count } => probe_process(process, *count),
         CheckKind::Http {
             url,
             status,
             contains,
-        } => probe_http(url, *status, contains.as_deref(), timeout),
+        } => Ok(probe_http(url, *status, contains.as_deref(), timeout)?),
         CheckKind::Unit { unit } => probe_unit(unit, timeout, context),
         CheckKind::Script { script } => probe_script(script, timeout, context),
         CheckKind::Module { module } => {
-            (context.module_status)(module).map(|()| format!("{module} is serving"))
+            (context.module_status)(module)?;
+            Ok(format!("{module} is serving"))
         }
     }
 }
@@ -48,33 +151,31 @@ pub fn run_probe(kind: &CheckKind, timeout: Duration, context: &CheckContext) ->
 fn probe_tcp(address: SocketAddr, timeout: Duration) -> ProbeResult {
     match TcpStream::connect_timeout(&address, timeout) {
         Ok(_) => Ok(format!("{address} accepts connections")),
-        Err(error) if error.kind() == std::io::ErrorKind::TimedOut => Err(format!(
-            "connection to {address} timed out after {}",
-            humantime::format_duration(timeout)
-        )),
-        Err(error) => Err(format!("connection to {address} failed: {error}")),
+        Err(err) if err.kind() == ErrorKind::TimedOut => {
+            Err(ProbeError::ConnectTimedOut { address, timeout })
+        }
+        Err(source) => Err(ProbeError::Connect { address, source }),
     }
 }
 
 /// Checks that the interface is administratively up and has a carrier.
-fn probe_interface(sysfs_dir: &Path, name: &str) -> ProbeResult {
+fn probe_interface(sysfs_dir: &Path, name: &str) -> Result<String, InterfaceError> {
     let dir = sysfs_dir.join(name);
     let read = |file: &str| {
         fs::read_to_string(dir.join(file))
             .map(|text| text.trim().to_owned())
             .ok()
     };
+    let name = name.to_owned();
     let Some(state) = read("operstate") else {
-        return Err(format!("interface {name} does not exist"));
+        return Err(InterfaceError::Missing { name });
     };
     // Interfaces without an operational state (loopback, tunnels) report `unknown`.
     match (state.as_str(), read("carrier").as_deref()) {
         ("up" | "unknown", Some("1")) => Ok(format!("{name} is up")),
-        ("down", None) | ("unknown", None) => Err(format!(
-            "interface {name} is administratively down (ip link set {name} up)"
-        )),
-        (_, Some("0")) => Err(format!("interface {name} has no carrier: check the cable")),
-        (state, _) => Err(format!("interface {name} is {state}")),
+        ("down", None) | ("unknown", None) => Err(InterfaceError::AdministrativelyDown { name }),
+        (_, Some("0")) => Err(InterfaceError::NoCarrier { name }),
+        _ => Err(InterfaceError::NotOperational { name, state }),
     }
 }
 
@@ -91,10 +192,12 @@ fn probe_process(name: &str, count: usize) -> ProbeResult {
         .count();
     match found {
         _ if found >= count => Ok(format!("running processes named {name}: {found}")),
-        0 => Err(format!("no process named {name} is running")),
-        _ => Err(format!(
-            "too few processes named {name} are running: found {found}, expected {count}"
-        )),
+        0 => Err(ProbeError::NoProcess { name: name.into() }),
+        _ => Err(ProbeError::TooFewProcesses {
+            name: name.into(),
+            found,
+            expected: count,
+        }),
     }
 }
 
@@ -103,7 +206,7 @@ fn probe_http(
     status: Option<u16>,
     contains: Option<&str>,
     timeout: Duration,
-) -> ProbeResult {
+) -> Result<String, HttpError> {
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))
         .http_status_as_error(false)
@@ -122,13 +225,25 @@ fn probe_http(
     let mut response = ureq::Agent::new_with_config(config)
         .get(url)
         .call()
-        .map_err(|error| format!("request to {url} failed: {error}"))?;
+        .map_err(|source| HttpError::Request {
+            url: url.into(),
+            source,
+        })?;
     let actual = response.status().as_u16();
     match status {
         Some(expected) if actual != expected => {
-            return Err(format!("{url} returned {actual}, expected {expected}"));
+            return Err(HttpError::UnexpectedStatus {
+                url: url.into(),
+                status: actual,
+                expected,
+            });
         }
-        None if !(200..400).contains(&actual) => return Err(format!("{url} returned {actual}")),
+        None if !(200..400).contains(&actual) => {
+            return Err(HttpError::ErrorStatus {
+                url: url.into(),
+                status: actual,
+            });
+        }
         _ => {}
     }
     let Some(expected) = contains else {
@@ -137,8 +252,10 @@ fn probe_http(
     let mut page = Vec::new();
     let mut body =
         std::io::Read::take(response.body_mut().as_reader(), limits::MAX_HTTP_BODY_BYTES);
-    std::io::Read::read_to_end(&mut body, &mut page).map_err(|error| {
-        format!("{url} returned {actual}, but reading the body failed: {error}")
+    std::io::Read::read_to_end(&mut body, &mut page).map_err(|source| HttpError::ReadBody {
+        url: url.into(),
+        status: actual,
+        source,
     })?;
     let found = page
         .windows(expected.len().max(1))
@@ -147,62 +264,50 @@ fn probe_http(
     if found {
         Ok(format!("{url} returned {actual} with {expected:?}"))
     } else {
-        Err(format!("{url} returned {actual} without {expected:?}"))
+        Err(HttpError::MissingText {
+            url: url.into(),
+            status: actual,
+            expected: expected.into(),
+        })
     }
 }
 
 fn probe_unit(unit: &str, timeout: Duration, context: &CheckContext) -> ProbeResult {
     let Some(systemd) = &context.systemd else {
-        return Err(format!(
-            "cannot check unit {unit}: systemd is not running on this machine; use another kind \
-             of check"
-        ));
+        return Err(ProbeError::SystemdNotRunning { unit: unit.into() });
     };
     let state = systemd.query_unit_state(unit, timeout)?;
-    let description = format!("{unit} {}", state.describe());
     if state.is_running() {
-        Ok(description)
+        Ok(format!("{unit} {}", state.describe()))
     } else {
-        Err(description)
+        Err(ProbeError::UnitNotRunning {
+            unit: unit.into(),
+            state: Box::new(state),
+        })
     }
 }
 
 fn probe_script(script: &Path, timeout: Duration, context: &CheckContext) -> ProbeResult {
-    let RunOutput { exit, output } = context.run_script(script, timeout)?;
-    let name = script.display();
+    let name = script.to_string_lossy();
+    let output = context
+        .run_script(script, timeout)?
+        .require_success(&name, timeout)?;
     let summary = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
-    let tail = if summary.is_empty() {
-        String::new()
+    Ok(if summary.is_empty() {
+        format!("{name} exited with status 0")
     } else {
-        format!(": {summary}")
-    };
-    match exit {
-        Some(exit_status) if exit_status.success() => Ok(if summary.is_empty() {
-            format!("{name} exited with status 0")
-        } else {
-            summary
-        }),
-        Some(exit_status) => Err(format!("{name} {exit_status}{tail}")),
-        None => Err(format!(
-            "{name} timed out after {} and was killed{tail}",
-            humantime::format_duration(timeout)
-        )),
-    }
+        summary
+    })
 }
 
 /// Pings `address` until it responds or `timeout` expires, and returns the elapsed time.
-///
-/// # Errors
-/// A description of the failure: no reply, no route, or no permission.
-pub fn ping(address: IpAddr, timeout: Duration) -> Result<Duration, String> {
+pub fn ping(address: IpAddr, timeout: Duration) -> Result<Duration, PingError> {
     let started_at = Instant::now();
-    let fail = |error: &io::Error| match error.kind() {
-        ErrorKind::PermissionDenied => {
-            format!("cannot ping {address}: no permission for ICMP (requires CAP_NET_RAW)")
-        }
-        _ => format!("{address} is unreachable: {error}"),
+    let fail = |source: io::Error| match source.kind() {
+        ErrorKind::PermissionDenied => PingError::NotPermitted { address },
+        _ => PingError::Unreachable { address, source },
     };
-    let socket = open_icmp_socket(address).map_err(|error| fail(&error))?;
+    let socket = open_icmp_socket(address).map_err(fail)?;
     let mut last_error = None;
     loop {
         let remaining = timeout.saturating_sub(started_at.elapsed());
@@ -214,19 +319,14 @@ pub fn ping(address: IpAddr, timeout: Duration) -> Result<Duration, String> {
             Ok(false) => last_error = None,
             Err(error) => {
                 // The route may return, so keep retrying at the normal interval.
-                last_error = Some(fail(&error));
+                last_error = Some(fail(error));
                 std::thread::sleep(
                     limits::ECHO_INTERVAL.min(timeout.saturating_sub(started_at.elapsed())),
                 );
             }
         }
     }
-    Err(last_error.unwrap_or_else(|| {
-        format!(
-            "{address} did not respond within {}",
-            humantime::format_duration(timeout)
-        )
-    }))
+    Err(last_error.unwrap_or(PingError::NoResponse { address, timeout }))
 }
 
 #[cfg(test)]
@@ -246,6 +346,7 @@ mod tests {
         assert!(
             probe_tcp(address, LONG)
                 .unwrap_err()
+                .to_string()
                 .contains("failed: Connection refused")
         );
     }
@@ -266,16 +367,28 @@ mod tests {
         assert!(
             probe_interface(temp.path(), "eth0")
                 .unwrap_err()
+                .to_string()
                 .contains("does not exist")
         );
         assert!(set("up", Some("1")).is_ok() && set("unknown", Some("1")).is_ok());
-        assert!(set("down", Some("0")).unwrap_err().contains("no carrier"));
+        assert!(
+            set("down", Some("0"))
+                .unwrap_err()
+                .to_string()
+                .contains("no carrier")
+        );
         assert!(
             set("down", None)
                 .unwrap_err()
+                .to_string()
                 .contains("administratively down")
         );
-        assert!(set("dormant", Some("1")).unwrap_err().contains("dormant"));
+        assert!(
+            set("dormant", Some("1"))
+                .unwrap_err()
+                .to_string()
+                .contains("dormant")
+        );
         assert!(probe_interface(Path::new("/sys/class/net"), "no-such-interface").is_err());
     }
 
@@ -290,11 +403,13 @@ mod tests {
         assert!(
             probe_process(main.trim(), 100_000)
                 .unwrap_err()
+                .to_string()
                 .contains("expected 100000")
         );
         assert!(
             probe_process("no-such-process", 1)
                 .unwrap_err()
+                .to_string()
                 .contains("no process")
         );
     }
@@ -326,11 +441,13 @@ mod tests {
         assert!(
             probe_http(&serve_one_response(PAGE), None, Some("ill"), LONG)
                 .unwrap_err()
+                .to_string()
                 .contains("without \"ill\"")
         );
         assert!(
             probe_http(&serve_one_response(BROKEN), None, None, LONG)
                 .unwrap_err()
+                .to_string()
                 .contains("returned 503")
         );
         assert!(probe_http(&serve_one_response(BROKEN), Some(503), None, LONG).is_ok());
@@ -344,6 +461,7 @@ mod tests {
         assert!(
             probe_http(&url, None, None, Duration::from_millis(300))
                 .unwrap_err()
+                .to_string()
                 .starts_with(&format!("request to {url} failed: "))
         );
     }

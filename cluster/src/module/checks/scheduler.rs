@@ -1,7 +1,7 @@
 //! Schedules the probes and counts consecutive successes and failures to decide when a check passes
 //! or fails.
 
-use super::probe::{ProbeResult, run_probe};
+use super::probe::{ProbeError, ProbeResult, run_probe};
 use super::{CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
 use crate::module::limits;
 use crate::module::process::summarize_output;
@@ -212,13 +212,8 @@ impl Scheduler {
         for index in 0..self.entries.len() {
             let entry = &self.entries[index];
             if entry.pending_probe.is_some() && entry.hung_at <= now {
-                let limit = humantime::format_duration(entry.check.timing.timeout);
-                self.record_result(
-                    index,
-                    Err(format!(
-                        "the check hung and did not complete within {limit}"
-                    )),
-                );
+                let timeout = entry.check.timing.timeout;
+                self.record_result(index, Err(ProbeError::Hung { timeout }));
             }
         }
     }
@@ -231,7 +226,7 @@ impl Scheduler {
             .streaks
             .record_probe_result(&entry.check.timing, now, outcome.is_ok());
         let (name, on_failure) = (entry.check.name.clone(), entry.check.on_failure);
-        let (Ok(output) | Err(output)) = outcome;
+        let output = outcome.unwrap_or_else(|err| err.to_string());
         let reason = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
         self.publish_status(index, Some(&reason));
         match change {

@@ -83,7 +83,9 @@ impl Fixture {
                 if name == "base" {
                     Ok(())
                 } else {
-                    Err(format!("{name} does not serve"))
+                    Err(super::ModuleUnavailable::NotOnThisNode {
+                        module: name.into(),
+                    })
                 }
             }),
         };
@@ -265,7 +267,10 @@ fn module_and_unit_checks_report_status() {
         },
     )];
     let (_others, events) = fixture.start_checks();
-    assert_eq!(expect_failure(&events, "other").1, "other does not serve");
+    assert_eq!(
+        expect_failure(&events, "other").1,
+        "module other does not run on this node"
+    );
     fixture.checks = vec![check(
         "unit",
         CheckKind::Unit {

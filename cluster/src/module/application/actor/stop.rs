@@ -45,12 +45,12 @@ impl Actor {
         let Some(systemd) = &self.spec.systemd else {
             return;
         };
-        if let Err(reason) = self.spawn_process(
+        if let Err(err) = self.spawn_process(
             ProcessPurpose::Stop,
             systemd.build_systemctl_command(&["stop"], &unit),
             &CallContext::default(),
         ) {
-            self.log(reason);
+            self.log(err.to_string());
             self.start_killing_remaining_processes(true);
         }
     }
@@ -117,8 +117,8 @@ impl Actor {
         command: Vec<OsString>,
         context: &CallContext,
     ) {
-        if let Err(reason) = self.spawn_process(purpose, command, context) {
-            self.log(format!("{reason}; killing the remaining processes"));
+        if let Err(err) = self.spawn_process(purpose, command, context) {
+            self.log(format!("{err}; killing the remaining processes"));
             self.start_killing_remaining_processes(true);
         }
     }
@@ -296,7 +296,7 @@ fn kill_remaining_processes(
             match systemd.query_unit_state(unit, limits::SYSTEMD_TIMEOUT) {
                 Ok(state) if state.is_stopped() => None,
                 Ok(state) => Some(format!("unit {unit} {}", state.describe())),
-                Err(reason) => Some(reason),
+                Err(err) => Some(err.to_string()),
             }
         }
         _ => None,
