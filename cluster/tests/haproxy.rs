@@ -9,6 +9,7 @@
 
 use cluster::daemon::http::metrics::Metrics;
 use cluster::daemon::http::{ConnectionSlots, HttpServer, ResponseSource, serve_plain_and_tls};
+use fsrepl_types::report::Failure;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -34,7 +35,7 @@ impl ResponseSource for FakeHealth {
         module == "web" && self.0.load(SeqCst)
     }
 
-    fn collect_status(&self) -> Result<Value, String> {
+    fn collect_status(&self) -> Result<Value, Failure> {
         Ok(json!({ "schema": 1 }))
     }
 

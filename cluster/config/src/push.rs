@@ -81,7 +81,7 @@ pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
     for name in list_module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
         let directory = Path::new(MODULES_DIR).join(name);
         for (path, executable) in list_module_files(&dir.join(&directory))
-            .map_err(|reason| file_refused_error(&directory, reason))?
+            .map_err(|err| file_refused_error(&directory, format!("found {err}")))?
         {
             images.push(read_file_for_transfer(
                 dir,

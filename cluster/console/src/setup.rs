@@ -440,9 +440,10 @@ async fn join_existing_cluster(call: SetupCall<Join>) -> Result<SetupProgress, H
                     "a server name may contain only letters, digits, `.`, `_` and `-`",
                 ));
             }
+            let invalid = |err: invite::JoinInputError| invalid_input_error(err.to_string());
             let (to, code) = (
-                invite::parse_inviting_node_address(&to).map_err(invalid_input_error)?,
-                code.parse().map_err(invalid_input_error)?,
+                invite::parse_inviting_node_address(&to).map_err(invalid)?,
+                code.parse().map_err(invalid)?,
             );
             state.joined = Some(guest::join_cluster(&JoinOptions {
                 to,

@@ -10,11 +10,13 @@
 
 use super::mailbox::{ModuleMessage, QuorumResponse};
 use crate::arbiter::QuorumHandle;
+use crate::net::CallError;
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::witness::{MAX_SETS_PER_QUERY, Reply, WitnessRequest};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
@@ -24,15 +26,23 @@ const SUBSCRIPTION_TTL_INTERVALS: u32 = 5;
 /// The number of poll intervals between queries when there are no subscribers.
 const IDLE_POLL_INTERVALS: u32 = 5;
 
-/// Queries the quorum about at most [`MAX_SETS_PER_QUERY`] replica sets. On failure, returns the
-/// reason.
-fn query_quorum(
-    quorum: &QuorumHandle,
-    sets: &[Uuid],
-    profile: &Profile,
-) -> Result<Vec<QuorumResponse>, String> {
+/// The reason why a query of the quorum failed.
+#[derive(Debug, thiserror::Error)]
+enum QuorumError {
+    #[error("no quorum is configured")]
+    NotConfigured,
+    #[error(transparent)]
+    Witness(CallError),
+    #[error("the witness sent an unexpected response")]
+    UnexpectedResponse,
+    #[error("{address} does not respond to ping")]
+    TiebreakerUnreachable { address: IpAddr },
+}
+
+/// Queries the quorum about at most [`MAX_SETS_PER_QUERY`] replica sets.
+fn query_quorum(quorum: &QuorumHandle, sets: &[Uuid], profile: &Profile) -> PollResult {
     match quorum {
-        QuorumHandle::NoQuorum => Err("no quorum is configured".into()),
+        QuorumHandle::NoQuorum => Err(QuorumError::NotConfigured),
         QuorumHandle::Witness(witness) => {
             let request = WitnessRequest::QueryMany {
                 sets: sets.to_vec(),
@@ -50,10 +60,10 @@ fn query_quorum(
                         })
                     })
                     .collect()),
-                Ok(_) => Err("the witness sent an unexpected response".into()),
+                Ok(_) => Err(QuorumError::UnexpectedResponse),
                 Err(error) => {
                     tracing::debug!(%error, "the witness did not respond");
-                    Err(error.to_string())
+                    Err(QuorumError::Witness(error))
                 }
             }
         }
@@ -65,7 +75,7 @@ fn query_quorum(
             if responses {
                 Ok(vec![QuorumResponse::Pong; sets.len()])
             } else {
-                Err(format!("{address} does not respond to ping"))
+                Err(QuorumError::TiebreakerUnreachable { address: *address })
             }
         }
     }
@@ -98,10 +108,10 @@ impl Subscription {
 type Subscriptions = Arc<Mutex<BTreeMap<Uuid, Subscription>>>;
 
 /// The time of the last successful query, and the reason for the latest failure.
-type LastContact = Arc<Mutex<(Instant, String)>>;
+type LastContact = Arc<Mutex<(Instant, Option<QuorumError>)>>;
 
 /// One response per queried replica set, or the reason for the failure.
-type PollResult = Result<Vec<QuorumResponse>, String>;
+type PollResult = Result<Vec<QuorumResponse>, QuorumError>;
 
 /// The handle of the polling thread, which exits when the handle is dropped.
 pub struct QuorumPoller {
@@ -119,7 +129,7 @@ impl QuorumPoller {
         }
         let (wake_tx, wake_rx) = bounded(1);
         let subscriptions = Subscriptions::default();
-        let last_contact = LastContact::new(Mutex::new((Instant::now(), String::new())));
+        let last_contact = LastContact::new(Mutex::new((Instant::now(), None)));
         let shared = (subscriptions.clone(), last_contact.clone());
         let query = move |sets: &[Uuid]| query_quorum(&quorum, sets, &profile);
         std::thread::Builder::new()
@@ -139,10 +149,13 @@ impl QuorumPoller {
         }))
     }
 
-    /// Returns the reason if the quorum has been unreachable for a while.
+    /// Returns the reason, as text for the status, if the quorum has been unreachable for a while.
+    /// It is empty if no query has failed yet.
     pub fn failure_reason(&self) -> Option<String> {
         let last_contact = self.last_contact.lock();
-        (last_contact.0.elapsed() > self.failure_timeout).then(|| last_contact.1.clone())
+        let (at, err) = &*last_contact;
+        (at.elapsed() > self.failure_timeout)
+            .then(|| err.as_ref().map_or_else(String::new, ToString::to_string))
     }
 
     /// Subscribes a module to the state of `set`, or renews its subscription. Changes are sent to
@@ -225,8 +238,8 @@ fn run_poll_loop(
                 Ok(responses) => responses,
                 // Skip the remaining batches of replica sets: each would only run into the same
                 // timeout.
-                Err(reason) => {
-                    last_contact.lock().1 = reason;
+                Err(err) => {
+                    last_contact.lock().1 = Some(err);
                     break;
                 }
             };
@@ -251,12 +264,12 @@ mod tests {
 
     fn start_test_poller(
         interval: Duration,
-        query: impl Fn(&[Uuid]) -> Result<Vec<QuorumResponse>, String> + Send + 'static,
+        query: impl Fn(&[Uuid]) -> PollResult + Send + 'static,
     ) -> (QuorumPoller, std::thread::JoinHandle<()>) {
         let (wake_tx, wake_rx) = bounded(1);
         let (subscriptions, last_contact) = (
             Subscriptions::default(),
-            LastContact::new(Mutex::new((Instant::now(), String::new()))),
+            LastContact::new(Mutex::new((Instant::now(), None))),
         );
         let shared = (subscriptions.clone(), last_contact.clone());
         (
@@ -274,8 +287,11 @@ mod tests {
     /// failover would have failed.
     #[test]
     fn unreachable_quorum_is_detected_even_if_no_module_polls_it() {
-        let (poller, thread) =
-            start_test_poller(Duration::from_millis(5), |_| Err("wrong password".into()));
+        let (poller, thread) = start_test_poller(Duration::from_millis(5), |_| {
+            Err(QuorumError::Witness(CallError::Refused(
+                "wrong password".into(),
+            )))
+        });
         let started = Instant::now();
         while poller
             .failure_reason()
@@ -284,7 +300,10 @@ mod tests {
             assert!(started.elapsed() < TIMEOUT, "the failure was not detected");
             std::thread::yield_now();
         }
-        assert_eq!(poller.failure_reason().as_deref(), Some("wrong password"));
+        assert_eq!(
+            poller.failure_reason().as_deref(),
+            Some("refused: wrong password")
+        );
         drop(poller);
         thread.join().unwrap();
     }
@@ -385,7 +404,7 @@ mod tests {
                 .recv()
                 .unwrap_or(None)
                 .map(|number| make_witness_responses(&vec![Uuid::from_u128(number); sets.len()]))
-                .ok_or_else(String::new)
+                .ok_or(QuorumError::Witness(CallError::Timeout))
         });
         let (inputs, receiver) = unbounded();
         for response in [None, None, Some(1), Some(1), None, Some(2)] {

@@ -11,6 +11,7 @@ use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use crossbeam::channel::bounded;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -80,8 +81,8 @@ pub fn start_all_modules(node: &Arc<Node>) {
     }
     for module in modules {
         let name = module.name.clone();
-        if let Err(reason) = start_module(node, module) {
-            not_loaded(&name, &reason);
+        if let Err(err) = start_module(node, module) {
+            not_loaded(&name, &err.to_string());
         }
     }
 }
@@ -115,7 +116,7 @@ fn remove_systemd_drop_ins(config: &LocalConfig, is_selected: impl Fn(&str) -> b
 }
 
 /// Starts the thread of a loaded module, if the module runs on this node.
-pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
+pub fn start_module(node: &Arc<Node>, module: Module) -> io::Result<()> {
     if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.config.local_id) {
         remove_systemd_drop_ins(&node.config, |name| name == module.name);
     }
@@ -142,18 +143,12 @@ pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
     let spawn = std::thread::Builder::new().name(format!("m-{name}"));
     match module.kind {
         ModuleKind::Mirror => {
-            let mirror =
-                Mirror::new(node, &module, inputs.clone()).map_err(|err| err.to_string())?;
-            spawn
-                .spawn(move || mirror.run(&receiver))
-                .map_err(|err| err.to_string())?;
+            let mirror = Mirror::new(node, &module, inputs.clone())?;
+            spawn.spawn(move || mirror.run(&receiver))?;
         }
         ModuleKind::Farm | ModuleKind::Service => {
-            let standalone = standalone::Standalone::new(node, &module, inputs.clone())
-                .map_err(|err| err.to_string())?;
-            spawn
-                .spawn(move || standalone.run(&receiver))
-                .map_err(|err| err.to_string())?;
+            let standalone = standalone::Standalone::new(node, &module, inputs.clone())?;
+            spawn.spawn(move || standalone.run(&receiver))?;
         }
     }
     if let Some(message) = node.peers.replaced.message() {
@@ -240,7 +235,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
         return match start_module(node, module) {
             Ok(()) => changes.iter().map(ToString::to_string).collect(),
-            Err(reason) => vec![format!("failed to load the new configuration: {reason}")],
+            Err(err) => vec![format!("failed to load the new configuration: {err}")],
         };
     }
     changes

@@ -61,10 +61,22 @@ impl fmt::Debug for Code {
     }
 }
 
-impl FromStr for Code {
-    type Err = String;
+/// The reason why the operator's input for joining a cluster is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinInputError {
+    #[error(
+        "expected the {} digits that `understudy invite` printed",
+        limits::CODE_DIGITS
+    )]
+    InvalidCode,
+    #[error("expected an IP address, such as 10.0.0.1")]
+    InvalidAddress,
+}
 
-    fn from_str(text: &str) -> Result<Code, String> {
+impl FromStr for Code {
+    type Err = JoinInputError;
+
+    fn from_str(text: &str) -> Result<Code, JoinInputError> {
         let digits: String = text
             .chars()
             .filter(|c| !c.is_whitespace() && *c != '-')
@@ -74,10 +86,7 @@ impl FromStr for Code {
         if is_valid {
             Ok(Code(digits))
         } else {
-            Err(format!(
-                "expected the {} digits that `understudy invite` printed",
-                limits::CODE_DIGITS
-            ))
+            Err(JoinInputError::InvalidCode)
         }
     }
 }
@@ -184,9 +193,9 @@ pub fn source_address_for(to: IpAddr) -> io::Result<IpAddr> {
 }
 
 /// Parses the address of an inviting node. The port defaults to the control port.
-pub fn parse_inviting_node_address(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_inviting_node_address(text: &str) -> Result<SocketAddr, JoinInputError> {
     let port = cluster_config::Ports::default().control;
     text.parse()
         .or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port)))
-        .map_err(|_| "expected an IP address, such as 10.0.0.1".into())
+        .map_err(|_| JoinInputError::InvalidAddress)
 }

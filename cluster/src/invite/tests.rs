@@ -139,7 +139,11 @@ fn invitation_codes_parse_with_or_without_separators() {
         "１２３４５６７８",
     ] {
         assert!(
-            typed.parse::<Code>().unwrap_err().contains("8 digits"),
+            typed
+                .parse::<Code>()
+                .unwrap_err()
+                .to_string()
+                .contains("8 digits"),
             "{typed}"
         );
     }

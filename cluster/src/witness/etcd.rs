@@ -27,6 +27,7 @@ use std::io::{ErrorKind, Read};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::str::Utf8Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -450,14 +451,11 @@ impl Gateway {
     /// Reads the credential files, and authenticates if a user is configured.
     fn log_in(&self, address: SocketAddr, deadline: Instant) -> Result<EtcdSession, CallError> {
         let mut session = EtcdSession {
-            agent: self.build_http_client().map_err(CallError::Unreachable)?,
+            agent: self.build_http_client()?,
             token: None,
         };
         if let Some((user, file)) = &self.config.login {
-            let password = read_secret_file(file).and_then(|bytes| {
-                String::from_utf8(bytes).map_err(|err| format!("{}: {err}", file.display()))
-            });
-            let password = password.map_err(CallError::Unreachable)?;
+            let password = read_password(file)?;
             let credentials =
                 json!({ "name": user, "password": password.trim_end_matches(['\r', '\n']) });
             let login: AuthResponse = self.post_json(
@@ -472,7 +470,7 @@ impl Gateway {
         Ok(session)
     }
 
-    fn build_http_client(&self) -> Result<Agent, String> {
+    fn build_http_client(&self) -> Result<Agent, CredentialError> {
         // Ignore proxy settings in the environment: a node must reach its quorum directly.
         let agent = Agent::config_builder()
             .proxy(None)
@@ -482,18 +480,20 @@ impl Gateway {
         let Some(ca) = &self.config.ca else {
             return Ok(agent.build().into());
         };
-        let client =
-            self.config
-                .identity
-                .as_ref()
-                .map(|(certificate, key)| -> Result<ClientCert, String> {
-                    let private = PrivateKey::from_pem(&read_secret_file(key)?)
-                        .map_err(|err| format!("{}: {err}", key.display()))?;
-                    Ok(ClientCert::new_with_certs(
-                        &read_certificates(certificate)?,
-                        private,
-                    ))
-                });
+        let client = self.config.identity.as_ref().map(
+            |(certificate, key)| -> Result<ClientCert, CredentialError> {
+                let private = PrivateKey::from_pem(&read_secret_file(key)?).map_err(|source| {
+                    CredentialError::InvalidPem {
+                        path: key.clone(),
+                        source,
+                    }
+                })?;
+                Ok(ClientCert::new_with_certs(
+                    &read_certificates(certificate)?,
+                    private,
+                ))
+            },
+        );
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&read_certificates(ca)?))
             .client_cert(client.transpose()?)
@@ -604,40 +604,70 @@ struct AuthResponse {
     token: String,
 }
 
-fn read_size_limited_file(file: &Path) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let read = File::open(file).and_then(|file| file.take(MAX_BODY_BYTES).read_to_end(&mut bytes));
-    read.map(|_| bytes)
-        .map_err(|err| format!("{}: {err}", file.display()))
+/// The reason why a certificate, key or password file for etcd is unusable.
+#[derive(Debug, thiserror::Error)]
+enum CredentialError {
+    #[error("{}: {source}", .path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("{shown} is accessible to other users (chmod 600 {shown})", shown = .path.display())]
+    NotPrivate { path: PathBuf },
+    #[error("{}: {source}", .path.display())]
+    NotUtf8 { path: PathBuf, source: Utf8Error },
+    #[error("{}: {source}", .path.display())]
+    InvalidPem { path: PathBuf, source: ureq::Error },
+    #[error("{}: the file contains no certificate", .path.display())]
+    NoCertificate { path: PathBuf },
 }
 
-fn read_secret_file(file: &Path) -> Result<Vec<u8>, String> {
-    let mode = fs::metadata(file)
-        .map_err(|err| format!("{}: {err}", file.display()))?
-        .mode();
-    let shown = file.display();
-    if mode & 0o077 == 0 {
-        read_size_limited_file(file)
-    } else {
-        Err(format!(
-            "{shown} is accessible to other users (chmod 600 {shown})"
-        ))
+/// Without credentials, no connection is made, so the request is known not to have been sent.
+impl From<CredentialError> for CallError {
+    fn from(err: CredentialError) -> CallError {
+        CallError::Unreachable(err.to_string())
     }
 }
 
-fn read_certificates(file: &Path) -> Result<Vec<Certificate<'static>>, String> {
+fn read_size_limited_file(file: &Path) -> Result<Vec<u8>, CredentialError> {
+    let mut bytes = Vec::new();
+    let read = File::open(file).and_then(|file| file.take(MAX_BODY_BYTES).read_to_end(&mut bytes));
+    read.map(|_| bytes).map_err(|source| CredentialError::Read {
+        path: file.into(),
+        source,
+    })
+}
+
+fn read_secret_file(file: &Path) -> Result<Vec<u8>, CredentialError> {
+    let metadata = fs::metadata(file).map_err(|source| CredentialError::Read {
+        path: file.into(),
+        source,
+    })?;
+    if metadata.mode() & 0o077 == 0 {
+        read_size_limited_file(file)
+    } else {
+        Err(CredentialError::NotPrivate { path: file.into() })
+    }
+}
+
+fn read_password(file: &Path) -> Result<String, CredentialError> {
+    // `FromUtf8Error` would carry the password, so only the position of the error is kept.
+    String::from_utf8(read_secret_file(file)?).map_err(|err| CredentialError::NotUtf8 {
+        path: file.into(),
+        source: err.utf8_error(),
+    })
+}
+
+fn read_certificates(file: &Path) -> Result<Vec<Certificate<'static>>, CredentialError> {
     let bytes = read_size_limited_file(file)?;
     let found = parse_pem(&bytes).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
         Ok(_) => None,
-        Err(err) => Some(Err(format!("{}: {err}", file.display()))),
+        Err(source) => Some(Err(CredentialError::InvalidPem {
+            path: file.into(),
+            source,
+        })),
     });
     let found: Vec<_> = found.collect::<Result<_, _>>()?;
     if found.is_empty() {
-        Err(format!(
-            "{}: the file contains no certificate",
-            file.display()
-        ))
+        Err(CredentialError::NoCertificate { path: file.into() })
     } else {
         Ok(found)
     }

@@ -85,9 +85,9 @@ pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Pr
         )]);
     }
     let text = read::read_text(&file).map_err(|problem| vec![problem])?;
-    let digest = compute_module_digest(module_dir).map_err(|reason| {
+    let digest = compute_module_digest(module_dir).map_err(|err| {
         vec![file_problem(
-            reason,
+            err.to_string(),
             "a directory that contains only regular files and directories",
         )]
     })?;
@@ -309,6 +309,20 @@ fn transpose_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     read.map_or(Some(None), |read| read.map(Some))
 }
 
+/// The reason why the files of a module directory cannot be listed or read. It is displayed as a
+/// noun phrase that follows "found", like [`Problem::found`].
+#[derive(Debug, thiserror::Error)]
+pub enum ModuleFilesError {
+    #[error("{}, which cannot be read ({source})", .path.display())]
+    Unreadable { path: PathBuf, source: io::Error },
+    #[error("{}, which is neither a regular file nor a directory", .path.display())]
+    UnsupportedFileType { path: PathBuf },
+    #[error("{}, more than {max} directories deep", .path.display(), max = limits::MAX_DEPTH)]
+    TooDeep { path: PathBuf },
+    #[error("more than {max} files in {}", .directory.display(), max = limits::MAX_MODULE_FILES)]
+    TooManyFiles { directory: PathBuf },
+}
+
 /// Returns the sorted relative paths of the files in a module directory, each with its owner's
 /// execute bit.
 ///
@@ -316,9 +330,8 @@ fn transpose_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
 /// individual nodes.
 ///
 /// # Errors
-/// Returns a description of an entry that is unreadable, or that is neither a regular file nor a
-/// directory and so cannot be pushed to other nodes.
-pub fn list_module_files(module_dir: &Path) -> Result<Vec<(PathBuf, bool)>, String> {
+/// An entry is unreadable, or cannot be pushed to other nodes because of its type or a limit.
+pub fn list_module_files(module_dir: &Path) -> Result<Vec<(PathBuf, bool)>, ModuleFilesError> {
     let mut files = Vec::new();
     collect_module_files(module_dir, Path::new(""), 0, &mut files)?;
     files.sort();
@@ -330,16 +343,15 @@ fn collect_module_files(
     relative: &Path,
     depth: usize,
     files: &mut Vec<(PathBuf, bool)>,
-) -> Result<(), String> {
+) -> Result<(), ModuleFilesError> {
     let at = module_dir.join(relative);
-    let read_error = |error: io::Error| format!("{}, which cannot be read ({error})", at.display());
     if depth > limits::MAX_DEPTH {
-        return Err(format!(
-            "{}, more than {} directories deep",
-            at.display(),
-            limits::MAX_DEPTH
-        ));
+        return Err(ModuleFilesError::TooDeep { path: at });
     }
+    let read_error = |source| ModuleFilesError::Unreadable {
+        path: at.clone(),
+        source,
+    };
     for entry in std::fs::read_dir(&at).map_err(read_error)? {
         let entry = entry.map_err(read_error)?;
         let name = entry.file_name();
@@ -354,35 +366,28 @@ fn collect_module_files(
         } else if metadata.is_file() {
             files.push((path, metadata.mode() & 0o100 != 0));
         } else {
-            return Err(format!(
-                "{}, which is neither a regular file nor a directory",
-                entry.path().display()
-            ));
+            return Err(ModuleFilesError::UnsupportedFileType { path: entry.path() });
         }
         if files.len() > limits::MAX_MODULE_FILES {
-            return Err(format!(
-                "more than {} files in {}",
-                limits::MAX_MODULE_FILES,
-                module_dir.display()
-            ));
+            return Err(ModuleFilesError::TooManyFiles {
+                directory: module_dir.into(),
+            });
         }
     }
     Ok(())
 }
 
 /// Returns a digest of the names, execute bits and contents of the files in a module directory.
-pub fn compute_module_digest(module_dir: &Path) -> Result<String, String> {
+pub fn compute_module_digest(module_dir: &Path) -> Result<String, ModuleFilesError> {
     let mut all = blake3::Hasher::new();
     for (path, executable) in list_module_files(module_dir)? {
         let name = path.as_os_str().as_encoded_bytes();
         let mut content = blake3::Hasher::new();
         let file = File::open(module_dir.join(&path))
             .and_then(|file| content.update_reader(file).map(drop));
-        file.map_err(|error| {
-            format!(
-                "{}, which cannot be read ({error})",
-                module_dir.join(&path).display()
-            )
+        file.map_err(|source| ModuleFilesError::Unreadable {
+            path: module_dir.join(&path),
+            source,
         })?;
         // The length prefix separates the name from the data that follows.
         all.update(&(name.len() as u64).to_le_bytes())

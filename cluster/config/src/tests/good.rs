@@ -550,5 +550,5 @@ fn directory_digest_covers_names_content_and_executable_bit() {
     );
     std::os::unix::fs::symlink("part", dir.path().join("modules/db/link")).unwrap();
     let err = load::compute_module_digest(&dir.path().join("modules/db")).unwrap_err();
-    assert!(err.contains("modules/db/link"), "{err}");
+    assert!(err.to_string().contains("modules/db/link"), "{err}");
 }

@@ -32,6 +32,7 @@ use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control::api::Status;
 use fsrepl::panics::catch_panic;
 use fsrepl_net::connection_limiter::{PortSlot, PortSlots};
+use fsrepl_types::report::Failure;
 use hyper_util::rt::TokioTimer;
 use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
 use routes::{Access, HttpShared, build_router};
@@ -444,9 +445,8 @@ impl ResponseSource for NodeSource {
         self.node.status_store.is_serving(module)
     }
 
-    fn collect_status(&self) -> Result<Value, String> {
+    fn collect_status(&self) -> Result<Value, Failure> {
         operator::execute_request_locally(&self.node, Request::Status { module: None })
-            .map_err(|failure| failure.to_string())
     }
 
     fn collect_metrics(&self) -> Metrics {

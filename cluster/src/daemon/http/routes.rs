@@ -10,6 +10,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use fsrepl_net::connection_limiter::PortSlots;
+use fsrepl_types::report::Failure;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,10 +22,7 @@ pub trait ResponseSource: Send + Sync + 'static {
     /// request and must not block.
     fn is_serving(&self, module: &str) -> bool;
     /// Returns the status as in `status --json`. May block.
-    ///
-    /// # Errors
-    /// Returns a message if the status cannot be collected.
-    fn collect_status(&self) -> Result<Value, String>;
+    fn collect_status(&self) -> Result<Value, Failure>;
     /// Collects the metrics. May block.
     fn collect_metrics(&self) -> Metrics;
 }
@@ -145,7 +143,7 @@ async fn handle_status(State(shared): State<HttpShared>) -> Response {
             value.to_string(),
         )
             .into_response(),
-        Ok(Err(err)) => log_and_build_error_response(&err),
+        Ok(Err(failure)) => log_and_build_error_response(&failure.to_string()),
         Err(refusal) => refusal,
     }
 }

@@ -7,6 +7,7 @@ mod public;
 
 use super::metrics::Metrics;
 use super::{ConnectionSlots, HttpServer, ResponseSource, serve_plain_and_tls};
+use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -27,7 +28,7 @@ impl ResponseSource for FakeSource {
         self.0.lock().contains(module)
     }
 
-    fn collect_status(&self) -> Result<Value, String> {
+    fn collect_status(&self) -> Result<Value, Failure> {
         Ok(json!({ "schema": 1, "cluster": "demo" }))
     }
 

@@ -20,23 +20,33 @@ use std::sync::Arc;
 #[derive(Clone, Copy)]
 pub struct Token(blake3::Hash);
 
+/// The reason why a text is not a valid token.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenError {
+    #[error(
+        "the token has {length} characters; it must have {min} to {max}",
+        min = limits::MIN_TOKEN_CHARS,
+        max = limits::MAX_TOKEN_CHARS
+    )]
+    Length { length: usize },
+    #[error("the token contains whitespace or non-ASCII characters")]
+    InvalidCharacter,
+}
+
 impl Token {
     /// Parses the content of a token file. Surrounding whitespace is ignored.
     ///
     /// # Errors
     /// The token is too short or too long, or contains characters that are invalid in a header.
-    pub fn parse(text: &str) -> Result<Token, String> {
+    pub fn parse(text: &str) -> Result<Token, TokenError> {
         let token = text.trim();
         if !(limits::MIN_TOKEN_CHARS..=limits::MAX_TOKEN_CHARS).contains(&token.len()) {
-            return Err(format!(
-                "the token has {} characters; it must have {} to {}",
-                token.len(),
-                limits::MIN_TOKEN_CHARS,
-                limits::MAX_TOKEN_CHARS
-            ));
+            return Err(TokenError::Length {
+                length: token.len(),
+            });
         }
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err("the token contains whitespace or non-ASCII characters".into());
+            return Err(TokenError::InvalidCharacter);
         }
         Ok(Token(blake3::hash(token.as_bytes())))
     }

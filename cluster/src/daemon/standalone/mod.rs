@@ -49,19 +49,16 @@ impl Standalone {
         node: &Arc<Node>,
         module: &Arc<Module>,
         inputs: Sender<ModuleMessage>,
-    ) -> Result<Standalone, String> {
-        let to_text = |err: std::io::Error| err.to_string();
+    ) -> std::io::Result<Standalone> {
         let app = ApplicationRunner::new(
             parts::build_application_spec(node, module, Arc::default()),
             parts::create_application_event_forwarder(&inputs),
-        )
-        .map_err(to_text)?;
+        )?;
         let checks = Checks::start(
             module.checks.clone(),
             parts::build_check_context(node, module),
             parts::create_check_event_forwarder(&inputs),
-        )
-        .map_err(to_text)?;
+        )?;
         let farm = FarmMembership::new(node, module);
         let machine =
             ServiceMachine::new(module.application.as_ref(), node.time_since_daemon_start());
