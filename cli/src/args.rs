@@ -242,54 +242,77 @@ pub struct ManArgs {
     pub all: Option<PathBuf>,
 }
 
-fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| {
+/// The kind of value that an argument requires. clap prints it after the argument's name and the
+/// rejected value.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum InvalidValue {
+    #[error(
         "expected an IP address and a port, such as 10.0.0.2:7400 or [fd00::2]:7400 (host names \
          are not resolved)"
-            .into()
-    })
+    )]
+    SocketAddress,
+    #[error("expected a duration with a unit, such as 500ms, 1s or 2m")]
+    Duration,
+    #[error("expected a rate, such as 50MiB/s, 800kB/s or 1GB/s")]
+    Rate,
+    #[error("expected a size, such as 10GiB or 500MB, or 0")]
+    Size,
+    #[error("expected a pattern anchored at the root of DIR, such as /cache/** or /lock")]
+    ExcludePattern,
+    #[error("expected a name without control characters")]
+    Name,
+    #[error("expected letters, digits, `.`, `_` and `-`")]
+    NodeName,
+    #[error("expected a name and addresses, such as alpha=10.0.0.1 or alpha=10.0.0.1,10.1.0.1")]
+    NewNode,
+    #[error("expected KEY=VALUE, such as directory=/srv/db")]
+    KeyValuePair,
+    #[error("expected STOP, WAIT, ALONE, PRIM, SECOND or UP")]
+    TargetState,
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
+fn parse_socket_address(text: &str) -> Result<SocketAddr, InvalidValue> {
+    text.parse().map_err(|_| InvalidValue::SocketAddress)
+}
+
+fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     match humantime::parse_duration(text) {
         Ok(time) if !time.is_zero() => Ok(time),
-        _ => Err("expected a duration with a unit, such as 500ms, 1s or 2m".into()),
+        _ => Err(InvalidValue::Duration),
     }
 }
 
 /// Parses a rate in bytes per second: an integer with an optional unit and an optional `/s`.
-fn parse_rate(text: &str) -> Result<u64, String> {
+fn parse_rate(text: &str) -> Result<u64, InvalidValue> {
     let size = text.strip_suffix("/s").unwrap_or(text).trim();
     let bytes = if size.bytes().all(|byte| byte.is_ascii_digit()) {
         size.parse().ok().filter(|bytes| *bytes > 0)
     } else {
         cluster_config::parse_size(size)
     };
-    bytes.ok_or_else(|| "expected a rate, such as 50MiB/s, 800kB/s or 1GB/s".into())
+    bytes.ok_or(InvalidValue::Rate)
 }
 
 /// Parses a size in bytes with the same units as [`parse_rate`]. It may be 0.
-fn parse_size_limit(text: &str) -> Result<u64, String> {
+fn parse_size_limit(text: &str) -> Result<u64, InvalidValue> {
     match text.trim() {
         "0" | "0B" => Ok(0),
-        text if text.ends_with("/s") => Err("expected a size, such as 10GiB or 500MB, or 0".into()),
-        text => {
-            parse_rate(text).map_err(|_| "expected a size, such as 10GiB or 500MB, or 0".into())
-        }
+        text if text.ends_with("/s") => Err(InvalidValue::Size),
+        text => parse_rate(text).map_err(|_| InvalidValue::Size),
     }
 }
 
-fn parse_exclude_pattern(text: &str) -> Result<String, String> {
+fn parse_exclude_pattern(text: &str) -> Result<String, InvalidValue> {
     if text.starts_with('/') && text.len() > 1 {
         Ok(text.into())
     } else {
-        Err("expected a pattern anchored at the root of DIR, such as /cache/** or /lock".into())
+        Err(InvalidValue::ExcludePattern)
     }
 }
 
-fn parse_name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, InvalidValue> {
     if text.is_empty() || text.chars().any(char::is_control) {
-        Err("expected a name without control characters".into())
+        Err(InvalidValue::Name)
     } else {
         Ok(text.into())
     }

@@ -1,6 +1,6 @@
 //! The arguments of the commands that operate a cluster's modules.
 
-use super::parse_duration;
+use super::{InvalidValue, parse_duration};
 use clap::{Args, Subcommand, ValueEnum};
 use cluster_core::failover::State;
 use std::path::PathBuf;
@@ -178,11 +178,11 @@ impl WaitArgs {
     }
 }
 
-fn parse_target_state(text: &str) -> Result<PathBuf, String> {
+fn parse_target_state(text: &str) -> Result<PathBuf, InvalidValue> {
     let state = text.to_ascii_uppercase().parse::<State>();
     state
         .map(|state| state.to_string().into())
-        .map_err(|_| "expected STOP, WAIT, ALONE, PRIM, SECOND or UP".into())
+        .map_err(|_| InvalidValue::TargetState)
 }
 
 #[derive(Clone, Debug, Args)]

@@ -1,6 +1,6 @@
 //! The arguments of the commands that create, import, check and distribute a configuration.
 
-use super::OperationOptions;
+use super::{InvalidValue, OperationOptions};
 use clap::{Args, Subcommand};
 use cluster::invite::Code;
 use std::net::{IpAddr, SocketAddr};
@@ -116,12 +116,12 @@ pub struct CreateArgs {
     pub dry_run: bool,
 }
 
-fn parse_key_value_pair(text: &str) -> Result<(String, String), String> {
+fn parse_key_value_pair(text: &str) -> Result<(String, String), InvalidValue> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
             Ok((key.trim().to_owned(), value.to_owned()))
         }
-        _ => Err("expected KEY=VALUE, such as directory=/srv/db".into()),
+        _ => Err(InvalidValue::KeyValuePair),
     }
 }
 
@@ -212,11 +212,11 @@ pub struct JoinArgs {
     pub replace: bool,
 }
 
-fn parse_node_name(text: &str) -> Result<String, String> {
+fn parse_node_name(text: &str) -> Result<String, InvalidValue> {
     if cluster_config::is_valid_name(text) {
         Ok(text.to_owned())
     } else {
-        Err("expected letters, digits, `.`, `_` and `-`".into())
+        Err(InvalidValue::NodeName)
     }
 }
 
@@ -229,19 +229,15 @@ pub struct NewNode {
     pub addresses: Vec<IpAddr>,
 }
 
-fn parse_new_node(text: &str) -> Result<NewNode, String> {
-    let expected = || {
-        "expected a name and addresses, such as alpha=10.0.0.1 or alpha=10.0.0.1,10.1.0.1"
-            .to_owned()
-    };
-    let (name, addresses) = text.split_once('=').ok_or_else(expected)?;
+fn parse_new_node(text: &str) -> Result<NewNode, InvalidValue> {
+    let (name, addresses) = text.split_once('=').ok_or(InvalidValue::NewNode)?;
     let addresses: Result<Vec<IpAddr>, _> = addresses.split(',').map(str::parse).collect();
     match addresses {
         Ok(addresses) if !name.is_empty() => Ok(NewNode {
             name: name.to_owned(),
             addresses,
         }),
-        _ => Err(expected()),
+        _ => Err(InvalidValue::NewNode),
     }
 }
 

@@ -19,7 +19,7 @@ use rustix::fs::OFlags;
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::Read;
+use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -51,13 +51,7 @@ pub fn propose_module_for_service(name: &str, values: &mut Values) -> Result<Pro
     let operation = format!("cannot create a module from {name}");
     let fail =
         |reason: String, hint: &str| Failure::new(FailureKind::Usage, &operation, reason, hint);
-    let unit = query_unit(name).map_err(|reason| {
-        fail(
-            reason,
-            "see `systemctl list-units --type=service`, and run this command on the server where \
-             the application runs",
-        )
-    })?;
+    let unit = query_unit(name).map_err(|err| fail(err.to_string(), &err.hint()))?;
     let facts = inspect_unit(unit);
     let directory = values.get("directory").cloned();
     let mut proposal = unit::propose_module(&facts, directory.as_deref()).map_err(|refusal| {
@@ -83,15 +77,46 @@ pub fn propose_module_for_service(name: &str, values: &mut Values) -> Result<Pro
     Ok(proposal)
 }
 
-/// Returns the properties of a unit from systemd, or the reason why they are unavailable.
-fn query_unit(unit: &str) -> Result<Unit, String> {
-    if let Some((pattern, "" | "service")) = unit
+/// The reason why the properties of a unit are unavailable.
+#[derive(Debug, thiserror::Error)]
+enum UnitQueryError {
+    /// `prefix` is the part of the unit's name before the `@`.
+    #[error("it is a template unit")]
+    Template { prefix: String },
+    #[error("failed to run systemctl: {source}")]
+    Spawn { source: io::Error },
+    #[error("{stderr}")]
+    SystemctlFailed { stderr: String },
+    #[error("systemd reports the load state of {unit} as {state}")]
+    NotLoaded { unit: String, state: String },
+}
+
+impl UnitQueryError {
+    /// Returns the next step for the operator.
+    fn hint(&self) -> String {
+        match self {
+            UnitQueryError::Template { prefix } => {
+                format!("specify a running instance, such as {prefix}@1.service")
+            }
+            UnitQueryError::Spawn { .. } => "this command requires systemd".into(),
+            UnitQueryError::SystemctlFailed { .. } | UnitQueryError::NotLoaded { .. } => {
+                "see `systemctl list-units --type=service`, and run this command on the server \
+                 where the application runs"
+                    .into()
+            }
+        }
+    }
+}
+
+/// Returns the properties of a unit from systemd.
+fn query_unit(unit: &str) -> Result<Unit, UnitQueryError> {
+    if let Some((prefix, "" | "service")) = unit
         .split_once('@')
         .map(|(name, rest)| (name, rest.trim_start_matches('.')))
     {
-        return Err(format!(
-            "it is a template unit: specify a running instance, such as {pattern}@1.service"
-        ));
+        return Err(UnitQueryError::Template {
+            prefix: prefix.into(),
+        });
     }
     let properties = format!("--property={}", PROPERTIES.join(","));
     let mut command = Command::new("systemctl");
@@ -101,17 +126,18 @@ fn query_unit(unit: &str) -> Result<Unit, String> {
         .stdin(Stdio::null());
     let output = command
         .output()
-        .map_err(|err| format!("failed to run systemctl ({err}): this command requires systemd"))?;
+        .map_err(|source| UnitQueryError::Spawn { source })?;
     if !output.status.success() {
-        return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(UnitQueryError::SystemctlFailed { stderr });
     }
     let found = Unit::parse(&String::from_utf8_lossy(&output.stdout));
     match found.get_property("LoadState") {
         "loaded" => Ok(found),
-        state => Err(format!(
-            "systemd reports the load state of {unit} as {}",
-            if state.is_empty() { "empty" } else { state }
-        )),
+        state => Err(UnitQueryError::NotLoaded {
+            unit: unit.into(),
+            state: if state.is_empty() { "empty" } else { state }.into(),
+        }),
     }
 }
 
@@ -541,6 +567,16 @@ fn find_listening_ports(process: &Path, sockets: &BTreeSet<u64>, facts: &mut Ser
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn template_unit_is_refused_with_a_single_hint() {
+        let result = propose_module_for_service("redis@.service", &mut Values::default());
+        assert_eq!(
+            result.map(drop).unwrap_err().to_string(),
+            "cannot create a module from redis@.service: it is a template unit; specify a running \
+             instance, such as redis@1.service"
+        );
+    }
     use std::net::TcpListener;
 
     #[test]
