@@ -126,7 +126,7 @@ fn config_check_lists_all_errors_and_prints_one_failure_line() {
     assert_eq!(output.status.code(), Some(2));
     assert_eq!(stdout.lines().count(), 4, "{stdout}");
     assert!(
-        stdout.contains("cluster.toml:2: nmae: found an unknown key, expected `name`?"),
+        stdout.contains("cluster.toml:2: nmae: unknown key; did you mean `name`?"),
         "{stdout}"
     );
     assert!(

@@ -28,9 +28,8 @@ Examples:
   Check /etc/understudy and this machine:   understudy config check
   Check one module's file:                  understudy config check modules/db/module.toml
 
-Each error is reported on its own line, with the file, line and key, and the value found and
-expected. If the daemon is running and no files are given, the settings that must be equal on all
-nodes are compared too.";
+Each error is reported on its own line, with the file, line and key. If the daemon is running and no
+files are given, the settings that must be equal on all nodes are compared too.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = CONFIG_CHECK_EXAMPLES)]

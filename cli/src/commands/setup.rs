@@ -139,12 +139,7 @@ fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineRes
         .and_then(|()| temp_file.as_file().sync_all())
         .map_err(|err| build_file_creation_error(file, &err))?;
     if let Err(problems) = load_cluster_file(temp_file.path()) {
-        let first = problems.first().map(|problem| {
-            format!(
-                "{}: found {}, expected {}",
-                problem.key, problem.found, problem.expected
-            )
-        });
+        let first = problems.first().map(cluster::config::Problem::message);
         let hint = "correct --name and --node; nothing was written";
         return Err(Failure::new(
             FailureKind::Usage,

@@ -39,7 +39,7 @@ pub use parse::{is_valid_name, parse_size};
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// An error in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,13 +49,58 @@ pub struct Problem {
     pub line: usize,
     /// The dotted key, such as `check.timeout`, or empty if the error concerns no particular key.
     pub key: String,
-    /// A description of the value that was found.
+    /// A description of the value that was found. For [`ProblemKind::Other`], a sentence that
+    /// states the problem.
     pub found: String,
-    /// A description of the expected value.
+    /// A description of the expected value. For [`ProblemKind::Other`], the correction, which may
+    /// be empty.
     pub expected: String,
+    /// Selects the wording of the message.
+    #[serde(skip)]
+    pub kind: ProblemKind,
+}
+
+/// The class of a [`Problem`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// A key has an invalid value: "found X, expected Y".
+    #[default]
+    InvalidValue,
+    /// A required key is absent: "this key is missing; set it to Y".
+    MissingKey,
+    /// Any other problem, such as a conflict between two settings.
+    Other,
 }
 
 impl Problem {
+    /// Creates a problem that concerns a whole file or directory. `hint` may be empty.
+    fn in_file(file: &Path, text: impl Into<String>, hint: impl Into<String>) -> Problem {
+        Problem {
+            file: file.into(),
+            line: 0,
+            key: String::new(),
+            found: text.into(),
+            expected: hint.into(),
+            kind: ProblemKind::Other,
+        }
+    }
+
+    /// Formats the key, if any, and the problem, without the file and the line.
+    pub fn message(&self) -> String {
+        let (found, expected) = (&self.found, &self.expected);
+        let text = match self.kind {
+            ProblemKind::InvalidValue => format!("found {found}, expected {expected}"),
+            ProblemKind::MissingKey => format!("this key is missing; set it to {expected}"),
+            ProblemKind::Other if expected.is_empty() => found.clone(),
+            ProblemKind::Other => format!("{found}; {expected}"),
+        };
+        if self.key.is_empty() {
+            text
+        } else {
+            format!("{}: {text}", self.key)
+        }
+    }
+
     /// Formats the first problem, followed by the number of further problems.
     pub fn summarize(problems: &[Problem]) -> String {
         let first = problems
@@ -76,9 +121,6 @@ impl fmt::Display for Problem {
         if self.line > 0 {
             write!(f, "{}:", self.line)?;
         }
-        if !self.key.is_empty() {
-            write!(f, " {}:", self.key)?;
-        }
-        write!(f, " found {}, expected {}", self.found, self.expected)
+        write!(f, " {}", self.message())
     }
 }

@@ -4,9 +4,9 @@
 //! The caller requests each key that it knows from a [`Section`]. Any key that was never requested
 //! is reported as unknown.
 
-use super::Problem;
 use super::limits;
 use super::parse::{self, join_alternatives, quote_truncated};
+use super::{Problem, ProblemKind};
 use std::cell::RefCell;
 use std::fmt::Display;
 use std::io::Read;
@@ -18,14 +18,8 @@ use toml::de::{DeTable, DeValue};
 
 /// Reads a configuration file as text.
 pub(super) fn read_text(file: &Path) -> Result<String, Problem> {
-    let problem = |found: String| Problem {
-        file: file.into(),
-        line: 0,
-        key: String::new(),
-        found,
-        expected: "a TOML file of at most 1 MiB".into(),
-    };
-    let unreadable = |error: std::io::Error| problem(format!("no readable file ({error})"));
+    let problem = |text: &str| Problem::in_file(file, text, "");
+    let unreadable = |error: std::io::Error| problem(&format!("cannot read this file: {error}"));
     // Open without blocking, so that a FIFO is reported instead of hanging.
     let opened = std::fs::File::options()
         .read(true)
@@ -33,7 +27,7 @@ pub(super) fn read_text(file: &Path) -> Result<String, Problem> {
         .open(file)
         .map_err(unreadable)?;
     if !opened.metadata().map_err(unreadable)?.is_file() {
-        return Err(problem("something that is not a regular file".into()));
+        return Err(problem("this is not a regular file"));
     }
     let mut bytes = Vec::new();
     opened
@@ -41,9 +35,11 @@ pub(super) fn read_text(file: &Path) -> Result<String, Problem> {
         .read_to_end(&mut bytes)
         .map_err(unreadable)?;
     if bytes.len() as u64 > limits::MAX_FILE_BYTES {
-        return Err(problem("a file larger than 1 MiB".into()));
+        return Err(problem(
+            "this file is larger than 1 MiB, which is the limit",
+        ));
     }
-    String::from_utf8(bytes).map_err(|_| problem("invalid UTF-8".into()))
+    String::from_utf8(bytes).map_err(|_| problem("this file contains invalid UTF-8"))
 }
 
 /// A parsed document and the errors found in it so far.
@@ -75,12 +71,8 @@ impl<'t> Document<'t> {
         };
         for error in errors {
             let line = document.line_at_offset(error.span().map_or(0, |span| span.start));
-            let (found, expected) = error
-                .message()
-                .split_once(", expected ")
-                .unwrap_or((error.message(), "valid TOML"));
-            let found = format!("a syntax error ({found})");
-            document.record_problem(line, String::new(), found, expected.into());
+            let text = format!("TOML syntax error: {}", error.message());
+            document.record_problem(ProblemKind::Other, line, String::new(), text, String::new());
         }
         if document.problems.borrow().is_empty() {
             Ok(document)
@@ -113,13 +105,21 @@ impl<'t> Document<'t> {
         problems
     }
 
-    fn record_problem(&self, line: usize, key: String, found: String, expected: String) {
+    fn record_problem(
+        &self,
+        kind: ProblemKind,
+        line: usize,
+        key: String,
+        found: String,
+        expected: String,
+    ) {
         self.problems.borrow_mut().push(Problem {
             file: self.file.clone(),
             line,
             key,
             found,
             expected,
+            kind,
         });
     }
 
@@ -153,6 +153,16 @@ impl<'d> Section<'d> {
         value
     }
 
+    /// Like [`Section::require`], for one of several keys that must be set together. `hint` is a
+    /// sentence that names them.
+    pub(super) fn require_in_group(&self, key: &'static str, hint: &str) -> Option<Value<'d>> {
+        let value = self.get(key);
+        if value.is_none() {
+            self.report_problem_with_key(key, "this key is missing", hint);
+        }
+        value
+    }
+
     /// Returns all entries of a table whose keys are arbitrary.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&'d str, Value<'d>)> {
         self.table
@@ -178,18 +188,20 @@ impl<'d> Section<'d> {
             .collect()
     }
 
-    /// Reports each of `keys` that is present although it is not allowed here.
-    pub(super) fn reject_keys_if_present(&self, keys: &[&'static str], expected: &str) {
+    /// Reports each of `keys` that is present although it is not allowed `context`. See
+    /// [`Value::reject_key`].
+    pub(super) fn reject_keys_if_present(&self, keys: &[&'static str], context: &str, hint: &str) {
         for key in keys {
             if let Some(value) = self.get(key) {
-                value.report_error("a value", expected);
+                value.reject_key(context, hint);
             }
         }
     }
 
-    /// Reports a missing key.
+    /// Reports a missing key. `expected` completes the sentence "set it to ...".
     pub(super) fn report_missing(&self, key: &str, expected: &str) {
         self.document.record_problem(
+            ProblemKind::MissingKey,
             self.line,
             self.qualified_key(key),
             "nothing".into(),
@@ -202,10 +214,31 @@ impl<'d> Section<'d> {
         self.document.error_count()
     }
 
-    /// Reports an error about the table as a whole.
-    pub(super) fn report_error(&self, found: impl Into<String>, expected: impl Into<String>) {
-        self.document
-            .record_problem(self.line, self.key.clone(), found.into(), expected.into());
+    /// Reports a problem with the table as a whole. `text` is a sentence, and `hint` may be empty.
+    pub(super) fn report_problem(&self, text: impl Into<String>, hint: impl Into<String>) {
+        self.document.record_problem(
+            ProblemKind::Other,
+            self.line,
+            self.key.clone(),
+            text.into(),
+            hint.into(),
+        );
+    }
+
+    /// Like [`Section::report_problem`], for one key of the table, which may be absent.
+    pub(super) fn report_problem_with_key(
+        &self,
+        key: &str,
+        text: impl Into<String>,
+        hint: impl Into<String>,
+    ) {
+        self.document.record_problem(
+            ProblemKind::Other,
+            self.line,
+            self.qualified_key(key),
+            text.into(),
+            hint.into(),
+        );
     }
 
     /// Reports every key that the loader has not read as unknown.
@@ -216,13 +249,13 @@ impl<'d> Section<'d> {
             if requested.contains(&name) {
                 continue;
             }
-            let expected = match parse::find_closest_match(name, requested.iter().copied()) {
-                Some(suggestion) => format!("`{suggestion}`?"),
+            let hint = match parse::find_closest_match(name, requested.iter().copied()) {
+                Some(suggestion) => format!("did you mean `{suggestion}`?"),
                 None => {
                     let mut known: Vec<&str> = requested.clone();
                     known.sort_unstable();
                     known.dedup();
-                    join_alternatives(&known)
+                    format!("use {}", join_alternatives(&known))
                 }
             };
             let shown: String = name
@@ -231,10 +264,11 @@ impl<'d> Section<'d> {
                 .flat_map(char::escape_debug)
                 .collect();
             self.document.record_problem(
+                ProblemKind::Other,
                 self.document.line_at_offset(at),
                 self.qualified_key(&shown),
-                "an unknown key".into(),
-                expected,
+                "unknown key".into(),
+                hint,
             );
         }
     }
@@ -267,15 +301,52 @@ pub(super) struct Value<'d> {
 }
 
 impl<'d> Value<'d> {
-    /// Reports an error at this value.
-    pub(super) fn report_error(&self, found: impl Into<String>, expected: impl Into<String>) {
-        self.document
-            .record_problem(self.line, self.key.clone(), found.into(), expected.into());
+    /// Reports a problem at this value. `text` is a sentence, and `hint` may be empty.
+    pub(super) fn report_problem(&self, text: impl Into<String>, hint: impl Into<String>) {
+        self.document.record_problem(
+            ProblemKind::Other,
+            self.line,
+            self.key.clone(),
+            text.into(),
+            hint.into(),
+        );
+    }
+
+    /// Reports that the key must not be set. `context` completes the sentence "this key is not
+    /// allowed ...".
+    pub(super) fn reject_key(&self, context: &str, hint: &str) {
+        self.report_problem(format!("this key is not allowed {context}"), hint);
+    }
+
+    /// Reports a problem with a sentence whose subject is this value, such as `"a" is listed
+    /// twice`.
+    pub(super) fn reject_value(&self, predicate: &str, hint: &str) {
+        self.report_problem(format!("{} {predicate}", self.describe()), hint);
+    }
+
+    /// Reports that this list has `len` entries, which is not what was `expected`.
+    pub(super) fn report_list_length(&self, len: usize, expected: impl Into<String>) {
+        let found = match len {
+            0 => "an empty list".into(),
+            1 => "1 entry".into(),
+            _ => format!("{len} entries"),
+        };
+        self.report_mismatch(found, expected.into());
+    }
+
+    fn report_mismatch(&self, found: String, expected: String) {
+        self.document.record_problem(
+            ProblemKind::InvalidValue,
+            self.line,
+            self.key.clone(),
+            found,
+            expected,
+        );
     }
 
     /// Reports that this value is not what was `expected`.
     pub(super) fn report_unexpected_value(&self, expected: impl Into<String>) {
-        self.report_error(self.describe(), expected);
+        self.report_mismatch(self.describe(), expected.into());
     }
 
     /// Describes this value for an error message.
@@ -347,7 +418,7 @@ impl<'d> Value<'d> {
                 _ => None,
             };
             let suggestion = suggestion
-                .map(|suggestion| format!(" (`{suggestion}`?)"))
+                .map(|suggestion| format!(" (did you mean `{suggestion}`?)"))
                 .unwrap_or_default();
             format!("{}{suggestion}", join_alternatives(&all))
         };
@@ -411,14 +482,16 @@ impl<'d> Value<'d> {
     /// Returns the elements of a list. Each keeps the list's key for error messages.
     pub(super) fn read_list(&self) -> Option<Vec<Value<'d>>> {
         let DeValue::Array(list) = self.value else {
-            self.report_unexpected_value("a list (write a list of tables as [[name]])");
+            let expected = if self.is_table() {
+                format!("a list: write [[{0}]] instead of [{0}]", self.key)
+            } else {
+                "a list in square brackets".into()
+            };
+            self.report_unexpected_value(expected);
             return None;
         };
         if list.len() > limits::MAX_LIST_LEN {
-            self.report_error(
-                format!("{} entries", list.len()),
-                format!("at most {}", limits::MAX_LIST_LEN),
-            );
+            self.report_list_length(list.len(), format!("at most {}", limits::MAX_LIST_LEN));
             return None;
         }
         let item = |value: &'d Spanned<DeValue<'d>>| Value {

@@ -81,13 +81,11 @@ pub enum Affinity {
 
 /// An invalid setting.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("farm {module}: found {found}, expected {expected}")]
+#[error("farm {module}: {reason}")]
 pub struct SettingsError {
     module: String,
-    /// A description of the invalid value.
-    pub found: String,
-    /// A description of the valid values.
-    pub expected: &'static str,
+    /// A sentence that names the invalid setting and its valid values.
+    pub reason: String,
 }
 
 impl Protocol {
@@ -132,10 +130,10 @@ impl Settings {
         self.check_rules()?;
         let [min, max] = limits::LOST_AFTER_RANGE;
         if self.lost_after < min || self.lost_after > max {
-            return Err(self.make_settings_error(
-                format!("lost_after of {:?}", self.lost_after),
-                "300ms to 60s",
-            ));
+            return Err(self.make_settings_error(format!(
+                "`lost_after` is {:?}, but must be between {min:?} and {max:?}",
+                self.lost_after
+            )));
         }
         Ok(self)
     }
@@ -143,7 +141,9 @@ impl Settings {
     fn check_servers(&self) -> Result<(), SettingsError> {
         let count = self.servers.len();
         if !(2..=limits::MAX_MEMBERS).contains(&count) {
-            return Err(self.make_settings_error(format!("{count} servers"), "2 to 32"));
+            return Err(self.make_settings_error(format!(
+                "a farm needs 2 to 32 servers, but this one has {count}"
+            )));
         }
         for member_name in self
             .servers
@@ -152,10 +152,11 @@ impl Settings {
             .chain([&self.module])
         {
             if member_name.is_empty() || member_name.len() > limits::MAX_NAME_LEN {
-                return Err(self.make_settings_error(
-                    format!("the name {member_name:?} of {} bytes", member_name.len()),
-                    "1 to 60 bytes for names in a farm",
-                ));
+                return Err(self.make_settings_error(format!(
+                    "the name \"{member_name}\" has {} bytes, but names in a farm must have 1 to \
+                     60",
+                    member_name.len()
+                )));
             }
         }
         if let Some(pair) = self
@@ -163,62 +164,59 @@ impl Settings {
             .windows(2)
             .find(|pair| pair[0].name == pair[1].name)
         {
-            return Err(self.make_settings_error(
-                format!("the server {} twice", pair[0].name),
-                "each server only once",
-            ));
+            return Err(
+                self.make_settings_error(format!("the server {} is listed twice", pair[0].name))
+            );
         }
         match self
             .servers
             .iter()
             .find(|server| server.weight > limits::MAX_WEIGHT)
         {
-            Some(server) => Err(self.make_settings_error(
-                format!("the weight {} for {}", server.weight, server.name),
-                "0 to 100",
-            )),
+            Some(server) => Err(self.make_settings_error(format!(
+                "the weight {} of {} is not between 0 and 100",
+                server.weight, server.name
+            ))),
             None => Ok(()),
         }
     }
 
     fn check_addresses(&self) -> Result<(), SettingsError> {
         if self.addresses.len() > limits::MAX_ADDRESSES {
-            return Err(self.make_settings_error(
-                format!("{} addresses", self.addresses.len()),
-                "at most 16 per farm",
-            ));
+            return Err(self.make_settings_error(format!(
+                "the farm has {} addresses, but the limit is 16",
+                self.addresses.len()
+            )));
         }
         let mut seen = BTreeSet::new();
         for address in &self.addresses {
             let bits = if address.ip.is_ipv4() { 32 } else { 128 };
             if address.prefix == 0 || address.prefix > bits {
-                return Err(self.make_settings_error(
-                    format!("the prefix length {} for {}", address.prefix, address.ip),
-                    "1 to 32 for IPv4, or 1 to 128 for IPv6",
-                ));
+                return Err(self.make_settings_error(format!(
+                    "the prefix length {} of {} is not between 1 and {bits}",
+                    address.prefix, address.ip
+                )));
             }
             if address.ip.is_multicast() || address.ip.is_unspecified() || address.ip.is_loopback()
             {
-                return Err(self.make_settings_error(
-                    format!("the address {}", address.ip),
-                    "an unused unicast address in the subnet",
-                ));
+                return Err(self.make_settings_error(format!(
+                    "{} cannot be a virtual IP; use an unused unicast address in the subnet",
+                    address.ip
+                )));
             }
             if !seen.insert(address.ip) {
-                return Err(self.make_settings_error(
-                    format!("the address {} twice", address.ip),
-                    "each address only once",
-                ));
+                return Err(
+                    self.make_settings_error(format!("the address {} is listed twice", address.ip))
+                );
             }
             if let Some(member_name) = address
                 .interface
                 .as_ref()
                 .filter(|member_name| !is_valid_interface_name(member_name))
             {
-                return Err(self.make_settings_error(
-                    format!("the interface {member_name:?}"),
-                    "a name as shown by `ip link`",
-                ));
+                return Err(self.make_settings_error(format!(
+                    "{member_name:?} is not a valid interface name; use a name that `ip link` shows"
+                )));
             }
         }
         Ok(())
@@ -226,38 +224,42 @@ impl Settings {
 
     fn check_rules(&self) -> Result<(), SettingsError> {
         if self.rules.len() > limits::MAX_RULES {
-            return Err(self.make_settings_error(
-                format!("{} [[load_balancing]] rules", self.rules.len()),
-                "at most 64 per farm",
-            ));
+            return Err(self.make_settings_error(format!(
+                "the farm has {} [[load_balancing]] rules, but the limit is 64",
+                self.rules.len()
+            )));
         }
         if !self.addresses.is_empty() && self.rules.is_empty() {
             return Err(self.make_settings_error(
-                "a virtual IP without a [[load_balancing]] rule".into(),
-                "the ports to distribute, each with its protocol",
+                "the farm has a virtual IP without a [[load_balancing]] rule; add a rule for each \
+                 port to distribute"
+                    .into(),
             ));
         }
         let mut seen = BTreeSet::new();
         for rule in &self.rules {
             if rule.port == 0 {
-                return Err(self.make_settings_error(
-                    format!("the port 0 in the rule {}", rule.name),
-                    "1 to 65535",
-                ));
+                return Err(self.make_settings_error(format!(
+                    "the rule {} has the port 0; use a port from 1 to 65535",
+                    rule.name
+                )));
             }
             if !seen.insert((rule.protocol, rule.port)) {
-                let found = format!("two rules for {} port {}", rule.protocol.name(), rule.port);
-                return Err(self.make_settings_error(found, "one rule per protocol and port"));
+                let reason = format!(
+                    "there are two rules for {} port {}; remove one",
+                    rule.protocol.name(),
+                    rule.port
+                );
+                return Err(self.make_settings_error(reason));
             }
         }
         Ok(())
     }
 
-    fn make_settings_error(&self, found: String, expected: &'static str) -> SettingsError {
+    fn make_settings_error(&self, reason: String) -> SettingsError {
         SettingsError {
             module: self.module.clone(),
-            found,
-            expected,
+            reason,
         }
     }
 
@@ -411,11 +413,11 @@ mod tests {
     fn invalid_settings_are_rejected_with_reason() {
         assert_eq!(
             validation_error_after_edit(|farm| farm.servers.truncate(1)),
-            "farm web: found 1 servers, expected 2 to 32"
+            "farm web: a farm needs 2 to 32 servers, but this one has 1"
         );
         assert!(
             validation_error_after_edit(|farm| farm.servers[0].name = "a".into())
-                .contains("the server a twice")
+                .contains("the server a is listed twice")
         );
         assert!(
             validation_error_after_edit(|farm| farm.servers[0].weight = 101).contains("weight 101")

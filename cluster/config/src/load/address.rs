@@ -40,20 +40,21 @@ fn read_virtual_ip(
                 .any(|network| network.advertise == address || network.bind == address)
         });
         for node in owners {
-            value.report_unexpected_value(format!(
-                "an unused address: this one belongs to node {}",
-                node.name
-            ));
+            value.reject_value(
+                &format!("is the address of node {}", node.name),
+                "use an address that no node has",
+            );
         }
         if earlier.iter().any(|other| other.address == address) {
-            value.report_unexpected_value("no duplicate addresses");
+            value.reject_value("is listed twice", "");
         }
         Some((address, prefix))
     });
     let script = section.get("script").map(|value| {
         if context.kind != ModuleKind::Mirror {
-            value.report_unexpected_value(
-                "this key to be omitted: only a mirror's address can be managed by a script",
+            value.reject_key(
+                "in a farm or a service",
+                "only a mirror's address can be managed by a script",
             );
         }
         read_script_path(&value, context.module_dir)
@@ -63,16 +64,15 @@ fn read_virtual_ip(
             .get("script_timeout")
             .map_or(Some(limits::ADDRESS_SCRIPT_TIMEOUT), |value| {
                 if script.is_none() {
-                    value.report_unexpected_value(
-                        "this key to be omitted: it is valid only together with `script`",
-                    );
+                    value.reject_key("without `script`", "remove it");
                 }
                 value.parse_duration(false)
             });
     let reject_with_script = |value: &Value<'_>| {
         if script.is_some() {
-            value.report_unexpected_value(
-                "this key to be omitted when `script` is set: the script manages the address",
+            value.reject_key(
+                "together with `script`, because the script manages the address",
+                "remove it",
             );
         }
     };
@@ -149,9 +149,9 @@ pub(super) fn read_farm(
         Some(value) => value.parse_duration(false).filter(|time| {
             let is_valid = *time >= context.cluster.profile.heartbeat_interval * 4;
             if !is_valid {
-                value.report_unexpected_value(
-                    "at least four heartbeat intervals (`pulse`) of the cluster's profile: one \
-                     lost heartbeat is not a failure",
+                value.reject_value(
+                    "is so short that one lost heartbeat could count as a failure",
+                    "use at least four times the cluster's heartbeat interval (`pulse`)",
                 );
             }
             is_valid
@@ -163,18 +163,20 @@ pub(super) fn read_farm(
         farm.report_unknown_keys();
     }
     if !sections.is_empty() && !has_addresses {
-        root.report_missing(
+        root.report_problem_with_key(
             "virtual_ip",
-            "[[virtual_ip]]: load balancing needs a virtual address",
+            "load balancing needs a virtual address",
+            "add a [[virtual_ip]] table",
         );
     }
     let weights: Vec<u32> = (0..context.nodes.len())
         .map(|index| weights.get(index).copied().flatten().unwrap_or(1))
         .collect();
     if !weights.is_empty() && weights.iter().all(|weight| *weight == 0) {
-        root.report_missing(
+        root.report_problem_with_key(
             "farm.weights",
-            "a weight greater than 0 for at least one node",
+            "all weights are 0",
+            "give at least one node a weight greater than 0",
         );
     }
     let priorities = match priorities {
@@ -207,9 +209,9 @@ fn read_per_node_numbers(
             Some(index) => numbers[index] = value.parse_integer(0, MAX_WEIGHT),
             // The node list is invalid, so the names cannot be checked.
             None if context.nodes.is_empty() => {}
-            None => value.report_error(
-                "a name that is not one of the module's nodes",
-                "the name of a node of this module",
+            None => value.report_problem(
+                "the module has no node of this name",
+                "use a name that is listed in `nodes`",
             ),
         }
     }
@@ -229,16 +231,16 @@ fn validate_priorities(
             farm.inspect(|farm| {
                 farm.report_missing(
                     &format!("priorities.{name}"),
-                    "a number for every node of the module",
+                    "a number, because every node of the module needs a priority",
                 )
             });
             return None;
         };
         if !load::check_unique(priority, &seen, || {
             if let Some(farm) = farm {
-                farm.report_error(
-                    format!("the priority {priority} for two nodes"),
-                    "a different priority for each node",
+                farm.report_problem(
+                    format!("two nodes have the priority {priority}"),
+                    "give each node a different priority",
                 );
             }
         }) {
@@ -261,7 +263,10 @@ fn read_balance_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<B
                 .iter()
                 .any(|rule| rule.port == port && Some(rule.protocol) == protocol)
             {
-                value.report_unexpected_value("each port at most once per protocol");
+                value.report_problem(
+                    format!("port {port} already has a rule for this protocol"),
+                    "remove one of the rules",
+                );
             }
             Some(port)
         });

@@ -60,16 +60,16 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
     let scripts = start.is_some() || stop.is_some();
     let method_count =
         usize::from(scripts) + usize::from(run.is_some()) + usize::from(unit.is_some());
-    let expected =
-        "exactly one of: start and stop (scripts), run (a program), unit (a systemd unit)";
+    let hint = "set exactly one of: `start` and `stop` (scripts), `run` (a program), `unit` (a \
+        systemd unit)";
     if method_count != 1 {
-        section.report_error(
+        section.report_problem(
             if method_count == 0 {
-                "nothing to run"
+                "no way to start the application is specified"
             } else {
-                "more than one launch method"
+                "more than one way to start the application is specified"
             },
-            expected,
+            hint,
         );
     }
     // Validate each key even if several launch methods are set, so that all errors are reported at
@@ -91,7 +91,8 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
         if given.is_none() {
             section.report_missing(
                 key,
-                "an executable in the module's directory: start and stop must both be set",
+                "an executable in the module's directory, because `start` and `stop` must both be \
+                 set",
             );
         }
     }
@@ -108,27 +109,27 @@ pub(super) fn read_script_path(value: &Value<'_>, module_dir: &Path) -> Option<P
         load::is_non_escaping_relative_path,
     )?);
     match std::fs::metadata(&path) {
-        Ok(metadata) if !metadata.is_file() => value.report_error(
-            format!("{}, which is not a regular file", path.display()),
-            "a script",
+        Ok(metadata) if !metadata.is_file() => value.report_problem(
+            format!("{} is not a regular file", path.display()),
+            "specify a script",
         ),
         Ok(metadata) if metadata.mode() & 0o100 == 0 => {
-            value.report_error(
-                format!("{}, which is not executable", path.display()),
-                format!("an executable file (chmod 755 {})", path.display()),
+            value.report_problem(
+                format!("{} is not executable", path.display()),
+                format!("run `chmod 755 {}`", path.display()),
             );
         }
-        Ok(_) if has_crlf_shebang(&path) => value.report_error(
+        Ok(_) if has_crlf_shebang(&path) => value.report_problem(
             format!(
-                "{}, which has Windows line endings: its interpreter would not be found",
+                "{} has Windows line endings, so its interpreter would not be found",
                 path.display()
             ),
-            format!("Unix line endings (sed -i 's/\\r$//' {})", path.display()),
+            format!("run `sed -i 's/\\r$//' {}`", path.display()),
         ),
         Ok(_) => return Some(path),
-        Err(error) => value.report_error(
-            format!("no usable file {} ({error})", path.display()),
-            "an executable file in the module's directory",
+        Err(error) => value.report_problem(
+            format!("cannot use {}: {error}", path.display()),
+            "specify an executable file in the module's directory",
         ),
     }
     None
@@ -242,7 +243,7 @@ fn read_check(
             .read_validated_text(parse::LABEL, parse::is_valid_label)
             .filter(|name| {
                 load::check_unique(name, earlier, || {
-                    value.report_unexpected_value("a name that no other check of this module has")
+                    value.reject_value("is already the name of another check of this module", "")
                 })
             }),
         None => kind_name
@@ -251,7 +252,8 @@ fn read_check(
                 load::check_unique(name, earlier, || {
                     section.report_missing(
                         "name",
-                        "a name, because another check of this kind already has the default name",
+                        "a unique name, because another check of this kind already has the default \
+                         name",
                     )
                 })
             }),
@@ -263,7 +265,8 @@ fn read_check(
             for (key, _) in KIND_KEYS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
                 section.reject_keys_if_present(
                     &[key],
-                    &format!("this key to be omitted in a check of kind {kind_name}"),
+                    &format!("in a check of kind {kind_name}"),
+                    "remove it",
                 );
             }
             read_check_kind(section, context, module, kind)
@@ -299,12 +302,13 @@ fn read_check_kind(
             if let Some(port) = section.get("port") {
                 section.reject_keys_if_present(
                     &["address"],
-                    "this key to be omitted when `port` is set, because `port` selects the \
-                     module's virtual addresses",
+                    "together with `port`, which checks the module's virtual addresses",
+                    "remove one of them",
                 );
                 if ips.is_empty() {
-                    port.report_unexpected_value(
-                        "an `address` instead: the module has no [[virtual_ip]]",
+                    port.reject_key(
+                        "in a module without a [[virtual_ip]]",
+                        "set `address` instead",
                     );
                 }
                 let port = port.parse_integer(1, u16::MAX)?;
@@ -415,8 +419,9 @@ fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
         && timeout > interval
         && let Some(value) = section.get("timeout")
     {
-        value.report_unexpected_value(
-            "at most the interval: a check must finish before its next run",
+        value.reject_value(
+            "is longer than `interval`, but a check must finish before its next run",
+            "shorten `timeout` or lengthen `interval`",
         );
     }
     Some(CheckTiming {
@@ -454,7 +459,7 @@ fn read_failure_policy(
         if !has_application {
             section.report_missing(
                 "on_failure",
-                "failover, stop, wait or log: there is no [application] to restart",
+                "failover, stop, wait or log, because there is no [application] to restart",
             );
             return None;
         }
@@ -462,15 +467,18 @@ fn read_failure_policy(
     };
     let action = value.parse_keyword(&choices)?;
     match (action, context.kind) {
-        (FailurePolicy::Restart, _) if !has_application => value.report_unexpected_value(
-            "failover, stop, wait or log: there is no [application] to restart",
+        (FailurePolicy::Restart, _) if !has_application => value.reject_value(
+            "is not possible without an [application]",
+            "use failover, stop, wait or log",
         ),
-        (FailurePolicy::Failover, ModuleKind::Service) => {
-            value.report_unexpected_value("restart, stop, wait or log: a service has no other node")
-        }
+        (FailurePolicy::Failover, ModuleKind::Service) => value.reject_value(
+            "is not possible in a service, which has only one node",
+            "use restart, stop, wait or log",
+        ),
         (FailurePolicy::Failover, ModuleKind::Farm) => {
-            value.report_unexpected_value(
-                "restart, stop, wait or log: in a farm, the other servers take over automatically",
+            value.reject_value(
+                "does not apply to a farm, whose other servers take over automatically",
+                "use restart, stop, wait or log",
             );
         }
         _ => return Some(action),

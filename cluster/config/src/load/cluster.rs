@@ -25,7 +25,7 @@ const FENCE_DELAY: Duration = Duration::from_secs(5);
 pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
     load::check_schema_version(root);
     let name = root
-        .require("name", "a name")
+        .require("name", "the name of the cluster")
         .and_then(|value| value.read_validated_text(parse::NAME, parse::is_valid_name));
     let key_file = root.require(
         "key_file",
@@ -104,10 +104,7 @@ fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
     // After a parse error, do not check the timings against each other: the invalid value was
     // replaced by the profile's default, which the operator did not write.
     if is_valid && let Some(fault) = profile.validation_error() {
-        times.report_error(
-            format!("inconsistent timings ({fault})"),
-            "timings in the same proportions as in the built-in profiles",
-        );
+        times.report_problem(fault, "");
     }
     profile_name.map(|_| profile)
 }
@@ -115,15 +112,20 @@ fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
 fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
     let sections = root.read_sections("node");
     if sections.is_empty() {
-        root.report_missing(
+        root.report_problem_with_key(
             "node",
-            "[[node]] with name and addresses, once for each node",
+            "no node is defined",
+            "add a [[node]] table with `name` and `addresses` for each node",
         );
     }
     if sections.len() > limits::MAX_NODES {
-        root.report_error(
-            format!("{} nodes", sections.len()),
-            format!("at most {}", limits::MAX_NODES),
+        root.report_problem(
+            format!(
+                "{} nodes are defined, but the limit is {}",
+                sections.len(),
+                limits::MAX_NODES
+            ),
+            "",
         );
         return None;
     }
@@ -137,7 +139,7 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
                 let name = value.read_validated_text(parse::NAME, parse::is_valid_name)?;
                 let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
                 load::check_unique(&name, &names, || {
-                    value.report_unexpected_value("a name that no other node has")
+                    value.reject_value("is already the name of another node", "")
                 })
                 .then_some(name)
             });
@@ -181,8 +183,9 @@ fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Netwo
         };
         let Some(network) = network else { continue };
         if load::check_unique(&network.advertise, taken, || {
-            item.report_unexpected_value(
-                "a unique address: each node needs its own on each network",
+            item.report_problem(
+                format!("{} is used twice", network.advertise),
+                "each node needs its own address on each network",
             )
         }) {
             taken.push(network.advertise);
@@ -190,8 +193,8 @@ fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Netwo
         }
     }
     if !(1..=limits::MAX_NETWORKS).contains(&list.len()) {
-        value.report_error(
-            format!("a list of length {}", list.len()),
+        value.report_list_length(
+            list.len(),
             format!("1 to {} addresses", limits::MAX_NETWORKS),
         );
         return None;
@@ -217,7 +220,7 @@ fn read_network(section: &Section<'_>) -> Option<Network> {
             .collect();
         (heartbeat, replication) = (roles.contains(&0), roles.contains(&1));
         if list.is_empty() {
-            value.report_error("no role", "\"heartbeat\", \"replication\" or both");
+            value.report_list_length(0, "\"heartbeat\", \"replication\" or both");
         }
         if roles.len() < list.len() {
             section.report_unknown_keys();
@@ -244,38 +247,44 @@ fn check_networks_match_first_node(
     if !networks.iter().any(|network| network.heartbeat)
         || !networks.iter().any(|network| network.replication)
     {
-        value.report_error(
-            "no heartbeat network or no replication network",
-            "at least one network with the role \"heartbeat\" and one with \"replication\"",
+        value.report_problem(
+            "this node lacks a network for heartbeats or for replication",
+            "give at least one address the role \"heartbeat\" and one the role \"replication\"",
         );
         return false;
     }
     let Some(first) = first else { return true };
     if first.networks.len() != networks.len() {
         let expected = format!(
-            "length {}, as on node {}: one address for each network, in the same order",
+            "{}, as on node {}: one address for each network, in the same order",
             first.networks.len(),
             first.name
         );
-        value.report_error(format!("a list of length {}", networks.len()), expected);
+        value.report_list_length(networks.len(), expected);
         return false;
     }
     for (index, (ours, theirs)) in networks.iter().zip(&first.networks).enumerate() {
         if ours.advertise.is_ipv4() != theirs.advertise.is_ipv4() {
-            value.report_error(
-                format!("{} at position {}", ours.advertise, index + 1),
+            value.report_problem(
                 format!(
-                    "an address of the same family as {} (node {}): networks must be in the same \
-                     order on all nodes",
-                    theirs.advertise, first.name
+                    "address {} is {} here and {} on node {}, which mixes IPv4 and IPv6",
+                    index + 1,
+                    ours.advertise,
+                    theirs.advertise,
+                    first.name
                 ),
+                "list the networks in the same order on all nodes",
             );
             return false;
         }
         if (ours.heartbeat, ours.replication) != (theirs.heartbeat, theirs.replication) {
-            value.report_error(
-                format!("different roles for network {}", index + 1),
-                format!("the same roles as on node {}", first.name),
+            value.report_problem(
+                format!(
+                    "the roles of address {} differ from those on node {}",
+                    index + 1,
+                    first.name
+                ),
+                "give each network the same roles on all nodes",
             );
             return false;
         }
@@ -322,18 +331,21 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
         Some(QuorumKindName::Etcd) => {
             section.reject_keys_if_present(
                 &["address"],
-                "`endpoints` instead, with the addresses of all etcd members",
+                "with kind = \"etcd\"",
+                "list the addresses of all etcd members in `endpoints` instead",
             );
             section.reject_keys_if_present(
                 &["key_file"],
-                "etcd credentials instead: ca, certificate and key, or user and password_file",
+                "with kind = \"etcd\"",
+                "set `ca` with either `certificate` and `key`, or `user` and `password_file`",
             );
             read_etcd(section, dir).map(Quorum::Etcd)
         }
         Some(QuorumKindName::NoQuorum) => {
             section.reject_keys_if_present(
                 &["address", "key_file"],
-                "this key to be omitted with kind = \"none\"",
+                "with kind = \"none\"",
+                "remove it",
             );
             Some(Quorum::Disabled)
         }
@@ -343,7 +355,8 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
                 .and_then(|value| read_host_address(&value));
             section.reject_keys_if_present(
                 &["key_file"],
-                "this key to be omitted: a tiebreaker is only pinged",
+                "for a tiebreaker, which is only pinged",
+                "remove it",
             );
             address.map(|address| Quorum::Tiebreaker { address })
         }
@@ -377,9 +390,12 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     let endpoints = endpoints.and_then(|value| {
         let list = value.read_list()?;
         if !(1..=limits::MAX_ETCD_ENDPOINTS).contains(&list.len()) {
-            value.report_error(
-                format!("{} members", list.len()),
-                format!("1 to {}", limits::MAX_ETCD_ENDPOINTS),
+            value.report_list_length(
+                list.len(),
+                format!(
+                    "the addresses of 1 to {} etcd members",
+                    limits::MAX_ETCD_ENDPOINTS
+                ),
             );
         }
         let members: Vec<SocketAddr> = list
@@ -408,8 +424,7 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     if ca.is_none() && (matches!(identity, Some(Some(_))) || matches!(login, Some(Some(_)))) {
         section.report_missing(
             "ca",
-            "the CA certificate of the members: it enables TLS, and credentials are never sent \
-             without TLS",
+            "the CA certificate of the etcd members, because credentials are sent only over TLS",
         );
         return None;
     }
@@ -432,9 +447,10 @@ fn require_both_or_neither<T, U>(
         (None, None) => Some(None),
         (Some(one), Some(other)) => one.zip(other).map(Some),
         (one, _) => {
-            section.report_missing(
+            section.report_problem_with_key(
                 keys[usize::from(one.is_some())],
-                &format!("{} and {} together", keys[0], keys[1]),
+                "this key is missing",
+                format!("`{}` and `{}` must be set together", keys[0], keys[1]),
             );
             None
         }
@@ -454,7 +470,7 @@ fn read_server_address(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
         },
     )?;
     if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
-        value.report_unexpected_value("the address and port of a single host");
+        value.report_unexpected_value("a unicast address and a port other than 0");
         return None;
     }
     Some(address)
@@ -485,29 +501,29 @@ fn read_ports(section: &Section<'_>) -> Option<Ports> {
         console: console?,
     };
     if ports.control == ports.http || [ports.control, ports.http].contains(&ports.console) {
-        let found = format!(
-            "control {}, http {}, console {}",
+        let text = format!(
+            "two of the TCP ports are equal (control {}, http {}, console {})",
             ports.control, ports.http, ports.console
         );
-        section.report_error(found, "three different ports, because all use TCP");
+        section.report_problem(text, "use three different ports");
     }
     Some(ports)
 }
 
 fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http> {
-    let expected = "tls_port, certificate, key and token_file together: remote access requires \
-         TLS and a token";
-    let port = section.require("tls_port", expected);
+    let keys = "[http] needs `tls_port`, `certificate`, `key` and `token_file`, because remote \
+        access requires TLS and a token";
+    let port = section.require_in_group("tls_port", keys);
     let port = port.and_then(|value| {
         let port = value.parse_integer(1, u16::MAX)?;
         if ports.is_some_and(|ports| [ports.http, ports.control, ports.console].contains(&port)) {
-            value.report_unexpected_value("a port that is not already configured");
+            value.reject_value("is already used in [ports]", "choose another port");
         }
         Some(port)
     });
     let path = |key| {
         section
-            .require(key, expected)
+            .require_in_group(key, keys)
             .and_then(|value| read_path(&value, dir))
     };
     let (certificate, key, token_file) = (path("certificate"), path("key"), path("token_file"));
@@ -557,7 +573,10 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
         .get("webhook_body")
         .map(|value| value.read_text("a string").map(str::to_owned));
     if let Some(value) = section.get("webhook_body").filter(|_| webhook.is_none()) {
-        value.report_error("no webhook", "`webhook`, the URL to which the body is sent");
+        value.reject_key(
+            "without `webhook`",
+            "set `webhook` to the URL to which the body is sent",
+        );
     }
     let keys = ["mail_server", "mail_from", "mail_to"];
     let mail = keys
@@ -574,20 +593,20 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
 }
 
 fn read_mail(section: &Section<'_>) -> Option<Smtp> {
-    let expected = "mail_server, mail_from and mail_to together";
+    let keys = "`mail_server`, `mail_from` and `mail_to` must be set together";
     let url = "smtps://HOST, or smtp://HOST for STARTTLS, with USER:PASSWORD@ before the host if \
          the server requires a login";
     let server = section
-        .require("mail_server", expected)
+        .require_in_group("mail_server", keys)
         .and_then(|value| load::read_url(&value, &["smtps://", "smtp://"], url));
     let (address, is_address) = ("a mail address", |text: &str| {
         text.parse::<lettre::message::Mailbox>().is_ok()
     });
     let from = section
-        .require("mail_from", expected)
+        .require_in_group("mail_from", keys)
         .and_then(|value| value.read_validated_text(address, is_address));
     let to = section
-        .require("mail_to", expected)
+        .require_in_group("mail_to", keys)
         .and_then(|value| value.read_text_list("a list of mail addresses", is_address));
     Some(Smtp {
         server: server?,

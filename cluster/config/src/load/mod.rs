@@ -71,24 +71,22 @@ pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Pr
         .file_name()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();
-    let file_problem = |found: String, expected: &str| Problem {
-        file: file.clone(),
-        line: 0,
-        key: String::new(),
-        found,
-        expected: expected.into(),
-    };
     if !parse::is_valid_name(&name) {
-        return Err(vec![file_problem(
-            format!("a directory named {}", parse::quote_truncated(&name)),
-            &format!("a module's name: {}", parse::NAME),
+        return Err(vec![Problem::in_file(
+            &file,
+            format!(
+                "the directory name {} is not valid as a module's name",
+                parse::quote_truncated(&name)
+            ),
+            format!("use {}", parse::NAME),
         )]);
     }
     let text = read::read_text(&file).map_err(|problem| vec![problem])?;
     let digest = compute_module_digest(module_dir).map_err(|err| {
-        vec![file_problem(
-            err.to_string(),
-            "a directory that contains only regular files and directories",
+        vec![Problem::in_file(
+            &file,
+            format!("the module's directory cannot be copied to other nodes: found {err}"),
+            "",
         )]
     })?;
     parse_document(&file, &text, |root| {
@@ -159,19 +157,9 @@ pub fn load_module_as_if_installed(dir: &Path, file: &Path) -> Result<Module, Ve
 /// that directory does not exist.
 pub fn list_module_names(dir: &Path) -> Result<Vec<String>, Problem> {
     let modules_dir = make_absolute(dir).join(MODULES_DIR);
-    let problem = |found: String, expected: String| Problem {
-        file: modules_dir.clone(),
-        line: 0,
-        key: String::new(),
-        found,
-        expected,
-    };
-    let read_problem = |error: std::io::Error| {
-        problem(
-            format!("an unreadable path ({error})"),
-            "a readable directory".into(),
-        )
-    };
+    let problem = |text: String| Problem::in_file(&modules_dir, text, "");
+    let read_problem =
+        |error: std::io::Error| problem(format!("cannot read this directory: {error}"));
     let entries = match std::fs::read_dir(&modules_dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -185,8 +173,10 @@ pub fn list_module_names(dir: &Path) -> Result<Vec<String>, Problem> {
             names.push(name);
         }
         if names.len() > limits::MAX_MODULES {
-            let expected = format!("at most {} module directories", limits::MAX_MODULES);
-            return Err(problem("more".into(), expected));
+            return Err(problem(format!(
+                "this directory has more than {} modules, which is the limit",
+                limits::MAX_MODULES
+            )));
         }
     }
     names.sort();
@@ -217,7 +207,7 @@ fn make_absolute(path: &Path) -> PathBuf {
 
 /// Checks the version of the format.
 fn check_schema_version(root: &Section<'_>) {
-    if let Some(value) = root.require("schema", "schema = 1, the version of this format") {
+    if let Some(value) = root.require("schema", "1, the version of this file format") {
         value.parse_integer(1u32, 1);
     }
 }
@@ -244,7 +234,7 @@ fn read_command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
             *program = dir.join(&*program).to_string_lossy().into_owned()
         }
         _ => {
-            value.report_error("no program", expected);
+            value.report_problem("no program is specified", format!("use {expected}"));
             return None;
         }
     }
@@ -257,7 +247,7 @@ fn read_host_address(value: &Value<'_>) -> Option<IpAddr> {
         "an IP address, such as \"10.0.0.1\" or \"fd00::1\" (host names are not resolved)",
     )?;
     if address.is_unspecified() || address.is_multicast() {
-        value.report_unexpected_value("the address of one host");
+        value.report_unexpected_value("a unicast address");
         return None;
     }
     Some(address)

@@ -98,7 +98,8 @@ pub(super) fn read_module(
         _ => {
             root.reject_keys_if_present(
                 &FARM_KEYS,
-                "this key to be omitted: it is valid only for a module of kind farm",
+                "unless the module is of kind farm",
+                "remove it",
             );
             None
         }
@@ -137,7 +138,7 @@ pub(super) fn read_module(
     if root.error_count() == 0
         && let Some(Err(err)) = module.build_farm_settings(cluster).map(Settings::validate)
     {
-        root.report_error(err.found, err.expected);
+        root.report_problem(err.reason, "");
     }
     Some(module)
 }
@@ -158,14 +159,12 @@ fn read_nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option
         let Some(id) = read_node(item, cluster) else {
             continue;
         };
-        if load::check_unique(&id, &nodes, || {
-            item.report_unexpected_value("no duplicate nodes")
-        }) {
+        if load::check_unique(&id, &nodes, || item.reject_value("is listed twice", "")) {
             nodes.push(id);
         }
     }
     if !bounds.contains(&list.len()) {
-        value.report_error(format!("a list of length {}", list.len()), expected);
+        value.report_list_length(list.len(), expected);
     }
     (nodes.len() == list.len()).then_some(nodes)
 }
@@ -198,7 +197,8 @@ fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Opti
     if context.kind != ModuleKind::Mirror {
         root.reject_keys_if_present(
             &MIRROR_KEYS,
-            "this key to be omitted: it is valid only for a module of kind mirror",
+            "unless the module is of kind mirror",
+            "remove it",
         );
         return Some(MirrorKeys {
             preferred: None,
@@ -288,9 +288,7 @@ fn read_depends_on(root: &Section<'_>, name: &str, module_dir: &Path) -> Vec<Str
     let mut names = Vec::new();
     for item in value.read_list().unwrap_or_default() {
         if let Some(other) = super::read_other_module_name(&item, name, module_dir)
-            && load::check_unique(&other, &names, || {
-                item.report_unexpected_value("no duplicate modules")
-            })
+            && load::check_unique(&other, &names, || item.reject_value("is listed twice", ""))
         {
             names.push(other);
         }
@@ -307,9 +305,9 @@ fn read_variables(root: &Section<'_>) -> BTreeMap<String, String> {
         let is_identifier = key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && !key.starts_with(|c: char| c.is_ascii_digit());
         if key.is_empty() || !is_identifier || key.starts_with("UNDERSTUDY_") {
-            value.report_error(
-                "this name",
-                "letters, digits and `_`, not beginning with a digit or UNDERSTUDY_",
+            value.report_problem(
+                "this is not a valid variable name",
+                "use letters, digits and `_`, and do not begin with a digit or UNDERSTUDY_",
             );
         } else if let Some(text) = value.read_text("a quoted string") {
             variables.insert(key.to_owned(), text.to_owned());
@@ -339,33 +337,26 @@ pub(super) fn find_cross_module_problems(modules: &[(String, Loaded)]) -> Vec<(S
     problems
 }
 
+/// Creates a problem with the string `value` of `key`. `predicate` completes the sentence that
+/// begins with the value.
 fn build_module_problem(
     module: &Module,
-    key: &str,
-    found: String,
-    expected: String,
+    (key, value): (&str, &str),
+    predicate: &str,
+    hint: &str,
 ) -> (String, Problem) {
     let file = module.dir.join(MODULE_FILE);
-    let line = std::fs::read_to_string(&file).map_or(0, |text| find_line_of_value(&text, &found));
-    (
-        module.name.clone(),
-        Problem {
-            file,
-            line,
-            key: key.into(),
-            found,
-            expected,
-        },
-    )
+    let problem = Problem {
+        line: std::fs::read_to_string(&file).map_or(0, |text| find_line_of_value(&text, value)),
+        key: key.into(),
+        ..Problem::in_file(&file, format!("\"{value}\" {predicate}"), hint)
+    };
+    (module.name.clone(), problem)
 }
 
-/// Returns the number of the first line of `text` that contains the offending value, or 0 if there
-/// is none. The value is the first quoted string in the error description `found`.
-fn find_line_of_value(text: &str, found: &str) -> usize {
-    let needle = found.split('"').nth(1).unwrap_or_default();
-    let is_match = |line: &str| {
-        !needle.is_empty() && line.contains(needle) && !line.trim_start().starts_with('#')
-    };
+/// Returns the number of the first line of `text` that contains `value`, or 0 if there is none.
+fn find_line_of_value(text: &str, value: &str) -> usize {
+    let is_match = |line: &str| line.contains(value) && !line.trim_start().starts_with('#');
     text.lines().position(is_match).map_or(0, |index| index + 1)
 }
 
@@ -380,13 +371,16 @@ fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(
             {
                 problems.push(build_module_problem(
                     module,
-                    "replicate.directory",
-                    format!("\"{}\"", replicate.directory.display()),
-                    format!(
-                        "a directory neither above nor below {} of module {}",
+                    (
+                        "replicate.directory",
+                        &replicate.directory.to_string_lossy(),
+                    ),
+                    &format!(
+                        "overlaps {}, which module {} replicates",
                         other_replicate.directory.display(),
                         other.name
                     ),
+                    "a directory can belong to only one module",
                 ));
             }
         }
@@ -400,12 +394,12 @@ fn check_address_conflict(module: &Module, other: &Module, problems: &mut Vec<(S
             .iter()
             .any(|other_ip| other_ip.address == virtual_ip.address)
         {
-            let found = format!("\"{}/{}\"", virtual_ip.address, virtual_ip.prefix);
+            let address = format!("{}/{}", virtual_ip.address, virtual_ip.prefix);
             problems.push(build_module_problem(
                 module,
-                "virtual_ip.address",
-                found,
-                format!("an address that module {} does not use", other.name),
+                ("virtual_ip.address", &address),
+                &format!("is also used by module {}", other.name),
+                "give each module its own address",
             ));
         }
     }
@@ -420,12 +414,12 @@ fn check_dependency_cycles(valid: &[&Module], problems: &mut Vec<(String, Proble
     for module in valid {
         for first in &module.depends_on {
             if let Some(path) = find_dependency_path(&dependencies, first, &module.name) {
-                let found = format!("\"{first}\", which depends on {} ({path})", module.name);
+                let predicate = format!("creates a dependency cycle ({} -> {path})", module.name);
                 problems.push(build_module_problem(
                     module,
-                    "depends_on",
-                    found,
-                    "no dependency cycle".into(),
+                    ("depends_on", first),
+                    &predicate,
+                    "remove one of these dependencies",
                 ));
             }
         }
@@ -446,7 +440,7 @@ fn find_dependency_path(
             .into_iter()
             .flat_map(|names| names.iter())
         {
-            let path = format!("{path}, {next}");
+            let path = format!("{path} -> {next}");
             if next == to {
                 return Some(path);
             }
@@ -476,12 +470,11 @@ fn check_dependencies_run_on_same_nodes(valid: &[&Module], problems: &mut Vec<(S
                 continue;
             };
             if !module.nodes.iter().all(|node| needed.nodes.contains(node)) {
-                let found = format!("\"{name}\", which does not run on all nodes of this module");
                 problems.push(build_module_problem(
                     module,
-                    key,
-                    found,
-                    "a module that runs on at least the same nodes".into(),
+                    (key, name),
+                    "does not run on all nodes of this module",
+                    "name a module that runs on at least the same nodes",
                 ));
             }
         }
@@ -496,12 +489,20 @@ pub(super) fn read_replicated_dirs(
 ) -> Vec<ReplicateConfig> {
     let sections = root.read_sections("replicate");
     if sections.is_empty() {
-        root.report_missing("replicate", "[[replicate]] with the directory to replicate");
+        root.report_problem_with_key(
+            "replicate",
+            "a mirror needs a directory to replicate",
+            "add a [[replicate]] table with `directory`",
+        );
     }
     if let Some(section) = sections.get(limits::MAX_DIRECTORIES) {
-        section.report_error(
-            format!("{} tables", sections.len()),
-            format!("at most {} [[replicate]]", limits::MAX_DIRECTORIES),
+        section.report_problem(
+            format!(
+                "the module has {} [[replicate]] tables, but the limit is {}",
+                sections.len(),
+                limits::MAX_DIRECTORIES
+            ),
+            "",
         );
     }
     let mut taken: Vec<ReplicateConfig> = Vec::new();
@@ -527,20 +528,23 @@ fn check_directory_is_distinct(
         .iter()
         .find(|other| path.starts_with(&other.directory) || other.directory.starts_with(path))
     {
-        section.report_error(
-            format!("directory = \"{}\"", path.display()),
+        section.report_problem(
             format!(
-                "a directory neither above nor below {}, which is already replicated: one table \
-                 for the parent directory is enough",
+                "the directory {} overlaps {}, which this module already replicates",
+                path.display(),
                 other.directory.display()
             ),
+            "keep only the table for the outer directory",
         );
         return false;
     }
     if taken.iter().any(|other| other.name == replicate.name) {
-        section.report_error(
-            format!("name = \"{}\"", replicate.name),
-            "a different name for each directory of the module: set `name`",
+        section.report_problem(
+            format!(
+                "two directories of the module are named \"{}\"",
+                replicate.name
+            ),
+            "set `name` to a different value for one of them",
         );
         return false;
     }
@@ -550,9 +554,9 @@ fn check_directory_is_distinct(
         && (replicate.name.contains('/') || replicate.name.len() > limits::MAX_DIRECTORY_NAME_LEN)
     {
         let max_len = limits::MAX_DIRECTORY_NAME_LEN;
-        section.report_error(
-            format!("name = \"{}\"", replicate.name),
-            format!("a name of at most {max_len} bytes without `/`: set `name`"),
+        section.report_problem(
+            format!("\"{}\" is not a valid name for a directory", replicate.name),
+            format!("set `name` to at most {max_len} bytes without `/`"),
         );
         return false;
     }
@@ -626,12 +630,14 @@ fn read_exclude_patterns(value: &Value<'_>) -> Vec<String> {
             continue;
         };
         match Exclude::new(&[text.to_owned()]) {
-            Err(err) => {
-                item.report_unexpected_value(format!("a pattern such as \"/cache/**\" ({err})"))
-            }
-            Ok(_) if text == "/" => {
-                item.report_unexpected_value("a pattern that leaves something to replicate")
-            }
+            Err(err) => item.report_problem(
+                format!("invalid pattern: {err}"),
+                "use a pattern such as \"/cache/**\"",
+            ),
+            Ok(_) if text == "/" => item.reject_value(
+                "excludes the whole directory, which leaves nothing to replicate",
+                "",
+            ),
             Ok(_) => patterns.push(text.to_owned()),
         }
     }

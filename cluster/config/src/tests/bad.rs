@@ -76,7 +76,7 @@ fn unreadable_files_are_rejected() {
     let problems = dir.format_problem_lines(load_cluster(dir.path()));
     assert_eq!(problems.len(), 1);
     assert!(
-        problems[0].starts_with("cluster.toml: found no readable file (No such file"),
+        problems[0].starts_with("cluster.toml: cannot read this file: No such file"),
         "{problems:?}"
     );
     std::fs::create_dir(dir.path().join("cluster.toml")).unwrap();
@@ -540,8 +540,13 @@ fn module_directory_name_must_be_valid() {
     dir.write_module("a b", MODULE);
     let cluster = dir.load_cluster_config();
     let problems = dir.format_problem_lines(load_module(dir.path(), "a b", &cluster));
-    assert!(problems[0].starts_with("modules/a b/module.toml: found a directory named \"a b\", expected a module's name: at \
-         most 64"), "{problems:?}");
+    assert!(
+        problems[0].starts_with(
+            "modules/a b/module.toml: the directory name \"a b\" is not \
+        valid as a module's name; use at most 64"
+        ),
+        "{problems:?}"
+    );
     assert!(
         dir.format_problem_lines(load_module(dir.path(), "../..", &cluster))[0]
             .contains("a module's name")

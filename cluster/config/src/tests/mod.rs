@@ -202,7 +202,7 @@ fn every_key_is_documented() {
     }
     let unknown: Vec<&str> = problems
         .iter()
-        .filter_map(|line| line.split_once("an unknown key, expected "))
+        .filter_map(|line| line.split_once("unknown key; use "))
         .map(|(_, keys)| keys)
         .collect();
     assert_eq!(unknown.len(), 8 + 5 + 3, "{problems:#?}");

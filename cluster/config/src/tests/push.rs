@@ -201,8 +201,8 @@ fn unpack_rejects_invalid_configuration() {
     );
     assert_eq!(
         message,
-        "the received configuration is invalid: DIR/modules/db/module.toml:3: node: found an \
-         unknown key, expected `nodes`?"
+        "the received configuration is invalid: DIR/modules/db/module.toml:3: node: unknown key; \
+         did you mean `nodes`?"
     );
     assert_eq!(pack_config_dir(&config_dir(&target)).unwrap(), before);
     assert!(!target.path().join(".etc.next").exists());

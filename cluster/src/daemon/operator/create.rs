@@ -324,13 +324,7 @@ fn validate_module_on_node(
                 } else {
                     String::new()
                 };
-                add(
-                    Severity::Error,
-                    format!(
-                        "{location}{}: found {}, expected {}",
-                        one.key, one.found, one.expected
-                    ),
-                );
+                add(Severity::Error, format!("{location}{}", one.message()));
             }
             return checked;
         }
