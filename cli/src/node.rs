@@ -102,7 +102,14 @@ pub fn start_systemd_unit(global: &Global, unit: &str) -> Result<bool, Failure> 
     });
     match output {
         Ok((true, _)) => Ok(true),
-        Ok((false, cause)) => Err(unit_start_failure(unit, cause)),
+        Ok((false, stderr)) => {
+            // systemctl ends its message with a hint, which the failure replaces.
+            let cause = stderr.split("See \"systemctl").next().unwrap_or_default();
+            Err(unit_start_failure(
+                unit,
+                cause.trim_end().trim_end_matches('.').into(),
+            ))
+        }
         Err(cause) => Err(unit_start_failure(unit, cause.to_string())),
     }
 }
@@ -192,7 +199,7 @@ pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
         if Instant::now() >= deadline {
             return Err(failed(daemon.err().map_or_else(
                 || "it still uses the previous configuration".to_owned(),
-                |failure| failure.to_string(),
+                |failure| failure.without_hint(),
             )));
         }
         let pid = daemon

@@ -281,12 +281,5 @@ fn map_on_all_cores<T: Send>(
 
 /// Returns a function that converts an I/O error of the host machine to a failure.
 fn io_error_mapper(operation: &'static str) -> impl Fn(io::Error) -> Failure + Copy {
-    move |error| {
-        Failure::new(
-            FailureKind::Failed,
-            operation,
-            error.to_string(),
-            "check the machine's free space and permissions",
-        )
-    }
+    move |error| Failure::from_io(operation, &error, "")
 }

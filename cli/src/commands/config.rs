@@ -130,12 +130,12 @@ fn run_config_diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
             Diff::Text(text) if !global.json => print_diff(&entry.node, text),
             Diff::Text(_) => {}
             Diff::Unknown { error } => {
-                let hint = "check that its daemon is running and reachable";
+                // `error` ends with its own hint.
                 return Err(Failure::new(
                     FailureKind::Failed,
                     format!("cannot compare the configuration with {}", entry.node),
                     error,
-                    hint,
+                    "",
                 ));
             }
         }

@@ -6,7 +6,7 @@ use crate::{node, output};
 use cluster::fencer;
 use cluster_config::{Problem, load_cluster};
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use serde_json::json;
 
 pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineResult {
@@ -45,7 +45,11 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
     if !dry_run {
         fencer::record_manual_power_off_confirmation(&global.run, peer.id).map_err(|err| {
             let hint = format!("check that {} is writable", global.run.display());
-            fail(FailureKind::Failed, &err.to_string(), &hint)
+            fail(
+                FailureKind::Failed,
+                &err.to_string(),
+                hint_for_io_error(&err, &hint),
+            )
         })?;
     }
     output::print_line(&if global.json {

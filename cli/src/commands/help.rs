@@ -18,12 +18,7 @@ pub fn generate_man_pages(args: &ManArgs) -> EngineResult {
         Some(directory) => {
             clap_mangen::generate_to(Cli::command(), directory).map_err(|error| {
                 let operation = format!("cannot write manual pages to {}", directory.display());
-                Failure::new(
-                    FailureKind::Failed,
-                    operation,
-                    error.to_string(),
-                    "specify an existing, writable directory",
-                )
+                Failure::from_io(operation, &error, "specify an existing, writable directory")
             })?
         }
         None => output::print_text(&render_man_page(args.command.as_deref())?),

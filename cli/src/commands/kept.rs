@@ -204,7 +204,8 @@ fn collect_conflict_copies(
                 tracing::warn!(
                     module = holder.name(),
                     node = holder.node(),
-                    "failed to list conflict copies: {failure}"
+                    "failed to list conflict copies: {}",
+                    failure.without_hint()
                 );
                 last_error = Some(failure);
             }

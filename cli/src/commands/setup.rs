@@ -21,7 +21,7 @@ use cluster_console::api::SetupComplete;
 use cluster_console::setup;
 use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{self, Write};
@@ -114,7 +114,10 @@ fn build_file_creation_error(file: &Path, err: &io::Error) -> Failure {
         ),
         _ => (
             err.to_string(),
-            "make sure that the directory is writable, or choose another with --config",
+            hint_for_io_error(
+                err,
+                "make sure that the directory is writable, or choose another with --config",
+            ),
         ),
     };
     Failure::new(
@@ -139,7 +142,7 @@ fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineRes
         .and_then(|()| temp_file.as_file().sync_all())
         .map_err(|err| build_file_creation_error(file, &err))?;
     if let Err(problems) = load_cluster_file(temp_file.path()) {
-        let first = problems.first().map(cluster::config::Problem::message);
+        let first = problems.first().map(cluster_config::Problem::message);
         let hint = "correct --name and --node; nothing was written";
         return Err(Failure::new(
             FailureKind::Usage,

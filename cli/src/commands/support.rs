@@ -6,7 +6,7 @@ use crate::{engine, node, output};
 use cluster::api::{Request, SupportBundle};
 use cluster::support;
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::Failure;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Write;
@@ -72,13 +72,8 @@ fn create_bundle_file(path: &Path) -> Result<File, Failure> {
 }
 
 fn build_write_error(path: &Path, err: &std::io::Error) -> Failure {
-    let hint = "specify a new file in an existing directory with enough free space";
-    Failure::new(
-        FailureKind::Failed,
-        format!("cannot write {}", path.display()),
-        err.to_string(),
-        hint,
-    )
+    let hint = "specify a new file in an existing directory ";
+    Failure::from_io(format!("cannot write {}", path.display()), err, hint)
 }
 
 fn print_support_bundle_summary(path: &Path, nodes: &[Value], missing: &[Value], global: &Global) {

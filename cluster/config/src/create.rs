@@ -3,7 +3,7 @@
 
 use crate::templates::{Key, RenderedFile, Template, Values};
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -142,9 +142,12 @@ pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
                 "it already exists".to_owned(),
             ),
             _ => (
-                "make sure that the configuration directory is writable, or specify another with \
-                 --config"
-                    .to_owned(),
+                hint_for_io_error(
+                    &cause,
+                    "make sure that the configuration directory is writable, or specify another \
+                     with --config",
+                )
+                .to_owned(),
                 cause.to_string(),
             ),
         };

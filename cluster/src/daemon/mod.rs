@@ -87,16 +87,25 @@ pub fn socket_directory(run: &Path) -> PathBuf {
     run.join("node")
 }
 
+const CANNOT_START: &str = "cannot start the daemon";
+
 fn build_operation_failure(operation: &str, cause: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(FailureKind::Failed, operation, cause.to_string(), hint)
 }
 
 fn build_startup_failure(cause: impl std::fmt::Display) -> Failure {
-    build_operation_failure(
-        "cannot start the daemon",
-        cause,
-        "see the log for earlier errors",
-    )
+    build_operation_failure(CANNOT_START, cause, "")
+}
+
+/// Like [`build_startup_failure`], for a socket that cannot be bound.
+fn build_listen_failure(err: std::io::Error) -> Failure {
+    let hint = match err.kind() {
+        std::io::ErrorKind::AddrInUse => {
+            "stop the process that uses the port, or change the port in cluster.toml"
+        }
+        _ => "",
+    };
+    build_operation_failure(CANNOT_START, err, hint)
 }
 
 /// Runs the daemon until it receives a signal, and returns what the process must do next. `ready`
@@ -122,7 +131,15 @@ pub fn run(
         &options.run,
         &socket_directory(&options.run),
     ] {
-        std::fs::create_dir_all(directory).map_err(build_startup_failure)?;
+        std::fs::create_dir_all(directory).map_err(|err| {
+            let operation = format!("cannot create {}", directory.display());
+            Failure::from_io(
+                operation,
+                &err,
+                "run the daemon as root, or specify other directories with --state and --run",
+            )
+            .wrap(CANNOT_START, "")
+        })?;
     }
     let stop = SignalHandler::install().map_err(build_startup_failure)?;
     let keys: SharedKeys = crate::engine::load_key_ring(&cluster.key_file)?.into();
@@ -146,14 +163,14 @@ pub fn run(
         (keys, node.peers.serials.clone()),
         sender,
     )
-    .map_err(build_startup_failure)?;
+    .map_err(build_listen_failure)?;
     let _ = node.peers.heartbeats.set(heartbeat_service);
     registry::start_all_modules(&node);
     node.modules.mark_loaded();
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
     operator::status::spawn_health_notifier(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, http_security, console.as_ref())
-        .map_err(build_startup_failure)?;
+        .map_err(build_listen_failure)?;
     tracing::info!(
         node = node.name(),
         cluster = node.config.cluster.name,
@@ -388,7 +405,7 @@ fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
         handler,
         replication,
     )
-    .map_err(build_startup_failure)
+    .map_err(build_listen_failure)
 }
 
 /// The action that the process takes after the daemon has stopped.

@@ -19,7 +19,7 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use fsrepl::engine::control::handoff;
 use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_net::wire::KeyRing;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -217,7 +217,10 @@ impl Host {
         std::fs::create_dir_all(run)
             .map_err(|err| build_invite_failure(err, "specify another directory with --run"))?;
         let receiver = handoff::Receiver::bind(run, INVITATION_ENDPOINT).map_err(|err| {
-            build_invite_failure(err, "make sure that the run directory is writable")
+            build_invite_failure(
+                &err,
+                hint_for_io_error(&err, "make sure that the run directory is writable"),
+            )
         })?;
         let (sender, events) = bounded(EVENT_QUEUE_LEN);
         let handler = Arc::new(JoinHandler {

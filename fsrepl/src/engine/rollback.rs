@@ -330,11 +330,10 @@ impl OfflineReplica {
     /// This replica has no usable snapshot, or a disk error occurs during the rollback.
     pub fn restore_snapshot(&mut self, dry_run: bool) -> Result<Option<RollbackReport>, Failure> {
         let failed = |cause: io::Error| {
-            Failure::new(
-                FailureKind::Failed,
+            Failure::from_io(
                 "cannot restore the pre-resync snapshot",
-                cause.to_string(),
-                "check the file system of the directory and this node's log",
+                &cause,
+                "make sure that the directory is mounted and writable",
             )
         };
         let trees = self.all_trees()?;

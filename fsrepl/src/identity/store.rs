@@ -240,7 +240,9 @@ impl IdentityStore {
 
 impl StoredDirectory {
     fn root(&self) -> Result<&OwnedFd, Failure> {
-        (self.root.as_ref()).ok_or_else(|| self.write_failure("the directory is unavailable"))
+        (self.root.as_ref()).ok_or_else(|| {
+            self.write_failure(&std::io::Error::other("the directory is unavailable"))
+        })
     }
 
     fn write(&self, identity: &Identity, placement: &Placement) -> Result<(), Failure> {
@@ -251,20 +253,19 @@ impl StoredDirectory {
         if cache == Some(Cache::Lost) {
             cache_marker::set(root, false);
         }
-        file::write_record(root, identity, placement).map_err(|err| self.write_failure(err))?;
+        file::write_record(root, identity, placement).map_err(|err| self.write_failure(&err))?;
         if cache == Some(Cache::Intact) {
             cache_marker::set(root, true);
         }
         Ok(())
     }
 
-    fn write_failure(&self, cause: impl ToString) -> Failure {
+    fn write_failure(&self, err: &std::io::Error) -> Failure {
         let path = self.path.join(super::META_DIR).join(file::FILE);
-        Failure::new(
-            FailureKind::Failed,
+        Failure::from_io(
             format!("cannot write {}", path.display()),
-            cause.to_string(),
-            "make sure that the directory is writable and has free space",
+            err,
+            "make sure that the directory is writable",
         )
     }
 }

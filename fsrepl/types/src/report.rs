@@ -3,8 +3,8 @@
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Cow;
-use std::fmt;
 use std::str::FromStr;
+use std::{fmt, io};
 use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 
 /// A value of the enum `T` that may come from another version of this program.
@@ -376,6 +376,41 @@ impl Failure {
         }
     }
 
+    /// Creates a failure for a file system error, with the hint that fits the error, if any.
+    /// `path_hint` is used only if the path is missing or inaccessible.
+    pub fn from_io(operation: impl Into<String>, err: &io::Error, path_hint: &str) -> Self {
+        let hint = hint_for_io_error(err, path_hint);
+        Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
+    }
+
+    /// Makes this failure the reason why the outer `operation` failed. The result has one hint:
+    /// this failure's, which is the more specific one, or else `fallback_hint`.
+    pub fn wrap(self, operation: impl Into<String>, fallback_hint: &str) -> Self {
+        let operation = operation.into();
+        let reason = if operation == self.operation {
+            self.reason
+        } else {
+            self.without_hint()
+        };
+        let hint = if self.hint.is_empty() {
+            fallback_hint.into()
+        } else {
+            self.hint
+        };
+        Failure {
+            operation,
+            reason,
+            hint,
+            ..self
+        }
+    }
+
+    /// Formats the operation and the reason, for a message that gives its own next step or that
+    /// reports a failure which is handled automatically.
+    pub fn without_hint(&self) -> String {
+        format!("{}: {}", self.operation, self.reason)
+    }
+
     /// Sets the machine-readable cause.
     pub fn with_cause(self, cause: Cause) -> Self {
         Failure { cause, ..self }
@@ -398,6 +433,24 @@ pub fn to_single_line(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()
+}
+
+/// Returns the next step after a file system error, or an empty string if none is known.
+/// `path_hint` is returned if the path is missing or inaccessible.
+pub fn hint_for_io_error<'a>(err: &io::Error, path_hint: &'a str) -> &'a str {
+    use io::ErrorKind::{
+        AlreadyExists, IsADirectory, NotADirectory, NotFound, PermissionDenied, QuotaExceeded,
+        ReadOnlyFilesystem, StorageFull,
+    };
+    /// The standard library has no `ErrorKind` for this error number.
+    const EIO: i32 = 5;
+    match err.kind() {
+        NotFound | AlreadyExists | NotADirectory | IsADirectory | PermissionDenied
+        | ReadOnlyFilesystem => path_hint,
+        StorageFull | QuotaExceeded => "free some space on that file system",
+        _ if err.raw_os_error() == Some(EIO) => "check the disk and the kernel log (`dmesg`)",
+        _ => "",
+    }
 }
 
 #[cfg(test)]
@@ -429,5 +482,29 @@ mod tests {
             assert_ne!(code, EngineReason::InSync);
             assert_eq!(code.is_empty(), name.is_empty());
         }
+    }
+
+    #[test]
+    fn wrapped_failure_has_only_the_most_specific_hint() {
+        let inner = |hint| Failure::new(FailureKind::TimedOut, "cannot query b", "timed out", hint);
+        let outer = inner("start b").wrap("cannot stop db", "try again");
+        assert_eq!(outer.kind, FailureKind::TimedOut);
+        assert_eq!(
+            outer.to_string(),
+            "cannot stop db: cannot query b: timed out; start b"
+        );
+        assert_eq!(
+            inner("").wrap("cannot query b", "try again").to_string(),
+            "cannot query b: timed out; try again"
+        );
+    }
+
+    #[test]
+    fn io_hint_depends_on_the_error() {
+        let hint = |err: io::Error| Failure::from_io("cannot write", &err, "use --run").hint;
+        assert_eq!(hint(io::ErrorKind::PermissionDenied.into()), "use --run");
+        assert!(hint(io::ErrorKind::StorageFull.into()).contains("free some space"));
+        assert!(hint(io::Error::from_raw_os_error(5)).contains("dmesg"));
+        assert_eq!(hint(io::ErrorKind::InvalidData.into()), "");
     }
 }

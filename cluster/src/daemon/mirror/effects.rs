@@ -106,9 +106,8 @@ impl Mirror {
                     Err(failure) => {
                         tracing::warn!(
                             module = self.module.name,
-                            %failure,
-                            "cannot allow the peer to continue without this node: failed to \
-                             record the decision on disk"
+                            err = %failure.without_hint(), "cannot allow the peer to continue \
+                                without this node: failed to record the decision on disk"
                         );
                         // A hung engine would block every repetition of the request for as long.
                         // Without the engine, the consent is recorded directly on disk.
@@ -291,8 +290,7 @@ impl Mirror {
         if let Err(cause) = engine.send_request(&api::Request::Quiesce {}) {
             tracing::warn!(
                 module = self.module.name,
-                %cause,
-                "the replication engine failed to close its connection to the peer; killing it"
+                cause = %cause.without_hint(), "the replication engine failed to close its connection to the peer; killing it"
             );
             engine.kill();
         }
@@ -307,8 +305,7 @@ impl Mirror {
         if let Err(cause) = engine.send_request(&api::Request::Fence {}) {
             tracing::warn!(
                 module = self.module.name,
-                %cause,
-                "the replication engine failed to stop acknowledging writes; killing it"
+                cause = %cause.without_hint(), "the replication engine failed to stop acknowledging writes; killing it"
             );
             engine.kill();
         }

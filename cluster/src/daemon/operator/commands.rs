@@ -170,7 +170,7 @@ fn build_node_failure(
 ) -> NodeFailure {
     NodeFailure {
         node: config.cluster.node_name(id).to_owned(),
-        error: err.to_string(),
+        error: err.without_hint(),
         verb: request.command_name(),
     }
 }
@@ -318,7 +318,12 @@ pub fn run_local_command(
                     "to accept the possible loss, run `understudy promote {module} --accept {accept}`"
                 )
             };
-            let advice = required.map_or_else(|| "see `understudy status`".to_owned(), accept_hint);
+            let advice = match required {
+                Some(accept) => accept_hint(accept),
+                // Some reasons end with their own, more specific hint.
+                None if cause.contains("; ") => String::new(),
+                None => "see `understudy status`".to_owned(),
+            };
             let note = kept
                 .as_ref()
                 .and_then(|kept| build_promotion_warning(module, kept));

@@ -30,12 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 fn build_config_failure(operation: &str, err: impl std::fmt::Display) -> Failure {
-    Failure::new(
-        FailureKind::Failed,
-        operation,
-        err.to_string(),
-        "see the daemon's log",
-    )
+    Failure::new(FailureKind::Failed, operation, err.to_string(), "")
 }
 
 /// Returns the transferable files of this node's configuration.
@@ -179,7 +174,7 @@ pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigCompari
             )),
             Err(failure) => unreachable.push(UnreachableNode {
                 node: member.name.clone(),
-                error: failure.to_string(),
+                error: failure.without_hint(),
             }),
         }
     }
@@ -456,7 +451,13 @@ pub fn record_node_replacement(
                 "the daemon is busy with module {module} and did not respond in time"
             ))
         })?;
-        recorded.map_err(|failure| failed(format!("{module}: {failure}")))?;
+        recorded.map_err(|failure| Failure {
+            kind: FailureKind::Failed,
+            ..failure.wrap(
+                format!("{operation} (module {module})"),
+                "repeat the command",
+            )
+        })?;
         let message = format!(
             "{name} has been replaced: its previous server and that server's data are rejected \
              from now on, and the new server gets a full initial copy"

@@ -393,7 +393,7 @@ fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
             ) =>
         {
-            tracing::warn!(%error, "failed to write {}; free some space on its file system", path.display());
+            tracing::warn!(%error, "failed to write {}", path.display());
         }
         written => written.map_err(with_context)?,
     }

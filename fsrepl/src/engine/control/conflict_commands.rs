@@ -14,7 +14,7 @@ use crate::limits::MAX_REPORTED_CONFLICT_COPIES;
 use crate::objects::credentials;
 use crate::objects::trees::remove_tree;
 use fsrepl_types::identity::Identity;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
@@ -29,11 +29,10 @@ const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
     .union(OFlags::CLOEXEC);
 
 pub(crate) fn access_failure(err: &io::Error) -> Failure {
-    Failure::new(
-        FailureKind::Failed,
+    Failure::from_io(
         "cannot access the conflict copies",
-        err.to_string(),
-        "check the file system of the directory",
+        err,
+        "make sure that the directory is mounted and writable",
     )
 }
 
@@ -290,7 +289,17 @@ pub(crate) fn export_copy(
         {
             let _ = remove_tree(&target_dir, &name, &AtomicBool::new(false));
         }
-        refused(err.to_string())
+        let hint = match err {
+            copy::CopyError::System(errno) => hint_for_io_error(
+                &errno.into(),
+                "make sure that the target directory is writable",
+            ),
+            copy::CopyError::Budget(_) => "",
+        };
+        Failure {
+            hint: hint.into(),
+            ..refused(err.to_string())
+        }
     })?;
     let tree = exported.ok_or_else(|| copy_not_found_failure("copy", id))?;
     Ok(ExportResponse {

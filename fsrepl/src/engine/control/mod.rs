@@ -93,10 +93,9 @@ impl ControlServer {
                 "cannot open the control socket of `{name}` in {}",
                 run.display()
             );
-            Failure::new(
-                FailureKind::Failed,
+            Failure::from_io(
                 operation,
-                error.to_string(),
+                &error,
                 "make the directory writable, or specify another with --run",
             )
         };

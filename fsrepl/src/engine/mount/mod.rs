@@ -101,12 +101,11 @@ pub(super) fn read_replica_metadata_in_directory(
     Ok(location)
 }
 
-pub(super) fn replication_failure(dir: &Path, err: impl std::fmt::Display) -> Failure {
-    Failure::new(
-        FailureKind::Failed,
+pub(super) fn replication_failure(dir: &Path, err: impl Into<std::io::Error>) -> Failure {
+    Failure::from_io(
         format!("cannot replicate {}", dir.display()),
-        err.to_string(),
-        "see the log for earlier errors",
+        &err.into(),
+        "",
     )
 }
 

@@ -549,7 +549,10 @@ fn wait_for_stop(
                 if let Some(index) = mounts.iter().position(|mount| mount.fuse.has_exited()) {
                     let path = &shared.directories[index].options.path;
                     let cause = "the kernel's FUSE connection to the replication engine was closed";
-                    shared.fail_fatally(replication_failure(path, cause), &stop.sender());
+                    shared.fail_fatally(
+                        replication_failure(path, std::io::Error::other(cause)),
+                        &stop.sender(),
+                    );
                 }
             }
             None => {}

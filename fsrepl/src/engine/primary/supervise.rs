@@ -259,9 +259,8 @@ impl PrimaryShared {
             });
             if let Err(err) = recorded {
                 tracing::warn!(
-                    %err,
-                    "failed to record a completed disk flush in the replica's metadata; this is \
-                     retried at the next checkpoint"
+                    err = %err.without_hint(), "failed to record a completed disk flush in the \
+                        replica's metadata; this is retried at the next checkpoint"
                 );
             }
         }
@@ -736,7 +735,10 @@ impl Supervisor {
         let (previous, boot) = (shared.identity.lock().state, boot_id().unwrap_or_default());
         let side = shared.role_when_in_sync();
         if let Err(err) = shared.store_identity(|identity| identity.begin_mirroring(side, boot)) {
-            let reason = format!("failed to record the start of mirroring: {err}");
+            let reason = format!(
+                "failed to record the start of mirroring: {}",
+                err.without_hint()
+            );
             shared
                 .primary
                 .disconnect_peer(reason, EngineReason::DiskError);
@@ -755,7 +757,7 @@ impl Supervisor {
         let abort =
             |identity: &mut Identity| identity.state = identity.state.abort_mirroring(previous);
         if let Err(err) = shared.store_identity(abort) {
-            tracing::error!(%err, "failed to record that this node continues without the secondary");
+            tracing::error!(err = %err.without_hint(), "failed to record that this node continues without the secondary");
         }
         None
     }

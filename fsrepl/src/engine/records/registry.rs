@@ -153,10 +153,9 @@ impl Registry {
             "cannot {verb} the registration of a replicated directory in {}",
             self.records.display()
         );
-        Failure::new(
-            FailureKind::Failed,
+        Failure::from_io(
             operation,
-            error.to_string(),
+            error,
             "make the state directory writable, or specify another one with --state",
         )
     }

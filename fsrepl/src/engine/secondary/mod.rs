@@ -26,12 +26,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(super) fn build_receive_failure(dir: &Path, err: impl std::fmt::Display) -> Failure {
-    Failure::new(
-        FailureKind::Failed,
+pub(super) fn build_receive_failure(dir: &Path, err: impl Into<std::io::Error>) -> Failure {
+    Failure::from_io(
         format!("cannot receive into {}", dir.display()),
-        err.to_string(),
-        "see the log for earlier errors",
+        &err.into(),
+        "",
     )
 }
 

@@ -346,14 +346,14 @@ impl Secondary {
         record_admission(&mut next, sender, &accepted, boot);
         self.identity_store
             .store(&next)
-            .map_err(|failure| record_failed(failure.to_string()))?;
+            .map_err(|failure| record_failed(failure.without_hint()))?;
         let (session, node) = (next.session, next.node);
         *identity = Some(next);
         for directory in &self.directories {
             (self
                 .registry
                 .register(&self.options.name, &directory.path, sender.set))
-            .map_err(|failure| record_failed(failure.to_string()))?;
+            .map_err(|failure| record_failed(failure.without_hint()))?;
         }
         // Report the directory with the most expensive comparison, because it determines how long
         // the resync takes.
