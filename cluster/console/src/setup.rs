@@ -230,7 +230,12 @@ impl State {
             Ok(newcomer) => {
                 tracing::info!(
                     name = newcomer.name,
-                    addresses = ?newcomer.addresses,
+                    addresses = newcomer
+                        .addresses
+                        .iter()
+                        .map(ToString::to_string)
+                        .collect::<Vec<_>>()
+                        .join(", "),
                     "a machine has joined"
                 );
                 progress_report.step = if progress_report

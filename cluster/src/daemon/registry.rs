@@ -93,7 +93,7 @@ fn remove_stale_farm_rules() {
     match vip::farm::filter::remove_stale_tables("nft", &[]) {
         Ok(removed) if removed.is_empty() => {}
         Ok(removed) => tracing::warn!(
-            ?removed,
+            nftables_tables = removed.join(", "),
             "removed load-balancing rules left by a previous daemon"
         ),
         Err(err) => {

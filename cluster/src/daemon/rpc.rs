@@ -173,7 +173,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
             let name = node.config.cluster.node_name(peer);
             match change {
                 PeerChange::Presence(presence) => {
-                    tracing::info!(peer = name, ?presence, "peer reachability changed");
+                    tracing::info!(peer = name, "the peer is {presence}");
                     let links = node
                         .peers
                         .heartbeats
@@ -203,8 +203,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                     tracing::info!(
                         peer = name,
                         network,
-                        ?state,
-                        "network path to the peer changed state"
+                        "the state of a network changed: {state}"
                     )
                 }
                 PeerChange::Restarted => {
@@ -220,7 +219,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
             .dispatch_heartbeat_event(peer, PeerUpdate::Steady(steady)),
         HeartbeatEvent::Stall(stall) => {
             tracing::warn!(
-                late_ms = stall.late.as_millis() as u64,
+                paused_ms = stall.late.as_millis() as u64,
                 "the daemon did not run for a while (overloaded or paused machine); its \
                  information about the other nodes may be out of date"
             );
@@ -240,7 +239,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
 /// Stops serving all modules, because node `by` reports that this server was replaced.
 fn stop_serving_after_being_replaced(node: &Node, by: NodeId, serial: u32) {
     let text = net::format_replaced_server_message(node.name(), serial);
-    tracing::error!(by = node.config.cluster.node_name(by), "{text}");
+    tracing::error!(reported_by = node.config.cluster.node_name(by), "{text}");
     node.peers.replaced.record(serial, &text);
     for name in node.modules.handles.read().keys() {
         node.status_store

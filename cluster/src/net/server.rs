@@ -34,6 +34,12 @@ pub struct Caller {
     pub from: SocketAddr,
 }
 
+impl std::fmt::Display for Caller {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", self.name.escape_debug(), self.from)
+    }
+}
+
 /// Handles one request. It is called from many threads and may block without delaying other
 /// connections.
 pub type Handler = Arc<dyn Fn(&Caller, Vec<u8>) -> Vec<u8> + Send + Sync>;
@@ -114,15 +120,15 @@ impl Dispatcher {
                 Ok((_, caller)) => {
                     if let Some(suppressed) = self.refusal_log.try_acquire_permit() {
                         tracing::warn!(
-                            ?caller,
-                            suppressed,
+                            from = %caller,
+                            similar_messages_suppressed = suppressed,
                             "closed a connection: too many concurrent connections"
                         );
                     }
                 }
                 Err(err) => {
                     if let Some(suppressed) = self.refusal_log.try_acquire_permit() {
-                        tracing::warn!(%from, suppressed, "refused a connection: {err}");
+                        tracing::warn!(%from, similar_messages_suppressed = suppressed, "refused a connection: {err}");
                     }
                 }
             },
@@ -135,7 +141,7 @@ impl Dispatcher {
             Err(PrefaceError::Empty) => {}
             Err(err) => {
                 if let Some(suppressed) = self.invalid_log.try_acquire_permit() {
-                    tracing::warn!(%from, suppressed, "closed a connection: {err}");
+                    tracing::warn!(%from, similar_messages_suppressed = suppressed, "closed a connection: {err}");
                 }
             }
         }
@@ -180,11 +186,15 @@ impl Dispatcher {
         match self.handle_requests(&mut secure, caller) {
             SecureError::Timeout => {}
             SecureError::Wire(error) => {
-                tracing::debug!(?caller, %error, "a control connection closed")
+                tracing::debug!(from = %caller, %error, "a control connection closed")
             }
             error => {
                 if let Some(suppressed) = self.refusal_log.try_acquire_permit() {
-                    tracing::warn!(?caller, suppressed, "closed a control connection: {error}");
+                    tracing::warn!(
+                        from = %caller,
+                        similar_messages_suppressed = suppressed,
+                        "closed a control connection: {error}"
+                    );
                 }
             }
         }
@@ -423,7 +433,7 @@ fn accept_loop(
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(suppressed) = table.overload_log.try_acquire_permit() {
-                        tracing::warn!(%error, suppressed, "failed to accept a connection");
+                        tracing::warn!(%error, similar_messages_suppressed = suppressed, "failed to accept a connection");
                     }
                     std::thread::sleep(ACCEPT_BACKOFF);
                 }
@@ -442,7 +452,7 @@ fn spawn_connection_thread(
         if let Some(suppressed) = table.overload_log.try_acquire_permit() {
             tracing::warn!(
                 %from,
-                suppressed,
+                similar_messages_suppressed = suppressed,
                 "closed a connection: too many unauthenticated connections"
             );
         }
@@ -465,7 +475,7 @@ fn spawn_connection_thread(
         tracing::warn!(
             %error,
             %from,
-            suppressed,
+            similar_messages_suppressed = suppressed,
             "closed a connection: failed to start its thread"
         );
     }

@@ -292,7 +292,7 @@ impl ReplicatedDir {
         drop(guard);
         let flushed = flush_object(&file, data_only);
         if let Err(err) = flushed {
-            tracing::error!(%id, %err, "failed to flush a file to the local disk");
+            tracing::error!(object_id = %id, %err, "failed to flush a file to the local disk");
             self.report_disk_error();
         }
         local_done(flushed);

@@ -432,7 +432,7 @@ impl ReplicatedDir {
             Ok(stat) => self.rename_secondary_temp_copy_into_place((id, &stat), at, true, done),
             Err(err) => {
                 tracing::warn!(
-                    %id,
+                    object_id = %id,
                     %err,
                     "failed to read a file for replication; a resync will send it"
                 );

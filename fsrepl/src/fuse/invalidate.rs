@@ -70,7 +70,7 @@ impl Invalidator {
             self.submit(Box::new(move |bridge| pages.invalidate(bridge)));
         } else {
             tracing::warn!(
-                id = %pages.id,
+                object_id = %pages.id,
                 "failed to invalidate the page cache after a failed write; reads may return the \
                  unwritten data"
             );

@@ -366,8 +366,8 @@ fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, M
     // redb can panic on a damaged page in any call, including the first read and closing the file.
     match catch_panic_as_corruption(|| open_database(dir, root)) {
         Err(err) if err.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(%err, aside = DAMAGED_FILE, "the object table is unreadable and is being recreated; the next resync will \
-                 compare all files");
+            tracing::warn!(%err, moved_to = DAMAGED_FILE, "the object table is unreadable and is \
+                being recreated; the next resync will compare all files");
             renameat(dir, FILE, dir, DAMAGED_FILE)?;
             open_database(dir, root)
         }
@@ -520,7 +520,7 @@ fn encode_entry(id: ObjectId, entry: &Entry) -> Vec<u8> {
 fn decode_entry(id: ObjectId, value: &[u8]) -> Option<Entry> {
     let (stored_digest, rest) = value.split_first_chunk::<4>()?;
     if *stored_digest != compute_record_checksum(id, rest) {
-        tracing::warn!(%id, "a record in the object table is corrupt");
+        tracing::warn!(object_id = %id, "a record in the object table is corrupt");
         return None;
     }
     let (kind, rest) = rest.split_first()?;

@@ -308,7 +308,7 @@ impl Table {
             Some(id) => id,
             None if next >= MAX_OBJECT_ID => {
                 tracing::error!(
-                    next,
+                    next_object_id = next,
                     "cannot assign an ID to a new file: the next object ID is out of range, which \
                      indicates a corrupt object table (the map from IDs to files)"
                 );

@@ -122,7 +122,7 @@ impl Unnamed {
             && let Err(err) = unlinkat(dir, link_name(id), AtFlags::empty())
         {
             tracing::warn!(
-                %id,
+                object_id = %id,
                 %err,
                 "failed to remove the hidden link to a deleted file; its space will be freed when \
                  the replication engine next starts"

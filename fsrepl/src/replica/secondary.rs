@@ -842,8 +842,8 @@ impl Applier<'_> {
                 tracing::error!(
                     kind = op.kind,
                     object = %op.object,
-                    seq,
-                    %ended,
+                    sequence_number = seq,
+                    reason = %ended,
                     "failed to apply an operation"
                 );
             } else {

@@ -308,7 +308,8 @@ impl Farm {
         if changed && plan.answers_arp {
             info!(
                 module = self.settings.module,
-                epoch, "this node now answers ARP requests for the farm's addresses"
+                plan_version = epoch,
+                "this node now answers ARP requests for the farm's addresses"
             );
             self.schedule.start(now);
         } else if !plan.answers_arp {
@@ -317,7 +318,8 @@ impl Farm {
         if old.is_none_or(|old| old.stamp != plan.stamp) {
             info!(
                 module = self.settings.module,
-                epoch, "the distribution of clients among the farm's servers has changed"
+                plan_version = epoch,
+                "the distribution of clients among the farm's servers has changed"
             );
         }
     }

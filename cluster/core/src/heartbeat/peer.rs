@@ -25,6 +25,16 @@ pub enum Presence {
     Lost,
 }
 
+impl std::fmt::Display for Presence {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Presence::Unknown => "not known to be reachable yet",
+            Presence::Reachable => "reachable",
+            Presence::Lost => "unreachable",
+        })
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerChange {
     /// The peer's overall reachability changed.
@@ -306,6 +316,17 @@ pub enum LinkState {
     Deaf,
     /// No heartbeats arrive from the peer.
     Down,
+}
+
+impl std::fmt::Display for LinkState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            LinkState::New => "no heartbeat has arrived yet",
+            LinkState::Up => "heartbeats pass in both directions",
+            LinkState::Deaf => "the peer does not receive this node's heartbeats",
+            LinkState::Down => "no heartbeats arrive from the peer",
+        })
+    }
 }
 
 /// The heartbeat state of one network.

@@ -63,6 +63,21 @@ pub enum Granter {
     LocalLease,
 }
 
+impl std::fmt::Display for Granter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Granter::Peer => "the peer consented",
+            Granter::Witness => "the quorum granted the request",
+            Granter::Tiebreaker => "the tiebreaker is reachable",
+            Granter::NoQuorum => "there is no quorum, and the peer did not object",
+            Granter::Fence => "the peer has been fenced",
+            Granter::LocalLease => {
+                "the nodes had agreed that this one continues if they lose contact"
+            }
+        })
+    }
+}
+
 /// The outcome of a request to start a new generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeadDecision {
@@ -466,6 +481,24 @@ pub enum ConsentResponse {
         abandoned: Vec<Generation>,
     },
     No(LeadRefusal),
+}
+
+impl std::fmt::Display for ConsentResponse {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            ConsentResponse::Yes { .. } => "granted",
+            ConsentResponse::No(LeadRefusal::Newer) => "refused, because this node has newer data",
+            ConsentResponse::No(LeadRefusal::Serving) => {
+                "refused, because this node is the primary"
+            }
+            ConsentResponse::No(LeadRefusal::Leads) => {
+                "refused, because this node will become the primary"
+            }
+            ConsentResponse::No(LeadRefusal::Parted) => {
+                "refused, because the nodes' data has diverged or is unrelated"
+            }
+        })
+    }
 }
 
 /// The reason for refusing consent.

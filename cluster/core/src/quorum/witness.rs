@@ -115,6 +115,18 @@ pub enum Reply {
     Malformed,
 }
 
+impl std::fmt::Display for Reply {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Reply::Known { .. } | Reply::KnownMany { .. } => "the current records",
+            Reply::Granted { .. } => "granted",
+            Reply::Refused { .. } => "refused, because the request conflicts with its record",
+            Reply::Blank => "it has no record of this module",
+            Reply::Malformed => "the request is invalid",
+        })
+    }
+}
+
 /// The complete state of a witness.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {

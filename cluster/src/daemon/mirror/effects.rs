@@ -95,8 +95,7 @@ impl Mirror {
                     Ok(()) => {
                         tracing::info!(
                             module = self.module.name,
-                            %next,
-                            "allowed the peer to continue as primary without this node"
+                            new_data_generation = %next, "allowed the peer to continue as primary without this node"
                         );
                         inputs.extend([
                             Input::Stored(self.disk.build_persisted_controller_state()),
@@ -120,8 +119,7 @@ impl Mirror {
             Effect::Respond(response) => {
                 tracing::info!(
                     module = self.module.name,
-                    ?response,
-                    "responding to the peer's request to continue as primary without this node"
+                    "the peer's request to continue as primary without this node is {response}"
                 );
                 // The peer's request may already have timed out, so a failure to reply is ignored.
                 if let Some(reply) = self.consent_reply.take() {
@@ -409,8 +407,7 @@ impl Mirror {
         };
         match witness.send_request(set, &force, WITNESS_OVERRIDE_TIMEOUT) {
             Ok(reply) => tracing::info!(
-                ?reply,
-                "sent the forced promotion (--accept) to the witness"
+                "sent the forced promotion (--accept) to the witness; its response: {reply}"
             ),
             Err(cause) => {
                 tracing::warn!(
@@ -439,8 +436,7 @@ impl Mirror {
             tracing::error!(
                 module = self.module.name,
                 %failure,
-                ?change,
-                "failed to record a change of the replica's state"
+                "failed to record in the replica metadata that {change}"
             );
         }
         self.make_directories_read_only_if_idle();

@@ -543,7 +543,7 @@ impl HeartbeatThread {
                         if let Err(err) = self.handle_datagram(socket, &mut buffer[..length])
                             && let Some(suppressed) = self.invalid_log.try_acquire_permit()
                         {
-                            tracing::warn!(%from, suppressed, "dropped a heartbeat packet: {err}");
+                            tracing::warn!(%from, similar_messages_suppressed = suppressed, "dropped a heartbeat packet: {err}");
                         }
                     }
                     Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -676,8 +676,8 @@ impl HeartbeatThread {
         }
         if let Some(stall) = stalled {
             tracing::warn!(
-                late = ?stall.late,
-                suspect = stall.suspect,
+                paused_ms = stall.late.as_millis() as u64,
+                may_have_been_declared_lost = stall.suspect,
                 "the daemon did not run for a while (overloaded or paused machine)"
             );
             self.pending_events.push_back(HeartbeatEvent::Stall(stall));
@@ -710,7 +710,7 @@ impl HeartbeatThread {
                 if let Err(error) = links.send(KIND_HEARTBEAT, node, route, &heartbeat.encode())
                     && let Some(suppressed) = self.send_failure_log.try_acquire_permit()
                 {
-                    tracing::warn!(%error, suppressed, "failed to send a heartbeat to {}", route.to);
+                    tracing::warn!(%error, similar_messages_suppressed = suppressed, "failed to send a heartbeat to {}", route.to);
                 }
             }
         }

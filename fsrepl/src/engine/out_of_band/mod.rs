@@ -188,8 +188,8 @@ impl OutOfBand {
             Ok(found) => {
                 if self.scan.has_findings() {
                     tracing::warn!(
-                        changed = found.changed,
-                        paths = ?found.paths,
+                        files = found.changed,
+                        examples = found.paths.join(", "),
                         "files were modified while replication was stopped; the secondary keeps \
                          its versions as a conflict copy and is then resynchronised"
                     );

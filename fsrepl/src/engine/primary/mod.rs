@@ -334,7 +334,7 @@ fn mark_out_of_band_changes_dirty(
             if let Err(err) = directory.activity_log.begin_op().mark_regions_dirty(keys) {
                 tracing::error!(
                     %err,
-                    %id,
+                    object_id = %id,
                     "a file was modified while the mount was missing, but marking it for resync \
                      failed"
                 );
@@ -344,8 +344,8 @@ fn mark_out_of_band_changes_dirty(
     match found {
         Ok(found) if found.changed > 0 => {
             tracing::warn!(
-                changed = found.changed,
-                paths = ?found.paths,
+                files = found.changed,
+                examples = found.paths.join(", "),
                 "files were modified while the mount was missing; resynchronising the secondary"
             );
             shared.primary.disconnect_peer(
@@ -419,8 +419,7 @@ fn open_activity_log(meta_dir: &rustix::fd::OwnedFd) -> std::io::Result<(Activit
     let (activity_log, recovered) = ActivityLog::open(meta_dir, activity_log::Limits::default())?;
     if let Some(lost) = recovered.full_compare_reason {
         tracing::info!(
-            ?lost,
-            "no usable activity log from a previous run: the first resync compares everything"
+            reason = %lost, "no usable activity log from a previous run: the first resync compares everything"
         );
     }
     Ok((activity_log, recovered.id_high_water))

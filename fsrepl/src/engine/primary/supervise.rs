@@ -872,7 +872,7 @@ impl Supervisor {
         if self.stalled_resyncs > 1 {
             tracing::error!(
                 reason = lost.reason,
-                times = self.stalled_resyncs,
+                attempts = self.stalled_resyncs,
                 "the resync has stalled"
             );
         }

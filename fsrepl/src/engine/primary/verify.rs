@@ -155,7 +155,7 @@ fn log_result(job: &VerifyJob, differences: &Differences) {
         .collect();
     tracing::error!(
         differences = differences.count,
-        paths = ?first,
+        examples = first.join(", "),
         "verify: the copies differ; either one may be the damaged one"
     );
 }

@@ -47,6 +47,22 @@ pub enum IdentityChange {
     ReplacePeer,
 }
 
+impl std::fmt::Display for IdentityChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            IdentityChange::MoveLease { .. } => {
+                "the node that may continue if the nodes lose contact has changed"
+            }
+            IdentityChange::YieldTo { .. } => "the peer continues without this node",
+            IdentityChange::Superseded => "another node has newer data",
+            IdentityChange::RecordIntent(_) => "this node requests permission to be primary",
+            IdentityChange::AbandonIntent => "this node has withdrawn its request to be primary",
+            IdentityChange::SupersedeGenerations(_) => "an operator chose this node's data",
+            IdentityChange::ReplacePeer => "the peer has been replaced",
+        })
+    }
+}
+
 impl IdentityChange {
     /// Returns true if the change still applies to `identity`.
     pub fn applies_to(&self, identity: &Identity) -> bool {

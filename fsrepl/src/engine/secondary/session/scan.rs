@@ -115,8 +115,8 @@ impl Secondary {
         });
         match &scanned {
             Ok(found) if found.changed > 0 => tracing::warn!(
-                changed = found.changed,
-                paths = ?found.paths,
+                files = found.changed,
+                examples = found.paths.join(", "),
                 "files were modified while replication was stopped; the next resync reverts them"
             ),
             Ok(_) => {}
