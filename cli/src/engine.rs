@@ -21,7 +21,7 @@ pub fn load_auth_keys(key: Option<&Path>) -> Result<Auth, Failure> {
             FailureKind::Usage,
             "cannot use the key file",
             err.to_string(),
-            "create one with `understudy keygen FILE` and copy the same file to both servers",
+            "create one with `understudy keygen FILE` and copy the same file to both nodes",
         )),
     }
 }

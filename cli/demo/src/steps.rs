@@ -31,7 +31,7 @@ const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Describes the hosts and networks.
 pub fn describe_hosts(env: &DemoEnv, out: &DemoOutput) {
-    out.print_title("1  Two hosts, a witness and clients");
+    out.print_title("1  Two nodes, a witness and clients");
     for node in &env.nodes {
         let (first, second) = (
             hosts::node_address(0, node.number),
@@ -52,7 +52,7 @@ pub fn describe_hosts(env: &DemoEnv, out: &DemoOutput) {
     if !env.nodes.iter().all(|node| node.has_own_disk) {
         out.print_step(
             "",
-            "loop devices are unavailable, so both hosts use this machine's file system",
+            "loop devices are unavailable, so both nodes use this machine's file system",
         );
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const MOUNT_EXAMPLES: &str = "\
 Examples:
-  Replicate a directory to the server at 10.0.0.2, where `understudy receive` is running:
+  Replicate a directory to the node at 10.0.0.2, where `understudy receive` is running:
     understudy mount /srv/data --to 10.0.0.2:7400 --key /etc/understudy/pair.key
 
   Start while the secondary is down, and resynchronise it when it returns:
@@ -28,7 +28,7 @@ for each change of state. On SIGTERM, it flushes all writes, unmounts and exits 
 
 const RECEIVE_EXAMPLES: &str = "\
 Examples:
-  Receive the replica of a directory on this server's address 10.0.0.2:
+  Receive the replica of a directory on this node's address 10.0.0.2:
     understudy receive /srv/data --listen 10.0.0.2:7400 --key /etc/understudy/pair.key
 
   Replace the existing content of DIR with the primary's data:
@@ -285,10 +285,10 @@ Examples:
   Export a conflict copy:           understudy kept data export 20260102T030405Z-0a1b2c3d /srv/old
   Delete a conflict copy:           understudy kept data remove 20260102T030405Z-0a1b2c3d
 
-A conflict copy holds data that was replaced by the other server's: changes made during a split
+A conflict copy holds data that was replaced by the other node's: changes made during a split
 brain, or files that were in the directory before replication began. It is stored in the replicated
-directory's file system on that server, and uses space until it is removed. `export` copies it to a
-directory on the same server, preserving owners and times. If it is a complete copy, an application
+directory's file system on that node, and uses space until it is removed. `export` copies it to a
+directory on the same node, preserving owners and times. If it is a complete copy, an application
 can be started on the exported directory.
 
   Restore the pre-resync snapshot:  understudy kept data restore

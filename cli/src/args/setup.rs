@@ -25,7 +25,7 @@ pub enum ConfigCommand {
 
 const CONFIG_CHECK_EXAMPLES: &str = "\
 Examples:
-  Check /etc/understudy and this machine:   understudy config check
+  Check /etc/understudy and this node:      understudy config check
   Check one module's file:                  understudy config check modules/db/module.toml
 
 Each error is reported on its own line, with the file, line and key. If the daemon is running and no
@@ -166,7 +166,7 @@ pub struct ConsoleArgs {
 
 const INVITE_EXAMPLES: &str = "\
 Examples:
-  Invite a second server:                 understudy invite
+  Invite a second node:                   understudy invite
   Invite a witness on a third machine:    understudy invite --witness
 
 This prints the command to run on the other machine, and waits. The code is valid for one machine

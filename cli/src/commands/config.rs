@@ -283,7 +283,7 @@ fn check_local_prerequisites(
                     "this machine has the addresses of {count} nodes: only the files were checked"
                 ),
             };
-            let hint = "specify the node with --node to check the machine too".into();
+            let hint = "specify the node with --node to check its system too".into();
             vec![ConfigFinding {
                 severity: Severity::Note,
                 subject: "cluster".into(),

@@ -246,7 +246,7 @@ fn imports_safekit_farm() {
     );
     assert_notes_contain(
         &notes,
-        &["this machine is not in the network of 10.20.0.60, so /24 is a guess"],
+        &["this node is not in the network of 10.20.0.60, so /24 is a guess"],
     );
 }
 

@@ -159,7 +159,7 @@ pub fn run_keygen(args: &KeygenArgs, global: &Global) -> EngineResult {
     output::print_line(&if global.json {
         json!({"schema": output::SCHEMA, "file": file}).to_string()
     } else {
-        format!("{file} created; copy it to the other server and keep it secret (mode 0600)")
+        format!("{file} created; copy it to the other node and keep it secret (mode 0600)")
     });
     Ok(())
 }

@@ -271,7 +271,7 @@ fn format_next_step_hint(
             "next: start the daemon on this node with `understudy daemon`; then "
         }
         Some(node::DaemonStart::Manual) => {
-            "next: start the daemon on both machines with `understudy daemon`; then "
+            "next: start the daemon on both nodes with `understudy daemon`; then "
         }
         _ => "next: ",
     };
@@ -281,7 +281,7 @@ fn format_next_step_hint(
              --replace to receive the witness key"
         )
     } else if witness {
-        format!("{daemon}run `understudy invite` for the second server")
+        format!("{daemon}run `understudy invite` to add the second node")
     } else {
         format!(
             "{daemon}create a module, for example `understudy module create pg --from postgresql \
@@ -394,7 +394,7 @@ fn print_console_link(link: &ConsoleLink, global: &Global) {
              running: Ctrl-C stops the setup page."
             .to_owned(),
         authority => {
-            format!("Import {authority} into the browser to trust all servers of the cluster.")
+            format!("Import {authority} into the browser to trust all nodes of the cluster.")
         }
     });
 }

@@ -61,7 +61,7 @@ pub fn propose_module_for_service(name: &str, values: &mut Values) -> Result<Pro
     for other in find_other_processes_using_dirs(&facts.unit, &proposal.directories) {
         proposal.unknown.push(format!(
             "whether {other}, which uses the same directories, may be terminated whenever the \
-             module leaves a server"
+             module leaves a node"
         ));
     }
     for (key, value) in &proposal.values {

@@ -374,7 +374,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     if system::lookup_user_name(metadata.uid()).is_none() {
         findings.add_error(
             format!(
-                "the owner of {shown}, UID {}, is not a user on this machine",
+                "the owner of {shown}, UID {}, is not a user on this node",
                 metadata.uid()
             ),
             "create a user with this UID, or change the owner",
@@ -384,7 +384,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
         findings.add(
             Severity::Warning,
             format!(
-                "the group of {shown}, GID {}, is not a group on this machine",
+                "the group of {shown}, GID {}, is not a group on this node",
                 metadata.gid()
             ),
             "create a group with this GID, or change the group",
@@ -443,7 +443,7 @@ fn check_subnet_matches_one_interface(
     match names.as_slice() {
         [] => findings.add_error(
             format!(
-                "no interface of this machine is in the network of the address {address}/{prefix}"
+                "no interface of this node is in the network of the address {address}/{prefix}"
             ),
             "correct the address, or specify its interface",
         ),
@@ -486,7 +486,7 @@ fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
     for unit in launched.into_iter().chain(units) {
         if !systemd {
             findings.add_error(
-                format!("the unit {unit} needs systemd, which is not running on this machine"),
+                format!("the unit {unit} needs systemd, which is not running on this node"),
                 "use scripts or `run` instead",
             );
         }

@@ -70,7 +70,7 @@ fn choose_default_nodes(template: &Template, directory: &Path) -> Result<Option<
             .map(|node| node.name.clone())),
         (_, 1) => refuse(
             "the module needs two nodes, but the cluster has only one",
-            "add the other machine first with `understudy invite`".into(),
+            "add the second node first with `understudy invite`".into(),
         ),
         ("mirror", 3..) => refuse(
             "a mirror runs on exactly two nodes, but the cluster has more",

@@ -218,7 +218,7 @@ schema = 1
 ";
 
 const TEMPLATE_SETTINGS: &str = "# The cluster key, relative to this directory. Keep it secret: it grants root access to every node.
-# `understudy invite` copies it to other machines.
+# `understudy invite` copies it to the other nodes.
 key_file = \"cluster.key\"
 
 # The failure detection time: fast (0.25 s), lan (1.5 s), wan (7.5 s), or virtual (13 s, for

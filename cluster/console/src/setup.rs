@@ -442,7 +442,7 @@ async fn join_existing_cluster(call: SetupCall<Join>) -> Result<SetupProgress, H
                 .is_some_and(|name| !cluster_config::is_valid_name(name))
             {
                 return Err(invalid_input_error(
-                    "a server name may contain only letters, digits, `.`, `_` and `-`",
+                    "a node name may contain only letters, digits, `.`, `_` and `-`",
                 ));
             }
             let invalid = |err: invite::JoinInputError| invalid_input_error(err.to_string());

@@ -220,7 +220,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
         HeartbeatEvent::Stall(stall) => {
             tracing::warn!(
                 paused_ms = stall.late.as_millis() as u64,
-                "the daemon did not run for a while (overloaded or paused machine); its \
+                "the daemon did not run for a while (this node was overloaded or paused); its \
                  information about the other nodes may be out of date"
             );
         }

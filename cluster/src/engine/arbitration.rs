@@ -80,7 +80,10 @@ impl Arbiter for EngineArbiter {
                 is_cancelled,
             ) {
             arbiter::ArbiterDecision::Granted { superseded, by } => {
-                tracing::info!(new_data_generation = %next, "this node may continue without the secondary: {by}");
+                tracing::info!(
+                    new_data_generation = %next,
+                    "this node may continue without the secondary: {by}"
+                );
                 ArbiterDecision::Granted { superseded }
             }
             arbiter::ArbiterDecision::Refused { reason } => ArbiterDecision::Refused {

@@ -252,7 +252,7 @@ pub fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
 
 fn warn_address_not_configured(address: SocketAddr) {
     tracing::warn!(
-        "address {} is not configured on this host; it will be used as soon as it appears",
+        "address {} is not configured on this node; it will be used as soon as it appears",
         address.ip()
     );
 }

@@ -128,7 +128,11 @@ impl Dispatcher {
                 }
                 Err(err) => {
                     if let Some(suppressed) = self.refusal_log.try_acquire_permit() {
-                        tracing::warn!(%from, similar_messages_suppressed = suppressed, "refused a connection: {err}");
+                        tracing::warn!(
+                            %from,
+                            similar_messages_suppressed = suppressed,
+                            "refused a connection: {err}"
+                        );
                     }
                 }
             },
@@ -141,7 +145,11 @@ impl Dispatcher {
             Err(PrefaceError::Empty) => {}
             Err(err) => {
                 if let Some(suppressed) = self.invalid_log.try_acquire_permit() {
-                    tracing::warn!(%from, similar_messages_suppressed = suppressed, "closed a connection: {err}");
+                    tracing::warn!(
+                        %from,
+                        similar_messages_suppressed = suppressed,
+                        "closed a connection: {err}"
+                    );
                 }
             }
         }
@@ -433,7 +441,11 @@ fn accept_loop(
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(suppressed) = table.overload_log.try_acquire_permit() {
-                        tracing::warn!(%error, similar_messages_suppressed = suppressed, "failed to accept a connection");
+                        tracing::warn!(
+                            %error,
+                            similar_messages_suppressed = suppressed,
+                            "failed to accept a connection"
+                        );
                     }
                     std::thread::sleep(ACCEPT_BACKOFF);
                 }

@@ -198,7 +198,11 @@ impl VoteHandler {
         let (stream, from, mut slot) = arrival.into_parts();
         let reject = |err: &dyn std::fmt::Display| {
             if let Some(suppressed) = self.rejection_log.try_acquire_permit() {
-                tracing::warn!(%from, similar_messages_suppressed = suppressed, "rejected a connection: {err}");
+                tracing::warn!(
+                    %from,
+                    similar_messages_suppressed = suppressed,
+                    "rejected a connection: {err}"
+                );
             }
         };
         let Some(auth) = self.store.read().handshake_keys() else {
@@ -287,7 +291,12 @@ impl VoteHandler {
         };
         cluster.handle_request(module, &request).map_err(|error| {
             if let Some(suppressed) = self.error_log.try_acquire_permit() {
-                tracing::error!(%error, similar_messages_suppressed = suppressed, "failed to write {}; the request is not granted", cluster.path().display());
+                tracing::error!(
+                    %error,
+                    similar_messages_suppressed = suppressed,
+                    "failed to write {}; the request is not granted",
+                    cluster.path().display()
+                );
             }
             SecureError::from(error)
         })

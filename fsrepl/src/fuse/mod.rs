@@ -225,7 +225,11 @@ impl Bridge {
         let mut unreported = self.replicated_dir.writeback_error.lock();
         if unreported.is_none() {
             *unreported = Some((id, err));
-            tracing::error!(object_id = %id, %err, "failed to store modified pages of a memory-mapped file");
+            tracing::error!(
+                object_id = %id,
+                %err,
+                "failed to store modified pages of a memory-mapped file"
+            );
         }
         Err(err)
     }

@@ -185,7 +185,7 @@ impl IdentityStore {
         for failure in results.into_iter().filter_map(Result::err) {
             tracing::warn!(
                 %failure,
-                "failed to write the replica's metadata to one disk; another disk has the update"
+                "failed to write the replica metadata to one disk; another disk has the update"
             );
         }
         Ok(())
@@ -198,7 +198,7 @@ impl IdentityStore {
         if self.directories.len() > 1
             && let Err(err) = self.store(identity)
         {
-            tracing::warn!(%err, "failed to update the replica's metadata");
+            tracing::warn!(%err, "failed to update the replica metadata");
         }
     }
 

@@ -366,8 +366,12 @@ fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, M
     // redb can panic on a damaged page in any call, including the first read and closing the file.
     match catch_panic_as_corruption(|| open_database(dir, root)) {
         Err(err) if err.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(%err, moved_to = DAMAGED_FILE, "the object table is unreadable and is \
-                being recreated; the next resync will compare all files");
+            tracing::warn!(
+                %err,
+                moved_to = DAMAGED_FILE,
+                "the object table is unreadable and is \
+                 being recreated; the next resync will compare all files"
+            );
             renameat(dir, FILE, dir, DAMAGED_FILE)?;
             open_database(dir, root)
         }

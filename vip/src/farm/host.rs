@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
     /// There is no suitable interface for the address.
-    #[error("no usable interface for the address {ip} on this host: {err}")]
+    #[error("no usable interface for the address {ip} on this node: {err}")]
     NoInterface {
         /// The virtual address.
         ip: IpAddr,

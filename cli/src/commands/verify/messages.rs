@@ -112,7 +112,8 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
         "\n\
          verify cannot determine which copy is correct: either node may hold the damaged one.\n\
          To inspect both versions, {inspect}\n\
-         Then name the node that has the correct data. The overwritten version is kept.\n    \
+         Then name the node that has the correct data. \
+         The overwritten version is saved as a conflict copy.\n    \
          {}\n    {}    # {effect}\n",
         repair(Side::Primary),
         repair(Side::Secondary),

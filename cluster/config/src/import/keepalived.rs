@@ -84,7 +84,7 @@ pub fn import_module(
     };
     let mut draft = Draft::new(kind, context.select_nodes(kind)?);
     if kind == ModuleKind::Service {
-        let text = "keepalived moved the address between servers, but this module stays on one. \
+        let text = "keepalived moved the address between nodes, but this module stays on one. \
              Import it again with `--directory DIR` to create a mirror that fails over with the \
              contents of DIR. An empty directory is enough";
         notes.add_action_required_note(parts[0].line, unit, text);
@@ -458,7 +458,7 @@ impl<'a> InstanceReader<'a> {
             self.notes.add_action_required_note(
                 statement.line,
                 origin,
-                format!("{program} does not exist on this machine: install it, or change `{path}`"),
+                format!("{program} does not exist on this node: install it, or change `{path}`"),
             );
         } else if program.contains("/keepalived/") {
             let text = format!(

@@ -140,7 +140,7 @@ impl ImportContext {
             (_, []) => Ok(vec!["node1".into(), "node2".into()]),
             (_, [_]) => Err(import_error(
                 "the module needs two nodes, but the cluster has only one",
-                "add the other machine first: `understudy invite`",
+                "add the second node first: `understudy invite`",
             )),
             (ModuleKind::Mirror, [_, _, _, ..]) => Err(import_error(
                 format!("the module needs two nodes, but the cluster has more: {all}"),

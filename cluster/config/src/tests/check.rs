@@ -216,9 +216,9 @@ fn missing_interfaces_users_programs_and_systemd_are_reported() {
     let findings = run_local_checks(&dir).join("\n");
     for part in [
         "the owner of ",
-        "UID 3999999998, is not a user on this machine",
+        "UID 3999999998, is not a user on this node",
         "warning: module db: the group of ",
-        "no interface of this machine is in the network of the address 198.51.100.7/24",
+        "no interface of this node is in the network of the address 198.51.100.7/24",
         "no interface nowhere0 for the address 198.51.100.8",
         "the program /nowhere/program in [application] run cannot be used",
     ] {

@@ -150,7 +150,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Promoting], Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "{peer} has continued with newer data", Superseded;
     PRIMARY_PHASES, Evaluate, LOSES_SPLIT => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
-        "split brain: {peer} was the last primary and continues; local changes are preserved as \
+        "split brain: {peer} was the last primary and continues; local changes are saved as \
          a conflict copy", SplitLost;
     &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote the node whose data you want to keep, with --accept split", SplitServing;
     SERVING_PHASES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
@@ -282,7 +282,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], CheckWait, ALWAYS => None, [], "the check `{check}` is failing; the service is suspended", CheckWaits;
     &[Waiting], Evaluate, PEER_SERVES => Some(Joining), [StartSecondary], "replicating from {peer}", Joining;
     &[Waiting], Evaluate, PEER_SERVES_SPLIT => Some(Joining), [StartSecondaryWithConflictCopy],
-        "split brain: {peer} is primary; local changes are preserved as a conflict copy", SplitLost;
+        "split brain: {peer} is primary; local changes are saved as a conflict copy", SplitLost;
     &[Waiting], Evaluate, NO_LEADER_UNRELATED => None, [], "the data on this node and the data on {peer} have no common history", Unrelated;
     &[Waiting], Evaluate, PEER_SERVES_OTHER => None, [], "{peer} is primary with data that differs from this node's; an operator must choose which data to keep", Split;
     &[Waiting], Evaluate, CHECK_FAILS => None, [], "the check `{check}` is failing; the service is suspended", CheckWaits;

@@ -102,7 +102,7 @@ async fn authorize_request(
         Access::Loopback if from.ip().to_canonical().is_loopback() => next.run(request).await,
         Access::Loopback => build_text_response(
             StatusCode::FORBIDDEN,
-            "available only from this host; remote clients must use [http] tls_port with a token\n",
+            "available only from this node; remote clients must use [http] tls_port with a token\n",
         ),
         Access::Token(token, slots) => {
             let authorization = request.headers().get(header::AUTHORIZATION);

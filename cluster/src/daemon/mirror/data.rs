@@ -243,7 +243,7 @@ impl LocalReplica {
             // Do not consent: the unavailable disk may hold the newest data, and the consent cannot
             // be recorded on it.
             (None, Some(reason)) if OfflineReplica::may_exist(&self.directories, &self.state) => {
-                let operation = "cannot update the replication metadata";
+                let operation = "cannot update the replica metadata";
                 return Err(Failure::new(FailureKind::Failed, operation, reason, ""));
             }
             // A directory that has never been a replica has no data that could become outdated.
@@ -291,7 +291,7 @@ impl LocalReplica {
                           the replicated directory";
             return Err(Failure::new(
                 FailureKind::Refused,
-                "cannot update the replication metadata",
+                "cannot update the replica metadata",
                 reason,
                 "wait until the daemon has stopped the application",
             ));

@@ -95,7 +95,8 @@ impl Mirror {
                     Ok(()) => {
                         tracing::info!(
                             module = self.module.name,
-                            new_data_generation = %next, "allowed the peer to continue as primary without this node"
+                            new_data_generation = %next,
+                            "allowed the peer to continue as primary without this node"
                         );
                         inputs.extend([
                             Input::Stored(self.disk.build_persisted_controller_state()),
@@ -105,8 +106,9 @@ impl Mirror {
                     Err(failure) => {
                         tracing::warn!(
                             module = self.module.name,
-                            err = %failure.without_hint(), "cannot allow the peer to continue \
-                                without this node: failed to record the decision on disk"
+                            err = %failure.without_hint(),
+                            "cannot allow the peer to continue \
+                             without this node: failed to record the decision on disk"
                         );
                         // A hung engine would block every repetition of the request for as long.
                         // Without the engine, the consent is recorded directly on disk.
@@ -288,7 +290,8 @@ impl Mirror {
         if let Err(cause) = engine.send_request(&api::Request::Quiesce {}) {
             tracing::warn!(
                 module = self.module.name,
-                cause = %cause.without_hint(), "the replication engine failed to close its connection to the peer; killing it"
+                cause = %cause.without_hint(),
+                "the replication engine failed to close its connection to the peer; killing it"
             );
             engine.kill();
         }
@@ -303,7 +306,8 @@ impl Mirror {
         if let Err(cause) = engine.send_request(&api::Request::Fence {}) {
             tracing::warn!(
                 module = self.module.name,
-                cause = %cause.without_hint(), "the replication engine failed to stop acknowledging writes; killing it"
+                cause = %cause.without_hint(),
+                "the replication engine failed to stop acknowledging writes; killing it"
             );
             engine.kill();
         }
@@ -452,7 +456,7 @@ impl Mirror {
         } else {
             tracing::error!(
                 module = self.module.name,
-                "cannot reread the replication metadata because the application has not exited; \
+                "cannot reread the replica metadata because the application has not exited; \
                  using the last known state"
             );
         }

@@ -27,7 +27,7 @@ use std::{io, thread};
 #[derive(Debug, thiserror::Error)]
 enum LaunchError {
     #[error(
-        "unit {unit} needs systemd, which is not running on this machine; use `run`, or start and \
+        "unit {unit} needs systemd, which is not running on this node; use `run`, or start and \
          stop scripts"
     )]
     SystemdNotRunning { unit: String },

@@ -46,7 +46,7 @@ pub enum ProbeError {
     #[error(transparent)]
     Http(#[from] HttpError),
     #[error(
-        "cannot check unit {unit}: systemd is not running on this machine; use another kind of \
+        "cannot check unit {unit}: systemd is not running on this node; use another kind of \
          check"
     )]
     SystemdNotRunning { unit: String },

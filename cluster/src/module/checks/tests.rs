@@ -281,7 +281,7 @@ fn module_and_unit_checks_report_status() {
     assert!(
         expect_failure(&events, "unit")
             .1
-            .contains("systemd is not running on this machine")
+            .contains("systemd is not running on this node")
     );
 }
 

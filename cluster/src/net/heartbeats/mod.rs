@@ -543,7 +543,11 @@ impl HeartbeatThread {
                         if let Err(err) = self.handle_datagram(socket, &mut buffer[..length])
                             && let Some(suppressed) = self.invalid_log.try_acquire_permit()
                         {
-                            tracing::warn!(%from, similar_messages_suppressed = suppressed, "dropped a heartbeat packet: {err}");
+                            tracing::warn!(
+                                %from,
+                                similar_messages_suppressed = suppressed,
+                                "dropped a heartbeat packet: {err}"
+                            );
                         }
                     }
                     Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -678,7 +682,7 @@ impl HeartbeatThread {
             tracing::warn!(
                 paused_ms = stall.late.as_millis() as u64,
                 may_have_been_declared_lost = stall.suspect,
-                "the daemon did not run for a while (overloaded or paused machine)"
+                "the daemon did not run for a while (this node was overloaded or paused)"
             );
             self.pending_events.push_back(HeartbeatEvent::Stall(stall));
         }
@@ -710,7 +714,12 @@ impl HeartbeatThread {
                 if let Err(error) = links.send(KIND_HEARTBEAT, node, route, &heartbeat.encode())
                     && let Some(suppressed) = self.send_failure_log.try_acquire_permit()
                 {
-                    tracing::warn!(%error, similar_messages_suppressed = suppressed, "failed to send a heartbeat to {}", route.to);
+                    tracing::warn!(
+                        %error,
+                        similar_messages_suppressed = suppressed,
+                        "failed to send a heartbeat to {}",
+                        route.to
+                    );
                 }
             }
         }

@@ -91,7 +91,7 @@ pub(crate) fn build_common_status(line: StateLine, since: SystemTime) -> Status 
 pub(crate) fn build_metadata_update_error(reason: &str) -> Failure {
     Failure::new(
         FailureKind::Refused,
-        "cannot update the replica's metadata",
+        "cannot update the replica metadata",
         reason,
         "",
     )

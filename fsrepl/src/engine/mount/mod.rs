@@ -116,7 +116,7 @@ fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
     }
     let reason = format!("it is in use by {}", holders::describe_processes(&holders));
     let hint = "stop these processes first, because files that they have open would not be \
-        replicated (for a service, run `systemctl disable --now` on both servers)";
+        replicated (for a service, run `systemctl disable --now` on both nodes)";
     Err(Failure::new(
         FailureKind::Refused,
         format!("cannot start replicating {}", dir.display()),

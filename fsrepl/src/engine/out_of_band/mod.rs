@@ -190,7 +190,7 @@ impl OutOfBand {
                     tracing::warn!(
                         files = found.changed,
                         examples = found.paths.join(", "),
-                        "files were modified while replication was stopped; the secondary keeps \
+                        "files were modified while replication was stopped; the secondary saves \
                          its versions as a conflict copy and is then resynchronised"
                     );
                 }

@@ -116,7 +116,7 @@ fn run_replicated(
     );
     if lost_power && options.alone {
         tracing::warn!(
-            "this host crashed while the replicas were in sync, so acknowledged but unflushed \
+            "this node crashed while the replicas were in sync, so acknowledged but unflushed \
              writes may exist only on the other node; continuing with the local data as \
              requested"
         );
@@ -419,7 +419,8 @@ fn open_activity_log(meta_dir: &rustix::fd::OwnedFd) -> std::io::Result<(Activit
     let (activity_log, recovered) = ActivityLog::open(meta_dir, activity_log::Limits::default())?;
     if let Some(lost) = recovered.full_compare_reason {
         tracing::info!(
-            reason = %lost, "no usable activity log from a previous run: the first resync compares everything"
+            reason = %lost,
+            "no usable activity log from a previous run: the first resync compares everything"
         );
     }
     Ok((activity_log, recovered.id_high_water))

@@ -259,8 +259,9 @@ impl PrimaryShared {
             });
             if let Err(err) = recorded {
                 tracing::warn!(
-                    err = %err.without_hint(), "failed to record a completed disk flush in the \
-                        replica's metadata; this is retried at the next checkpoint"
+                    err = %err.without_hint(),
+                    "failed to record a completed disk flush in the \
+                     replica metadata; this is retried at the next checkpoint"
                 );
             }
         }
@@ -757,7 +758,10 @@ impl Supervisor {
         let abort =
             |identity: &mut Identity| identity.state = identity.state.abort_mirroring(previous);
         if let Err(err) = shared.store_identity(abort) {
-            tracing::error!(err = %err.without_hint(), "failed to record that this node continues without the secondary");
+            tracing::error!(
+                err = %err.without_hint(),
+                "failed to record that this node continues without the secondary"
+            );
         }
         None
     }

@@ -212,7 +212,7 @@ impl Secondary {
             tracing::warn!(
                 %err,
                 "failed to record that the replica was flushed; after a reboot, it is treated as \
-                 if the host had crashed"
+                 if this node had crashed"
             );
         }
         self.advance_identity_revision();

@@ -111,7 +111,7 @@ fn read_service<'a>(
     reader.report_attributes_with_alternative(
         &mut attrs,
         &["automatic_reboot"],
-        "understudy never reboots the machine",
+        "understudy never reboots a node",
     );
     read_primary_selection_settings(reader, &mut attrs, &mut draft);
     let (max_restarts, restart_window) = (

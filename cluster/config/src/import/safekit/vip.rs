@@ -116,7 +116,7 @@ fn read_address<'a>(
     let prefix = known.unwrap_or(if ip.is_ipv4() { 24 } else { 64 });
     if known.is_none() {
         let text = format!(
-            "this machine is not in the network of {ip}, so /{prefix} is a guess: check it in \
+            "this node is not in the network of {ip}, so /{prefix} is a guess: check it in \
              module.toml"
         );
         reader.notes.add_action_required_note(line, element, text);

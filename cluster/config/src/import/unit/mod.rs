@@ -36,7 +36,7 @@ pub struct Proposal {
     /// The open questions that the administrator must check. They are printed as a list below the
     /// heading "Could not be determined:", so each is worded to complete that phrase.
     pub unknown: Vec<String>,
-    /// The units that must be disabled on both servers.
+    /// The units that must be disabled on both nodes.
     pub units: Vec<String>,
 }
 
@@ -73,9 +73,7 @@ impl Proposal {
             text.push('\n');
         }
         let units = self.units.join(" ");
-        text + &format!(
-            "Before the first start, on both servers: systemctl disable --now {units}\n"
-        )
+        text + &format!("Before the first start, on both nodes: systemctl disable --now {units}\n")
     }
 }
 
@@ -102,8 +100,8 @@ impl Refusal {
                  podman`",
             ),
             Refusal::OwnRoot => (
-                "it has its own root directory, so its paths differ from those of this machine",
-                "use `--from mirror`, and specify the directory as this machine sees it: --set \
+                "it has its own root directory, so its paths differ from those of the host",
+                "use `--from mirror`, and specify the directory as the host sees it: --set \
                  directory=DIR",
             ),
             Refusal::NoWrites => (
@@ -302,7 +300,7 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
         if written.is_empty() && programs {
             proposal.unknown.push(format!(
                 "whether it ever writes in {}, which holds its programs and is not replicated. \
-                 Install the same version on both servers",
+                 Install the same version on both nodes",
                 top.display()
             ));
         } else if written.is_empty()
@@ -321,14 +319,14 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
     }
     if !local.is_empty() {
         proposal.reasons.push(format!(
-            "Each server keeps its own {}: logs, caches and temporary files.",
+            "Each node keeps its own {}: logs, caches and temporary files.",
             join_paths(&local)
         ));
     }
     if !system.is_empty() {
         proposal.unknown.push(format!(
             "the changes that it makes in {}, which is a system path and is not replicated. Keep \
-             it identical on both servers, or make the service write elsewhere",
+             it identical on both nodes, or make the service write elsewhere",
             join_paths(&system)
         ));
     }
@@ -373,7 +371,7 @@ fn choose_data_dir_within_program_dir(
         proposal.unknown.push(format!(
             "whether it writes in {shown} outside {}, the only part that is replicated. If it \
              stores settings there, replicate all of it with --set directory={shown}. Otherwise, \
-             install the same version on both servers",
+             install the same version on both nodes",
             subdir.display()
         ));
         return subdir.clone();
@@ -381,7 +379,7 @@ fn choose_data_dir_within_program_dir(
     proposal.unknown.push(format!(
         "how to update it: {shown} is replicated with its programs, because the service writes \
          its data next to them. Install updates on the primary only, and install nothing in that \
-         directory on the other server"
+         directory on the other node"
     ));
     top.to_owned()
 }
@@ -446,7 +444,7 @@ fn add_replicated_directories(
             .push(format!("{shown} is replicated: {reasons}."));
         if !excluded.is_empty() {
             proposal.reasons.push(format!(
-                "Each server keeps its own {} in that directory: logs, PID files and sockets.",
+                "Each node keeps its own {} in that directory: logs, PID files and sockets.",
                 excluded.join(", ")
             ));
         }
@@ -558,13 +556,13 @@ fn add_port_checks(facts: &ServiceFacts, proposal: &mut Proposal) {
         }
         if port.reach != Reach::All && !is_ephemeral(port) {
             let open = if port.reach == Reach::Loopback {
-                "to this machine only"
+                "to local clients only"
             } else {
-                "on only one address of this machine"
+                "on only one address of this node"
             };
             proposal.unknown.push(format!(
                 "whether clients need port {number}: it is open {open}. Make the application \
-                 listen on all addresses on both servers, so that clients can reach it at the \
+                 listen on all addresses on both nodes, so that clients can reach it at the \
                  virtual IP"
             ));
         }
@@ -613,14 +611,14 @@ fn add_settings_that_must_match_on_both_nodes(
 ) {
     let (unit, user) = (&facts.unit, facts.user());
     if unit.get_property("DynamicUser") == "yes" {
-        let user = "whether its user has the same UID on both servers: systemd creates the user \
+        let user = "whether its user has the same UID on both nodes: systemd creates the user \
              at each start (see `systemctl show -p UID`)";
         proposal.unknown.push(user.into());
     } else {
         proposal.values.insert("user".into(), user.to_owned());
         if user != "root" {
             proposal.reasons.push(format!(
-                "It runs as user {user}, which must exist with the same UID on both servers. \
+                "It runs as user {user}, which must exist with the same UID on both nodes. \
                  `understudy status` reports a mismatch."
             ));
         }
@@ -636,7 +634,7 @@ fn add_settings_that_must_match_on_both_nodes(
         .collect();
     if !files.is_empty() {
         proposal.reasons.push(format!(
-            "Both servers need the same {}. `understudy status` reports any difference.",
+            "Both nodes need the same {}. `understudy status` reports any difference.",
             files.join(", ")
         ));
         proposal
@@ -666,7 +664,7 @@ fn add_triggers_and_dependencies_to_proposal(unit: &Unit, proposal: &mut Proposa
         .difference(&triggers)
     {
         proposal.unknown.push(format!(
-            "whether its dependency {needed} stores data. Run it on both servers; if it has data \
+            "whether its dependency {needed} stores data. Run it on both nodes; if it has data \
              (such as a database), make it a module too and list it in depends_on"
         ));
     }
@@ -722,8 +720,8 @@ fn add_questions_for_operator(facts: &ServiceFacts, proposal: &mut Proposal) {
         [
             "whether it writes other files from time to time. Check its manual, or let it run \
              for a day and repeat this command with --dry-run",
-            "whether its licence is bound to this machine. Ask the vendor for one that is valid \
-             on both servers",
+            "whether its licence is bound to this node. Ask the vendor for one that is valid \
+             on both nodes",
         ]
         .map(str::to_owned),
     );

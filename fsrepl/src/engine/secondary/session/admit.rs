@@ -391,7 +391,12 @@ impl Secondary {
             && let Some(suppressed) = self.rejection_log.try_acquire_permit()
         {
             *last = rejection;
-            tracing::warn!(from = %from.ip(), reason, similar_messages_suppressed = suppressed, "rejected a connection");
+            tracing::warn!(
+                from = %from.ip(),
+                reason,
+                similar_messages_suppressed = suppressed,
+                "rejected a connection"
+            );
         }
     }
 

@@ -64,8 +64,8 @@ impl Secondary {
         if let Err(err) = preserved {
             tracing::error!(
                 %err,
-                "files modified out of band cannot be preserved and are not reverted; repair the \
-                 file system, then run `understudy verify`"
+                "files modified out of band cannot be saved as a conflict copy and are not \
+                 reverted; repair the file system, then run `understudy verify`"
             );
         }
         if directory.scan.has_findings() {
