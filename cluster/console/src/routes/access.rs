@@ -175,12 +175,12 @@ async fn update_users_on_all_nodes(
         let names: Vec<String> = users
             .user
             .iter()
-            .map(|user| format!("{} {:?}", user.name, user.role))
+            .map(|user| format!("{} ({})", user.name, user.role))
             .collect();
         tracing::info!(
             by,
-            number = users.number,
-            ?names,
+            revision = users.number,
+            users = names.join(", "),
             "the console's users were changed"
         );
         Ok(access.users.send_to_peers(daemon))
