@@ -28,6 +28,14 @@ pub fn format_count<N: Display + PartialEq + From<u8>>(count: N, noun: &str) -> 
     }
 }
 
+/// Formats the names of replicated directories, such as "directories data, wal".
+pub fn format_directory_names(names: &[String]) -> String {
+    match names {
+        [name] => format!("directory {name}"),
+        _ => format!("directories {}", names.join(", ")),
+    }
+}
+
 /// Returns the label for a key of [`Status::counters`].
 fn counter_label(key: &str) -> String {
     let label = match key {
@@ -268,24 +276,64 @@ pub fn render_newest_files(
     })
 }
 
-pub fn render_conflict_copy(tree: &ConflictCopyInfo) -> String {
-    let name = tree.module.as_deref().unwrap_or("?");
-    let (id, files) = (&tree.id, tree.files);
+/// Renders a conflict copy, which has one part for each directory that it covers. `directory_names`
+/// lists the module's directories if there are several.
+pub fn render_conflict_copy(parts: &[&ConflictCopyInfo], directory_names: &[String]) -> String {
+    let Some(first) = parts.first() else {
+        return String::new();
+    };
+    let (name, id) = (first.module.as_deref().unwrap_or("?"), &first.id);
+    let node = (first.node.as_ref())
+        .map(|node| format!(" on {node}"))
+        .unwrap_or_default();
+    let mut lines = vec![
+        format!("{name}  {id}"),
+        format_row("created", &first.time),
+        format_row("reason", &first.reason),
+    ];
+    for part in parts {
+        lines.extend(render_conflict_copy_part(part, &node));
+    }
+    let missing: Vec<String> = (directory_names.iter())
+        .filter(|&name| {
+            !parts
+                .iter()
+                .any(|part| part.directory.as_ref() == Some(name))
+        })
+        .cloned()
+        .collect();
+    if !missing.is_empty() {
+        let names = format_directory_names(&missing);
+        lines.push(format_row(
+            "missing",
+            &format!("the copy has no files of {names}"),
+        ));
+    }
+    lines.push(format_row(
+        "export",
+        &format!("`understudy kept {name} export {id} DIR` copies it to DIR{node}"),
+    ));
+    lines.push(format_row(
+        "remove",
+        &format!("`understudy kept {name} remove {id}` deletes it permanently"),
+    ));
+    join_lines(&lines)
+}
+
+/// Renders the rows for one directory of a conflict copy. `node` is appended to the location.
+fn render_conflict_copy_part(tree: &ConflictCopyInfo, node: &str) -> Vec<String> {
     let (description, dirs_label) = match (tree.moving, tree.whole) {
         (None, true) => ("the entire directory", "directory"),
         (None, false) => ("only the changed files", "new directory"),
         _ => ("the entire directory, still being counted", "directory"),
     };
-    let mut lines = vec![
-        format!("{name}  {id}"),
-        format_row("created", &tree.time),
-        format_row("reason", &tree.reason),
-    ];
+    let mut lines =
+        Vec::from_iter((tree.directory.as_ref()).map(|name| format_row("directory", name)));
     lines.push(format_row(
         "contents",
         &format!(
             "{description}: {}, {}, {}",
-            format_count(files, "file"),
+            format_count(tree.files, "file"),
             format_count(tree.directories, dirs_label),
             format_bytes(tree.bytes)
         ),
@@ -306,24 +354,11 @@ pub fn render_conflict_copy(tree: &ConflictCopyInfo) -> String {
             ),
         ));
     }
-    let node = tree
-        .node
-        .as_ref()
-        .map(|node| format!(" on {node}"))
-        .unwrap_or_default();
     lines.push(format_row(
         "location",
         &format!("{}{node}", tree.path.display()),
     ));
-    lines.push(format_row(
-        "export",
-        &format!("`understudy kept {name} export {id} DIR` copies it to DIR{node}"),
-    ));
-    lines.push(format_row(
-        "remove",
-        &format!("`understudy kept {name} remove {id}` deletes it permanently"),
-    ));
-    join_lines(&lines)
+    lines
 }
 
 /// Describes a conflict copy that the replica `name` has yet to make.
@@ -543,6 +578,27 @@ mod tests {
             render_replica(&parse_response(&status), fixed_test_time())
                 .contains("verify     done: 12 objects, 3 differences\n")
         );
+    }
+
+    #[test]
+    fn conflict_copy_is_listed_once_with_its_parts() {
+        let part = |name: &str| {
+            parse_response::<ConflictCopyInfo>(&json!({
+                "module": "db", "node": "b", "id": "1-a", "time": "T", "reason": "R",
+                "whole": true, "directory": name, "path": format!("/{name}"),
+            }))
+        };
+        let names = ["data", "wal", "logs"].map(str::to_owned);
+        let text = render_conflict_copy(&[&part("data"), &part("wal")], &names);
+        for expected in [
+            "db  1-a\n",
+            "directory  data\n  contents   the entire directory",
+            "location   /data on b\n  directory  wal\n",
+            "missing    the copy has no files of directory logs\n",
+            "remove 1-a",
+        ] {
+            assert_eq!(text.matches(expected).count(), 1, "{expected}: {text}");
+        }
     }
 
     #[test]

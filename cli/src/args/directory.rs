@@ -289,7 +289,8 @@ A conflict copy holds data that was replaced by the other node's: changes made d
 brain, or files that were in the directory before replication began. It is stored in the replicated
 directory's file system on that node, and uses space until it is removed. `export` copies it to a
 directory on the same node, preserving owners and times. If it is a complete copy, an application
-can be started on the exported directory.
+can be started on the exported directory. If the module has several directories, each is exported to
+DIR/NAME.
 
   Restore the pre-resync snapshot:  understudy kept data restore
 

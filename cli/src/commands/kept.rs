@@ -3,8 +3,8 @@
 use crate::args::{Global, KeptArgs};
 use crate::engine::Request;
 use crate::engine::api::{
-    Confirmed, ConflictCopies, ConflictCopyInfo, ExportResponse, PendingCopy, RestoreResponse,
-    WaiveResponse,
+    ConflictCopies, ConflictCopyInfo, ExportResponse, PendingCopy, RemoveResponse, RestoreResponse,
+    WaiveResponse, group_conflict_copies,
 };
 use crate::model::{ClusterStatus, ModuleStatus};
 use crate::{engine, node, output, render, replica};
@@ -410,9 +410,14 @@ fn print_conflict_copies_and_snapshots(name: Option<&str>, global: &Global) -> E
     }
     if all.is_empty() {
         output::print_line("no conflict copies");
-    } else {
-        all.iter()
-            .for_each(|tree| output::print_text(&render::render_conflict_copy(tree)));
+    }
+    for (_, copies) in &found {
+        for parts in group_conflict_copies(&copies.kept) {
+            output::print_text(&render::render_conflict_copy(
+                &parts,
+                &copies.directory_names,
+            ));
+        }
     }
     Ok(())
 }
@@ -444,11 +449,27 @@ fn find_replica_with_conflict_copy(
 
 fn remove_conflict_copy(name: Option<&str>, id: &str, global: &Global) -> EngineResult {
     let holder = find_replica_with_conflict_copy(name, id, "remove", global)?;
-    holder.send_engine_request::<Confirmed>(Request::KeptRemove { id: id.to_owned() }, global)?;
+    let response: RemoveResponse =
+        holder.send_engine_request(Request::KeptRemove { id: id.to_owned() }, global)?;
+    let (name, node) = (holder.name(), holder.node());
     if global.json {
-        let (name, node) = (holder.name(), holder.node());
-        output::print_json(&json!({ "module": name, "node": node, "removed": id }));
+        let mut value = json!(response);
+        value["module"] = json!(name);
+        value["node"] = json!(node);
+        value["removed"] = json!(id);
+        output::print_json(&value);
+        return Ok(());
     }
+    let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let directories = match response.directory_names.as_slice() {
+        [] => String::new(),
+        names => format!(" from {}", render::format_directory_names(names)),
+    };
+    output::print_line(&output::to_single_line(&format!(
+        "removed conflict copy {id} of {name}{location}: {}, {}{directories}",
+        render::format_count(response.files, "file"),
+        render::format_bytes(response.bytes)
+    )));
     Ok(())
 }
 
@@ -465,7 +486,7 @@ fn export_conflict_copy(
     let response: ExportResponse = holder.send_engine_request(
         Request::KeptExport {
             id: id.to_owned(),
-            to: destination.clone(),
+            to: destination,
         },
         global,
     )?;
@@ -477,17 +498,73 @@ fn export_conflict_copy(
         output::print_json(&value);
         return Ok(());
     }
-    let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
-    let contents = if response.whole {
-        "the complete directory tree: an application can be started on it, using a different \
-         address and port than the live instance"
-    } else {
-        "only the files that had changed: individual files can be used, but a database cannot be \
-         started on it"
-    };
-    output::print_line(&output::to_single_line(&format!(
-        "{}{location} contains {contents}",
-        destination.display()
-    )));
+    for line in describe_export(&response, node) {
+        output::print_line(&output::to_single_line(&line));
+    }
     Ok(())
+}
+
+/// Returns the lines that state what an export contains and how it can be used.
+fn describe_export(export: &ExportResponse, node: Option<&str>) -> Vec<String> {
+    const CAN_START: &str = "an application can be started on it, using a different address and \
+         port than the live instance";
+    const CANNOT_START: &str =
+        "individual files can be used, but a database cannot be started on it";
+    let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let subject = format!("{}{location}", export.to.display());
+    let mut lines = vec![match (export.paths.is_empty(), export.whole) {
+        (true, true) => format!("{subject} contains the complete directory tree: {CAN_START}"),
+        (true, false) => {
+            format!("{subject} contains only the files that had changed: {CANNOT_START}")
+        }
+        (false, true) => format!("{subject} contains all directories of the module: {CAN_START}"),
+        (false, false) => format!("{subject} is not a complete data set: {CANNOT_START}"),
+    }];
+    lines.extend((export.paths.iter()).map(|path| format!("  exported   {}", path.display())));
+    for (label, names, state) in [
+        (
+            "partial",
+            &export.partial_directories,
+            "only the changed files",
+        ),
+        ("missing", &export.missing_directories, "no files"),
+    ] {
+        if !names.is_empty() {
+            let names = render::format_directory_names(names);
+            lines.push(format!("  {label}    the copy has {state} of {names}"));
+        }
+    }
+    if export.whole && !export.paths.is_empty() {
+        lines.push(
+            "Symbolic links and settings in the export may still refer to the live directories. \
+             Change them before you start the application."
+                .to_owned(),
+        );
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn incomplete_export_names_the_affected_directories() {
+        let export = serde_json::from_value(json!({
+            "schema": 1, "exported": "1-a", "to": "/old", "whole": false, "files": 1, "bytes": 1,
+            "paths": ["/old/data"], "partial_directories": ["data"],
+            "missing_directories": ["wal", "logs"],
+        }))
+        .expect("a valid response");
+        assert_eq!(
+            describe_export(&export, Some("b")),
+            [
+                "/old on b is not a complete data set: individual files can be used, but a \
+                 database cannot be started on it",
+                "  exported   /old/data",
+                "  partial    the copy has only the changed files of directory data",
+                "  missing    the copy has no files of directories wal, logs",
+            ]
+        );
+    }
 }

@@ -2,7 +2,7 @@
 //! polls, and the monitoring plugin line.
 
 use super::{format_age, format_bytes, format_count, format_resync_progress};
-use crate::engine::api::ConflictCopyInfo;
+use crate::engine::api::{ConflictCopyInfo, group_conflict_copies};
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use crate::output::to_single_line;
 use cluster::health::snapshot::CRASH_CONSISTENT;
@@ -248,7 +248,12 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
             .collect();
         lines.push(format!("  checks    {}", parts.join(", ")));
     }
-    lines.extend(module.kept.iter().map(format_conflict_copy));
+    let copies = group_conflict_copies(&module.kept);
+    lines.extend(
+        copies
+            .iter()
+            .filter_map(|parts| format_conflict_copy(parts)),
+    );
     let snapshots = [&module.consistent, &module.peer_consistent];
     lines.extend(snapshots.into_iter().flatten().map(format_snapshot));
     if module.crash_consistent {
@@ -299,19 +304,25 @@ fn format_health_check_result(check: &crate::model::CheckStatus) -> String {
     }
 }
 
-fn format_conflict_copy(copy: &ConflictCopyInfo) -> String {
+/// Formats a conflict copy, which has one part for each directory that it covers.
+fn format_conflict_copy(parts: &[&ConflictCopyInfo]) -> Option<String> {
+    let copy = parts.first()?;
     let node = copy
         .node
         .as_ref()
         .map(|node| format!(" on {node}"))
         .unwrap_or_default();
-    format!(
+    let paths: Vec<_> = parts
+        .iter()
+        .map(|part| part.path.to_string_lossy())
+        .collect();
+    Some(format!(
         "  kept      conflict copy {} from {}, {}{node}: {}",
         copy.id,
         copy.time,
-        format_bytes(copy.bytes),
-        copy.path.display()
-    )
+        format_bytes(parts.iter().map(|part| part.bytes).sum()),
+        paths.join(", ")
+    ))
 }
 
 /// Renders the pre-resync snapshot of a running or interrupted resync.

@@ -300,3 +300,17 @@ fn events_are_rendered_as_single_lines() {
 }
 
 use ::cluster::module::events as cluster_events;
+
+#[test]
+fn conflict_copy_of_several_directories_is_counted_once() {
+    let part =
+        |node: &str, path: &str| json!({ "id": "1-a", "node": node, "bytes": 1024, "path": path });
+    let mut status = healthy_status_json();
+    status["modules"][0]["kept"] = json!([part("beta", "/data"), part("beta", "/wal")]);
+    let text = render_cluster_status(&parse_status(&status), fixed_test_time(), false);
+    assert!(text.contains("2.0 KiB on beta: /data, /wal\n"), "{text}");
+    assert!(text.contains("one copy, 2.0 KiB"), "{text}");
+    status["modules"][0]["kept"] = json!([part("alpha", "/data"), part("beta", "/data")]);
+    let text = render_cluster_status(&parse_status(&status), fixed_test_time(), false);
+    assert!(text.contains("2 copies, 2.0 KiB"), "{text}");
+}

@@ -154,12 +154,16 @@ const newestFiles = (files) => files?.length > 0 && [h("p", {}, t("newest")), h(
 
 function conflictCopies(module, { node, reachable }) {
   const trees = module.kept.filter((tree) => tree.node === node).sort((a, b) => b.time.localeCompare(a.time));
-  const one = (tree) => h("div", { class: "tree" },
-    h("p", {}, h("strong", {}, t("amount", { files: tree.files, size: formatSize(tree.bytes) })), ", ", t(tree.whole ? "kept_whole" : "kept_changed")),
-    h("p", {}, timeElement(tree.time), `: ${tree.reason}`),
-    newestFiles(state.details.kept?.find((one) => one.node === node && one.path === tree.path)?.newest_files),
-    h("p", { class: "quiet" }, t("kept_how", { node }), " ", h("code", {}, `understudy kept ${module.name} export ${tree.id} DIR`)));
-  return h("section", { class: "card" }, h("h3", {}, node), trees.length ? trees.map(one) : h("p", {}, t(reachable ? "kept_none" : "disconnected")));
+  // The entries with the same ID are the parts of one copy, one for each directory.
+  const copies = [...new Set(trees.map((tree) => tree.id))].map((id) => trees.filter((tree) => tree.id === id));
+  const part = (tree) => h("div", {},
+    h("p", {}, tree.directory ? `${tree.directory}: ` : "", h("strong", {}, t("amount", { files: tree.files, size: formatSize(tree.bytes) })), ", ", t(tree.whole ? "kept_whole" : "kept_changed")),
+    newestFiles(state.details.kept?.find((one) => one.node === node && one.path === tree.path)?.newest_files));
+  const one = (parts) => h("div", { class: "tree" },
+    h("p", {}, timeElement(parts[0].time), `: ${parts[0].reason}`),
+    parts.map(part),
+    h("p", { class: "quiet" }, t("kept_how", { node }), " ", h("code", {}, `understudy kept ${module.name} export ${parts[0].id} DIR`)));
+  return h("section", { class: "card" }, h("h3", {}, node), copies.length ? copies.map(one) : h("p", {}, t(reachable ? "kept_none" : "disconnected")));
 }
 
 function findServerDialog(module) {

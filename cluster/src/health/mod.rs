@@ -18,6 +18,7 @@ pub use crate::api::status::{Finding, HealthSummary, Level};
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{FailedComponent, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
+use fsrepl::engine::control::api::group_conflict_copies;
 use fsrepl_types::report::{DataState, OpenEnum};
 use messages::Case;
 use std::collections::BTreeSet;
@@ -573,10 +574,9 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
             format!(" on {}", nodes.join(" and "))
         };
         let size: u64 = module.kept.iter().map(|tree| tree.bytes).sum();
-        let count = if module.kept.len() == 1 {
-            "one copy".to_owned()
-        } else {
-            format!("{} copies", module.kept.len())
+        let count = match group_conflict_copies(&module.kept).len() {
+            1 => "one copy".to_owned(),
+            count => format!("{count} copies"),
         };
         let size = format_bytes(size);
         let text = format!(

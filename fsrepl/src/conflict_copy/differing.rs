@@ -66,6 +66,7 @@ pub fn save_selection_as_conflict_copy(
     let copied = copier.copy_selection(selection);
     // The generation is nil because a repair replaces single objects and discards no generation.
     let provenance = Provenance {
+        shared_id: None,
         generation: Uuid::nil(),
         session: None,
         reason: REASON,

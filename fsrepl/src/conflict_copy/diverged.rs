@@ -92,7 +92,10 @@ fn build_copy(
 ) -> io::Result<Option<Manifest>> {
     credentials::switch_to_root();
     let is_whole = inodes.is_none();
-    let mut builder = CopyBuilder::begin(meta_dir, provenance.generation, budget)?;
+    let mut builder = match provenance.shared_id {
+        Some(id) => CopyBuilder::begin_with_id(meta_dir, id, budget)?,
+        None => CopyBuilder::begin(meta_dir, provenance.generation, budget)?,
+    };
     copy::copy_attributes(objects.root(), builder.destination_dir())?;
     match copy_changed_objects(objects, inodes, exclude, &mut builder) {
         Ok(renamed_in) => builder.finish(provenance, renamed_in, is_whole),
@@ -281,6 +284,7 @@ mod tests {
 
     fn example_conflict_copy_origin(generation: Uuid) -> Provenance<'static> {
         Provenance {
+            shared_id: None,
             generation,
             session: None,
             reason: "diverged",

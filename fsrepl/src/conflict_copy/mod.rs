@@ -136,6 +136,8 @@ pub struct Manifest {
 /// The fields of a [`Manifest`] that state where a conflict copy comes from.
 #[derive(Clone, Copy, Debug)]
 pub struct Provenance<'a> {
+    /// The ID from [`choose_shared_copy_id`], or `None` for a copy of this directory alone.
+    pub shared_id: Option<&'a str>,
     /// The generation of the copied data, or nil if the data belongs to none.
     pub generation: Uuid,
     /// The replication session whose resync is about to overwrite the copied data, if any.
@@ -156,6 +158,13 @@ pub enum MoveStage {
     Counted,
 }
 
+impl MoveStage {
+    /// Returns true if files are still being moved into or out of the conflict copy.
+    pub fn is_moving_files(self) -> bool {
+        matches!(self, MoveStage::Names | MoveStage::Excluded)
+    }
+}
+
 /// A conflict copy under construction. It is durable and listed only after it has been finished.
 pub struct CopyBuilder {
     copies_dir: OwnedFd,
@@ -172,24 +181,54 @@ fn open_copies_dir(meta_dir: impl AsFd) -> Sys<OwnedFd> {
     }
 }
 
+/// Returns a new ID, which consists of the current time and the first digits of `generation`.
+fn generate_copy_id(generation: Uuid) -> String {
+    let time = humantime::format_rfc3339_seconds(SystemTime::now())
+        .to_string()
+        .replace([':', '-'], "");
+    format!("{time}-{}", &generation.simple().to_string()[..8])
+}
+
+fn is_valid_copy_id(id: &str) -> bool {
+    !id.is_empty()
+        && id
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// Returns the ID under which all directories of a replica save their parts of one conflict copy.
+///
+/// If an earlier attempt has saved a part, which `is_part` recognises, its ID is used again.
+pub fn choose_shared_copy_id(
+    meta_dirs: impl IntoIterator<Item = impl AsFd>,
+    generation: Uuid,
+    is_part: impl Fn(&Manifest) -> bool,
+) -> String {
+    meta_dirs
+        .into_iter()
+        // An unreadable directory is reported when its part is saved.
+        .flat_map(|meta_dir| list_copies(meta_dir).unwrap_or_default())
+        .filter(|copy| copy.generation == generation && is_part(copy))
+        .map(|copy| copy.id)
+        .filter(|id| is_valid_copy_id(id))
+        .max()
+        .unwrap_or_else(|| generate_copy_id(generation))
+}
+
 impl CopyBuilder {
     /// Creates an empty conflict copy for `generation` in the replica's metadata directory.
     fn begin(meta_dir: impl AsFd, generation: Uuid, budget: Budget) -> Sys<CopyBuilder> {
+        Self::begin_with_id(meta_dir, &generate_copy_id(generation), budget)
+    }
+
+    /// Creates an empty conflict copy with the given ID. If that is taken, a number is appended.
+    fn begin_with_id(meta_dir: impl AsFd, id: &str, budget: Budget) -> Sys<CopyBuilder> {
         let copies_dir = open_copies_dir(meta_dir)?;
-        let time = humantime::format_rfc3339_seconds(SystemTime::now())
-            .to_string()
-            .replace([':', '-'], "");
-        let generation_hex = generation.simple().to_string();
         for number in 0..100 {
-            let id = CString::new(format!(
-                "{time}-{}{}",
-                &generation_hex[..8],
-                if number == 0 {
-                    String::new()
-                } else {
-                    format!("-{number}")
-                }
-            ));
+            let id = CString::new(match number {
+                0 => id.to_owned(),
+                _ => format!("{id}-{number}"),
+            });
             let Ok(id) = id else { return Err(Errno::INVAL) };
             match mkdirat(&copies_dir, &id, Mode::RWXU) {
                 Ok(()) => {
@@ -371,11 +410,7 @@ pub fn export_copy(
 /// directory's content must not be overwritten.
 pub fn remove_copy(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
     let copies_dir = open_copies_dir(meta_dir)?;
-    let is_valid_id = !id.is_empty()
-        && id
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    let Some(name) = is_valid_id.then(|| CString::new(id).ok()).flatten() else {
+    let Some(name) = CString::new(id).ok().filter(|_| is_valid_copy_id(id)) else {
         return Ok(false);
     };
     match rustix::fs::statat(&copies_dir, &*name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -383,7 +418,7 @@ pub fn remove_copy(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
         other => drop(other?),
     }
     let moving = read_manifest(&copies_dir, &name)?.and_then(|manifest| manifest.moving);
-    if matches!(moving, Some(MoveStage::Names | MoveStage::Excluded)) {
+    if moving.is_some_and(MoveStage::is_moving_files) {
         return Err(Errno::BUSY.into());
     }
     delete_copy_files(&copies_dir, &name)?;

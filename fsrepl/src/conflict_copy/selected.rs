@@ -77,6 +77,7 @@ pub fn save_matching_as_conflict_copy(
         return copied.map(|()| None);
     }
     let provenance = Provenance {
+        shared_id: None,
         generation,
         session: None,
         reason,

@@ -40,9 +40,10 @@ pub fn has_files_in_lost_and_found(root: impl AsFd) -> bool {
 }
 
 /// Durably records that the whole content of the directory must be preserved. This does not move
-/// anything yet.
+/// anything yet. `id` comes from [`choose_shared_copy_id`](super::choose_shared_copy_id).
 pub fn record_pending_move_to_conflict_copy(
     meta_dir: impl AsFd,
+    id: &str,
     generation: Uuid,
     reason: &str,
 ) -> io::Result<()> {
@@ -54,12 +55,17 @@ pub fn record_pending_move_to_conflict_copy(
         // Store the existing manifest again. It may be visible without being durable, if the
         // attempt that wrote it failed to flush.
         Some(tree) => tree.store(&open_copies_dir(meta_dir)?),
-        None => create_pending_copy(meta_dir, generation, reason),
+        None => create_pending_copy(meta_dir, id, generation, reason),
     }
 }
 
-fn create_pending_copy(meta_dir: BorrowedFd<'_>, generation: Uuid, reason: &str) -> io::Result<()> {
-    let builder = CopyBuilder::begin(meta_dir, generation, Budget::with_limit(u64::MAX))?;
+fn create_pending_copy(
+    meta_dir: BorrowedFd<'_>,
+    id: &str,
+    generation: Uuid,
+    reason: &str,
+) -> io::Result<()> {
+    let builder = CopyBuilder::begin_with_id(meta_dir, id, Budget::with_limit(u64::MAX))?;
     let pending = Manifest {
         whole: true,
         moving: Some(MoveStage::Names),
@@ -88,7 +94,8 @@ pub fn move_into_conflict_copy(
             if !move_entries(root, &to)? {
                 // An entry that was moved before a crash has since been recreated. Preserve the new
                 // one in a second conflict copy.
-                create_pending_copy(meta_dir.as_fd(), tree.generation, &tree.reason)?;
+                let id = super::generate_copy_id(tree.generation);
+                create_pending_copy(meta_dir.as_fd(), &id, tree.generation, &tree.reason)?;
             }
             tree.moving = Some(MoveStage::Excluded);
             tree.store(&copies_dir)?;
@@ -366,7 +373,7 @@ mod tests {
         ] {
             replica.write(path, path);
         }
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason")
+        record_pending_move_to_conflict_copy(&replica.meta_dir, "1-a", Uuid::new_v4(), "a reason")
             .unwrap();
         assert!(
             replica.has_path("top"),
@@ -408,10 +415,15 @@ mod tests {
         let replica = Replica::new();
         replica.write("one", "first");
         replica.write("two", "first");
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason")
+        record_pending_move_to_conflict_copy(&replica.meta_dir, "1-a", Uuid::new_v4(), "a reason")
             .unwrap();
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "another reason")
-            .unwrap();
+        record_pending_move_to_conflict_copy(
+            &replica.meta_dir,
+            "1-a",
+            Uuid::new_v4(),
+            "another reason",
+        )
+        .unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap().len(), 1);
         // Simulate a file that was moved before a crash and then recreated.
         let tree = open_copy_root(
@@ -439,7 +451,7 @@ mod tests {
     #[test]
     fn empty_directory_creates_no_conflict_copy() {
         let replica = Replica::new();
-        record_pending_move_to_conflict_copy(&replica.meta_dir, Uuid::new_v4(), "a reason")
+        record_pending_move_to_conflict_copy(&replica.meta_dir, "1-a", Uuid::new_v4(), "a reason")
             .unwrap();
         replica.move_all_to_conflict_copy(&[]);
         count_moved_files_and_update_manifests(&replica.meta_dir).unwrap();
@@ -447,5 +459,20 @@ mod tests {
         replica.write("later", "stays");
         replica.move_all_to_conflict_copy(&[]);
         assert!(replica.has_path("later"));
+    }
+
+    #[test]
+    fn later_attempt_reuses_id_of_part_in_another_directory() {
+        let (data, wal, generation) = (Replica::new(), Replica::new(), Uuid::new_v4());
+        let choose = |generation, is_part: bool| {
+            let meta_dirs = [&wal.meta_dir, &data.meta_dir];
+            crate::conflict_copy::choose_shared_copy_id(meta_dirs, generation, |_| is_part)
+        };
+        let earlier = "20200101T000000Z-0a1b2c3d";
+        record_pending_move_to_conflict_copy(&data.meta_dir, earlier, generation, "a reason")
+            .unwrap();
+        assert_eq!(choose(generation, true), earlier);
+        assert_ne!(choose(generation, false), earlier);
+        assert_ne!(choose(Uuid::new_v4(), true), earlier);
     }
 }

@@ -575,7 +575,12 @@ impl Rig {
     /// Removes all conflict copies, which would otherwise fill the disks.
     pub fn remove_conflict_copies(&self) {
         for node in 0..2 {
-            for copy in self.list_conflict_copies(node) {
+            // One command removes the parts in all directories.
+            for copy in self
+                .list_conflict_copies(node)
+                .iter()
+                .filter(|copy| copy.exists())
+            {
                 let id = copy.file_name().unwrap_or_default().to_string_lossy();
                 self.run_operator_command(node, &["kept", MODULE, "remove", &id]);
             }

@@ -5,11 +5,13 @@
 use crate::common::{assert_fails_over, fail_over_and_rejoin};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
+use serde_json::{Value, json};
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::time::Duration;
 use testbed::SlowSuite;
 use tests::cluster::ledger_server::read_all_registers;
-use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
+use tests::cluster::{MODULE, REACTION_TIMEOUT, SECOND_DIRECTORY, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::hosts::send_signal;
 use tests::lab::run_scenario;
@@ -178,6 +180,71 @@ fn secondary_rejoins_with_all_directories() {
         );
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.stop_and_assert_no_data_loss(0, clients, None);
+    });
+}
+
+/// Writes a file named `unique` into each of `directories`, with the directory's index as content.
+fn write_unique_files(directories: &[PathBuf]) {
+    for (index, directory) in directories.iter().enumerate() {
+        fs::write(directory.join("unique"), index.to_string()).expect("write a file");
+    }
+}
+
+/// Waits until both directories on `b` have a part of the same conflict copy, and returns its ID.
+fn wait_for_shared_conflict_copy(site: &Site) -> String {
+    let has_parts = |status: &Value| {
+        let parts = status["kept"].as_array().filter(|parts| parts.len() == 2);
+        parts.is_some_and(|parts| {
+            (parts.iter()).all(|part| part["moving"].is_null() && part["directory"].is_string())
+        })
+    };
+    let status =
+        site.nodes[0].wait_for_status("reporting the conflict copy", REACTION_TIMEOUT, has_parts);
+    assert_eq!(status["kept"][0]["id"], status["kept"][1]["id"], "{status}");
+    status["kept"][0]["id"].as_str().expect("an ID").to_owned()
+}
+
+/// Exports the conflict copy of the files from [`write_unique_files`] to `name` on `b`.
+fn assert_exports_both_directories(site: &Site, id: &str, name: &str) {
+    let to = site.nodes[1].host.dir.join(name);
+    let path = to.to_str().expect("a UTF-8 path");
+    let output = site.nodes[0].run_cli(["kept", MODULE, "export", id, path]);
+    assert!(output.contains("contains all directories"), "{output}");
+    for (name, content) in [("data", "0"), (SECOND_DIRECTORY, "1")] {
+        let exported = fs::read_to_string(to.join(name).join("unique"));
+        assert_eq!(exported.expect("read the export"), content);
+    }
+}
+
+fn assert_removes_both_directories(site: &Site, id: &str) {
+    let output = site.nodes[0].run_cli(["kept", MODULE, "remove", id]);
+    assert!(output.contains("from directories data, second"), "{output}");
+    let output = site.nodes[0].run_cli(["kept", MODULE]);
+    assert!(output.contains("no conflict copies"), "{output}");
+}
+
+/// Regression test: `export` and `remove` acted only on the first directory.
+#[test]
+fn conflict_copy_after_split_brain_covers_all_directories() {
+    run_scenario("c-two-split", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, TWO_DIRECTORIES);
+        site.set_network_cut(0, true);
+        for node in &site.nodes {
+            node.wait_phase("Alone", REACTION_TIMEOUT);
+        }
+        fs::write(site.nodes[0].mounted_dir().join("winner"), "a").expect("write a file");
+        write_unique_files(&site.nodes[1].mounted_dirs());
+        site.set_network_cut(0, false);
+        site.wait_in_sync_with_primary(0);
+        let id = wait_for_shared_conflict_copy(&site);
+        let output = site.nodes[0].run_cli(["kept", MODULE]);
+        assert_eq!(output.matches("  created").count(), 1, "{output}");
+        assert_exports_both_directories(&site, &id, "running");
+        site.stop_module_on_both_nodes();
+        assert_exports_both_directories(&site, &id, "stopped");
+        site.nodes[0].send_module_request("start", json!({}));
+        site.wait_in_sync_with_primary(site.wait_for_primary());
+        assert_removes_both_directories(&site, &id);
     });
 }
 

@@ -4,7 +4,7 @@ use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleSnapshot;
 use cluster_core::failover::{Readiness, State};
 use cluster_core::heartbeat::{LinkState, Presence};
-use fsrepl::engine::control::api::{Resync, Status};
+use fsrepl::engine::control::api::{Resync, Status, group_conflict_copies};
 use fsrepl_types::identity::Role;
 use fsrepl_types::report::DataState;
 use prometheus_client::collector::Collector;
@@ -530,7 +530,12 @@ fn write_conflict_copy_metrics(
     out.write_gauge(
         "kept_trees",
         "Number of conflict copies",
-        trees().map(|(module, trees)| (build_module_labels(module), trees.len() as f64)),
+        trees().map(|(module, trees)| {
+            (
+                build_module_labels(module),
+                group_conflict_copies(trees).len() as f64,
+            )
+        }),
     )?;
     let bytes = trees().map(|(module, trees)| {
         (

@@ -14,7 +14,7 @@ use cluster_core::controller::{Session, Stored};
 use cluster_core::failover::ReasonCode;
 use cluster_core::replica::{Generation, Replica};
 use fsrepl::conflict_copy::snapshot::RollbackReport;
-use fsrepl::engine::control::api::{ConflictCopyInfo, EngineView};
+use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, EngineView, MergeResponses};
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::mount;
 use fsrepl::engine::mount::guard::ReadOnlyCover;
@@ -128,10 +128,12 @@ impl LocalReplica {
     /// Reads the replica's metadata from disk. No engine may be running. If no directory can be
     /// read, the last known metadata is kept.
     pub fn read_from_disk(&mut self) {
-        let copies = (self.directories.iter())
-            .filter_map(|directory| conflict_commands::list_copies_offline(&directory.path).ok())
-            .flat_map(|listing| listing.kept);
-        self.conflict_copies = conflict_commands::summarize_newest_copies(copies.collect());
+        let listings = self.directories.iter().map(|directory| {
+            let listing = conflict_commands::list_copies_offline(&directory.path);
+            (directory.name.clone(), listing.unwrap_or_default())
+        });
+        let copies = ConflictCopies::merge_if_several(listings.collect()).kept;
+        self.conflict_copies = conflict_commands::summarize_newest_copies(copies);
         let failure = match OfflineReplica::open(&self.directories, &self.state) {
             Ok(offline) => {
                 self.identity = offline.identity().cloned();

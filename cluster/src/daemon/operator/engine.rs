@@ -59,11 +59,7 @@ pub fn forward_to_engine(
     };
     match control::call_engine(&config.paths.run, &module.name, &addressed, timeout) {
         Err(failure) if failure.kind == FailureKind::Unreachable && works_offline => {
-            let selected: Vec<_> = selected
-                .iter()
-                .map(|&index| directories[index].clone())
-                .collect();
-            conflict_commands::handle_offline_request(&selected, request)
+            conflict_commands::handle_offline_request(&directories, &selected, request)
         }
         Err(failure) if failure.kind == FailureKind::Unreachable => Err(Failure {
             reason: "the module's replication engine is not running on that node".into(),

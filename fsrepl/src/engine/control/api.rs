@@ -77,11 +77,12 @@ pub enum Request {
     /// Lists the conflict copies. Returns [`ConflictCopies`].
     #[serde(rename = "kept")]
     ListConflictCopies {},
-    /// Permanently deletes a conflict copy.
+    /// Permanently deletes a conflict copy from all directories. Returns [`RemoveResponse`].
     KeptRemove {
         id: String,
     },
-    /// Copies a conflict copy to the directory `to`. Returns [`ExportResponse`].
+    /// Copies a conflict copy to the directory `to` or, if the replica has several directories, to
+    /// one subdirectory of `to` for each. Returns [`ExportResponse`].
     KeptExport {
         id: String,
         to: PathBuf,
@@ -403,6 +404,22 @@ pub struct ConflictCopyInfo {
     pub module: Option<String>,
 }
 
+/// Groups the entries that have the same module, node and ID. They are the parts of one conflict
+/// copy, one for each replicated directory. No group is empty, and the order is preserved.
+pub fn group_conflict_copies(entries: &[ConflictCopyInfo]) -> Vec<Vec<&ConflictCopyInfo>> {
+    let mut indexes = BTreeMap::new();
+    let mut groups: Vec<Vec<&ConflictCopyInfo>> = Vec::new();
+    for entry in entries {
+        let key = (&entry.module, &entry.node, &entry.id);
+        let index = *indexes.entry(key).or_insert_with(|| {
+            groups.push(Vec::new());
+            groups.len() - 1
+        });
+        groups[index].push(entry);
+    }
+    groups
+}
+
 /// The response to [`Request::ListConflictCopies`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -419,6 +436,9 @@ pub struct ConflictCopies {
     /// Conflict copies that must be made or waived before the next resync, one per directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pending: Vec<PendingCopy>,
+    /// The names of the replicated directories, if there are several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub directory_names: Vec<String>,
 }
 
 /// A conflict copy that is required and does not exist yet.
@@ -447,10 +467,32 @@ pub struct ExportResponse {
     pub schema: u32,
     pub exported: String,
     pub to: PathBuf,
-    /// Whether the copy holds the whole tree rather than only the changes.
+    /// Whether the copy holds the whole tree of every replicated directory.
     pub whole: bool,
     pub files: u64,
     pub bytes: u64,
+    /// The subdirectories of `to` that were created. This list and the following ones are empty
+    /// unless the replica has several directories.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<PathBuf>,
+    /// The names of the directories of which the copy holds only some files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub partial_directories: Vec<String>,
+    /// The names of the directories of which the copy holds nothing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_directories: Vec<String>,
+}
+
+/// The response to [`Request::KeptRemove`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RemoveResponse {
+    pub schema: u32,
+    pub files: u64,
+    pub bytes: u64,
+    /// The names of the directories that had a part of the copy, if the replica has several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub directory_names: Vec<String>,
 }
 
 /// The response to [`Request::KeptRestore`].
@@ -631,6 +673,7 @@ impl MergeResponses for ConflictCopies {
                 (merged, other) => merged.or(other),
             };
             merged.pending.extend(response.pending);
+            merged.directory_names.push(name.clone());
             merged.crash_consistent |= response.crash_consistent;
             merged
                 .kept

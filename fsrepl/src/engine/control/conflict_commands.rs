@@ -2,11 +2,11 @@
 //! engine and on a directory without one.
 
 use super::api::{
-    ConflictCopies, ConflictCopyInfo, DONE, DataAtRisk, ExportResponse, MergeResponses,
-    PendingCopy, Request, SCHEMA, encode_response,
+    ConflictCopies, ConflictCopyInfo, DataAtRisk, ExportResponse, MergeResponses, PendingCopy,
+    RemoveResponse, Request, SCHEMA, encode_response,
 };
 use crate::apply::META_DIR;
-use crate::conflict_copy::{self, Manifest, copy};
+use crate::conflict_copy::{self, Manifest, MoveStage, copy};
 use crate::engine::options::DirectoryOptions;
 use crate::engine::records::consistency;
 use crate::identity::{IdentityStore, Location};
@@ -15,7 +15,7 @@ use crate::objects::credentials;
 use crate::objects::trees::remove_tree;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
-use rustix::fd::{AsFd, OwnedFd};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 use serde_json::Value;
@@ -80,20 +80,99 @@ fn copy_not_found_failure(verb: &str, id: &str) -> Failure {
     )
 }
 
-/// Removes a conflict copy permanently.
-pub(crate) fn remove_copy(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
+fn unfinished_move_failure(id: &str) -> Failure {
+    Failure::new(
+        FailureKind::Refused,
+        format!("cannot remove {id}"),
+        "this node's files have not all been moved into it yet",
+        "connect the primary so that the move completes, then try again",
+    )
+}
+
+/// A replicated directory, which may hold a part of a conflict copy.
+pub(crate) struct CopyLocation<'a> {
+    pub(crate) options: &'a DirectoryOptions,
+    /// `None` if the directory is not a replica, for example because its disk is not mounted.
+    pub(crate) meta_dir: Option<&'a OwnedFd>,
+}
+
+/// The part of a conflict copy that one replicated directory holds.
+struct CopyPart<'a> {
+    name: &'a str,
+    meta_dir: &'a OwnedFd,
+    info: ConflictCopyInfo,
+}
+
+impl CopyPart<'_> {
+    fn is_whole(&self) -> bool {
+        self.info.whole && self.info.moving != Some(MoveStage::Names)
+    }
+
+    /// Returns the name of the subdirectory to which this part is exported. The configuration does
+    /// not guarantee that a directory's name is a valid file name.
+    fn subdirectory_name(&self) -> String {
+        match self.name {
+            "" | "." | ".." => format!("_{}", self.name),
+            name => name.replace('/', "_"),
+        }
+    }
+}
+
+/// Returns the parts of the conflict copy `id`, or fails if there are none. An unreadable directory
+/// is skipped, so that a failed disk does not block access to the other parts.
+fn find_parts<'a>(
+    locations: &[CopyLocation<'a>],
+    verb: &str,
+    id: &str,
+) -> Result<Vec<CopyPart<'a>>, Failure> {
+    let find_part = |location: &CopyLocation<'a>| {
+        let (options, meta_dir) = (location.options, location.meta_dir?);
+        let copies = list_copies(meta_dir, &options.path);
+        Some(CopyPart {
+            name: &options.name,
+            meta_dir,
+            info: copies.into_iter().find(|copy| copy.id == id)?,
+        })
+    };
+    let parts: Vec<_> = locations.iter().filter_map(find_part).collect();
+    if parts.is_empty() {
+        return Err(copy_not_found_failure(verb, id));
+    }
+    Ok(parts)
+}
+
+/// Removes a conflict copy permanently from all directories. Nothing is removed while files are
+/// being moved into any part.
+pub(crate) fn remove_copy(
+    locations: &[CopyLocation<'_>],
+    id: &str,
+) -> Result<RemoveResponse, Failure> {
+    let parts = find_parts(locations, "remove", id)?;
+    if (parts.iter()).any(|part| part.info.moving.is_some_and(MoveStage::is_moving_files)) {
+        return Err(unfinished_move_failure(id));
+    }
+    for part in &parts {
+        remove_part(part.meta_dir, id)?;
+    }
+    Ok(RemoveResponse {
+        schema: SCHEMA,
+        files: parts.iter().map(|part| part.info.files).sum(),
+        bytes: parts.iter().map(|part| part.info.bytes).sum(),
+        directory_names: (parts.iter())
+            .filter(|_| locations.len() > 1)
+            .map(|part| part.name.to_owned())
+            .collect(),
+    })
+}
+
+fn remove_part(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
     match conflict_copy::remove_copy(meta_dir, id) {
         Ok(true) => {
             tracing::info!(id, "removed a conflict copy on request");
             Ok(())
         }
         Ok(false) => Err(copy_not_found_failure("remove", id)),
-        Err(err) if err.kind() == io::ErrorKind::ResourceBusy => Err(Failure::new(
-            FailureKind::Refused,
-            format!("cannot remove {id}"),
-            "this node's files have not all been moved into it yet",
-            "connect the primary so that the move completes, then try again",
-        )),
+        Err(err) if err.kind() == io::ErrorKind::ResourceBusy => Err(unfinished_move_failure(id)),
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
             let hint = "start the module, or make its directories writable with `understudy \
                  unguard`, then try again";
@@ -133,6 +212,7 @@ pub fn list_copies_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
         crash_consistent: identity
             .is_some_and(|identity| consistency::is_crash_consistent(&meta_dir, identity)),
         last_sync: identity.and_then(|identity| identity.last_sync.clone()),
+        directory_names: Vec::new(),
         pending: Vec::from_iter(
             identity
                 .is_some_and(Identity::needs_conflict_copy)
@@ -176,37 +256,35 @@ pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
     Ok(!copies.is_empty())
 }
 
-/// Runs `operation` on one directory after another, until one has the conflict copy that it needs.
-pub(crate) fn try_each_directory<D, T>(
-    directories: impl IntoIterator<Item = D>,
-    operation: impl Fn(D) -> Result<T, Failure>,
+/// Opens the metadata of directories on which no engine is running, and runs `operation` on them.
+fn with_offline_locations<T>(
+    directories: &[DirectoryOptions],
+    operation: impl FnOnce(&[CopyLocation<'_>]) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let mut first_failure = None;
-    for directory in directories {
-        match operation(directory) {
-            // This directory has no conflict copy of that name, or cannot be read.
-            Err(failure) if failure.kind == FailureKind::Failed => {
-                first_failure.get_or_insert(failure);
-            }
-            result => return result,
-        }
-    }
-    Err(first_failure.unwrap_or_else(|| copy_not_found_failure("find", "the conflict copy")))
+    let meta_dirs = (directories.iter())
+        .map(|directory| open_meta_dir(&directory.path))
+        .collect::<Result<Vec<_>, _>>()?;
+    let locations: Vec<_> = (directories.iter().zip(&meta_dirs))
+        .map(|(options, meta_dir)| CopyLocation {
+            options,
+            meta_dir: meta_dir.as_ref(),
+        })
+        .collect();
+    operation(&locations)
 }
 
 /// Handles a request to list, remove or export the conflict copies of directories on which no
-/// engine is running.
+/// engine is running. `selected` holds the indexes of the directories to list; a copy is always
+/// removed or exported as a whole.
 ///
 /// # Errors
 /// No copy has that ID, or it cannot be removed or copied. Any other request fails with
 /// `Unreachable`.
 pub fn handle_offline_request(
     directories: &[DirectoryOptions],
+    selected: &[usize],
     request: &Request,
 ) -> Result<Value, Failure> {
-    let meta_dir = |directory: &DirectoryOptions, verb: &str, id: &str| {
-        open_meta_dir(&directory.path)?.ok_or_else(|| copy_not_found_failure(verb, id))
-    };
     match request {
         Request::ListConflictCopies {} => {
             let list = |directory: &DirectoryOptions| {
@@ -215,23 +293,18 @@ pub fn handle_offline_request(
                     list_copies_offline(&directory.path)?,
                 ))
             };
-            let lists = directories
+            let lists = selected
                 .iter()
-                .map(list)
+                .map(|&index| list(&directories[index]))
                 .collect::<Result<_, Failure>>()?;
             encode_response(ConflictCopies::merge_if_several(lists))
         }
-        Request::KeptRemove { id } => {
-            try_each_directory(directories, |directory| {
-                remove_copy(&meta_dir(directory, "remove", id)?, id)
-            })?;
-            encode_response(DONE)
-        }
-        Request::KeptExport { id, to } => {
-            encode_response(try_each_directory(directories, |directory| {
-                export_copy(&meta_dir(directory, "copy", id)?, (id, &directory.path), to)
-            })?)
-        }
+        Request::KeptRemove { id } => with_offline_locations(directories, |locations| {
+            encode_response(remove_copy(locations, id)?)
+        }),
+        Request::KeptExport { id, to } => with_offline_locations(directories, |locations| {
+            encode_response(export_copy(locations, id, to)?)
+        }),
         _ => Err(Failure::new(
             FailureKind::Unreachable,
             "this command requires a running replication engine",
@@ -248,11 +321,12 @@ fn open_meta_dir(dir: &Path) -> Result<Option<OwnedFd>, Failure> {
     }
 }
 
-/// Copies a conflict copy to a directory where an application can use it. If that fails, the
-/// partial result is removed.
+/// Copies a conflict copy to a directory where an application can use it. If the replica has
+/// several directories, each part goes to a subdirectory with that directory's name. If the export
+/// fails, the partial result is removed.
 pub(crate) fn export_copy(
-    meta_dir: &OwnedFd,
-    (id, dir): (&str, &Path),
+    locations: &[CopyLocation<'_>],
+    id: &str,
     to: &Path,
 ) -> Result<ExportResponse, Failure> {
     let refused = |err: String| {
@@ -265,23 +339,33 @@ pub(crate) fn export_copy(
             hint,
         )
     };
-    if !to.is_absolute() || to.starts_with(dir) {
+    let is_replicated = |location: &CopyLocation<'_>| to.starts_with(&location.options.path);
+    if !to.is_absolute() || locations.iter().any(is_replicated) {
         return Err(refused(
             "the path must be absolute and outside the replicated directory".into(),
         ));
     }
     credentials::switch_to_root();
-    match rustix::fs::mkdir(to, Mode::RWXU) {
-        Ok(()) | Err(Errno::EXIST) => {}
+    let parts = find_parts(locations, "copy", id)?;
+    let has_several = locations.len() > 1;
+    let is_created = match rustix::fs::mkdir(to, Mode::RWXU) {
+        Ok(()) => true,
+        Err(Errno::EXIST) => false,
         Err(err) => return Err(refused(err.to_string())),
-    }
+    };
     let target_dir = rustix::fs::openat(CWD, to, DIRECTORY_FLAGS, Mode::empty())
         .map_err(|err| refused(err.to_string()))?;
     let existing = copy::list_names(target_dir.as_fd()).map_err(|err| refused(err.to_string()))?;
     if existing.iter().any(|name| name.as_c_str() != c"lost+found") {
         return Err(refused("it is not empty".into()));
     }
-    let exported = conflict_copy::export_copy(meta_dir, id, target_dir.as_fd()).map_err(|err| {
+    if has_several && is_created {
+        // The application's user must be able to reach the subdirectories, which get the owners
+        // and modes of the replicated directories.
+        rustix::fs::fchmod(&target_dir, Mode::from_raw_mode(0o755))
+            .map_err(|err| refused(err.to_string()))?;
+    }
+    export_parts(&parts, target_dir.as_fd(), has_several).map_err(|err| {
         for name in copy::list_names(target_dir.as_fd())
             .unwrap_or_default()
             .into_iter()
@@ -301,13 +385,177 @@ pub(crate) fn export_copy(
             ..refused(err.to_string())
         }
     })?;
-    let tree = exported.ok_or_else(|| copy_not_found_failure("copy", id))?;
-    Ok(ExportResponse {
+    let mut response = ExportResponse {
         schema: SCHEMA,
         exported: id.to_owned(),
         to: to.to_owned(),
-        whole: tree.whole,
-        files: tree.files,
-        bytes: tree.bytes,
-    })
+        whole: parts.len() == locations.len() && parts.iter().all(CopyPart::is_whole),
+        files: parts.iter().map(|part| part.info.files).sum(),
+        bytes: parts.iter().map(|part| part.info.bytes).sum(),
+        paths: Vec::new(),
+        partial_directories: Vec::new(),
+        missing_directories: Vec::new(),
+    };
+    for location in locations.iter().filter(|_| has_several) {
+        let name = &location.options.name;
+        let Some(part) = parts.iter().find(|part| part.name == name.as_str()) else {
+            response.missing_directories.push(name.clone());
+            continue;
+        };
+        response.paths.push(to.join(part.subdirectory_name()));
+        if !part.is_whole() {
+            response.partial_directories.push(name.clone());
+        }
+    }
+    Ok(response)
+}
+
+/// Copies each part into the empty directory `to`, or into a new subdirectory of it.
+fn export_parts(
+    parts: &[CopyPart<'_>],
+    to: BorrowedFd<'_>,
+    needs_subdirectories: bool,
+) -> Result<(), copy::CopyError> {
+    for part in parts {
+        let subdirectory = if needs_subdirectories {
+            let name = part.subdirectory_name();
+            rustix::fs::mkdirat(to, &name, Mode::RWXU)?;
+            Some(rustix::fs::openat(
+                to,
+                &name,
+                DIRECTORY_FLAGS,
+                Mode::empty(),
+            )?)
+        } else {
+            None
+        };
+        let target = subdirectory.as_ref().map_or(to, |dir| dir.as_fd());
+        // The part is absent only if it was removed during the export.
+        conflict_copy::export_copy(part.meta_dir, &part.info.id, target)?.ok_or(Errno::NOENT)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use std::fs;
+    use std::path::PathBuf;
+
+    const ID: &str = "20260102T030405Z-0a1b2c3d";
+
+    /// The directories of a replica on which no engine is running.
+    struct Replica {
+        temp: tempfile::TempDir,
+        directories: Vec<DirectoryOptions>,
+    }
+
+    impl Replica {
+        fn new(names: &[&str]) -> Replica {
+            let temp = tempfile::tempdir().unwrap();
+            let directories = (names.iter().enumerate())
+                .map(|(index, name)| DirectoryOptions {
+                    name: (*name).to_owned(),
+                    path: temp.path().join(index.to_string()),
+                    exclude: Vec::new(),
+                })
+                .collect();
+            Replica { temp, directories }
+        }
+
+        fn part_path(&self, index: usize) -> PathBuf {
+            let meta_dir = self.directories[index].path.join(META_DIR);
+            meta_dir.join("kept").join(ID)
+        }
+
+        /// Creates a part with one file, which contains `index`.
+        fn create_part(&self, index: usize, whole: bool, moving: Option<MoveStage>) {
+            let path = self.part_path(index);
+            fs::create_dir_all(path.join("tree")).unwrap();
+            fs::write(path.join("tree/file"), index.to_string()).unwrap();
+            let manifest = json!({
+                "schema": 1, "id": ID, "time": "", "reason": "", "generation": uuid::Uuid::nil(),
+                "files": 1, "directories": 0, "bytes": 1, "renamed_in": [], "whole": whole,
+                "moving": moving,
+            });
+            fs::write(path.join("manifest.json"), manifest.to_string()).unwrap();
+        }
+
+        fn export(&self, to: &str) -> Result<ExportResponse, Failure> {
+            let (id, to) = (ID.to_owned(), self.temp.path().join(to));
+            handle_offline_request(&self.directories, &[], &Request::KeptExport { id, to })
+                .map(|response| serde_json::from_value(response).unwrap())
+        }
+
+        fn remove(&self) -> Result<Value, Failure> {
+            let request = Request::KeptRemove { id: ID.to_owned() };
+            handle_offline_request(&self.directories, &[], &request)
+        }
+
+        fn read(&self, path: &str) -> String {
+            fs::read_to_string(self.temp.path().join(path)).unwrap()
+        }
+    }
+
+    #[test]
+    fn export_copies_each_part_into_a_subdirectory() {
+        let replica = Replica::new(&["data", "wal", ".."]);
+        (0..3).for_each(|index| replica.create_part(index, true, None));
+        let response = replica.export("old").unwrap();
+        assert_eq!((response.whole, response.files), (true, 3));
+        let contents = ["old/data/file", "old/wal/file", "old/_../file"];
+        assert_eq!(contents.map(|path| replica.read(path)), ["0", "1", "2"]);
+        // The target must be outside every replicated directory.
+        assert_eq!(
+            replica.export("1/old").unwrap_err().kind,
+            FailureKind::Refused
+        );
+    }
+
+    #[test]
+    fn export_of_only_directory_has_no_subdirectory() {
+        let replica = Replica::new(&["data"]);
+        replica.create_part(0, true, None);
+        let response = replica.export("old").unwrap();
+        assert!(response.whole && response.paths.is_empty());
+        assert_eq!(replica.read("old/file"), "0");
+    }
+
+    #[test]
+    fn export_names_missing_and_partial_directories() {
+        let replica = Replica::new(&["data", "wal"]);
+        replica.create_part(0, true, None);
+        let response = replica.export("first").unwrap();
+        assert!(!response.whole);
+        assert_eq!(response.missing_directories, ["wal"]);
+        replica.create_part(1, false, None);
+        let response = replica.export("second").unwrap();
+        assert!(!response.whole && response.missing_directories.is_empty());
+        assert_eq!(response.partial_directories, ["wal"]);
+    }
+
+    #[test]
+    fn failed_export_removes_the_parts_already_copied() {
+        let replica = Replica::new(&["data", "wal"]);
+        (0..2).for_each(|index| replica.create_part(index, true, None));
+        fs::remove_dir_all(replica.part_path(1).join("tree")).unwrap();
+        assert!(replica.export("old").is_err());
+        assert!(!replica.temp.path().join("old/data").exists());
+    }
+
+    #[test]
+    fn remove_deletes_all_parts_unless_one_is_being_moved() {
+        let replica = Replica::new(&["data", "wal"]);
+        let existing = || [0, 1].map(|index| replica.part_path(index).exists());
+        replica.create_part(0, true, None);
+        replica.create_part(1, true, Some(MoveStage::Names));
+        assert_eq!(replica.remove().unwrap_err().kind, FailureKind::Refused);
+        assert_eq!(existing(), [true, true]);
+        replica.create_part(1, true, None);
+        let response = replica.remove().unwrap();
+        assert_eq!(response["directory_names"], json!(["data", "wal"]));
+        assert_eq!(existing(), [false, false]);
+        assert!(replica.remove().is_err());
+    }
 }

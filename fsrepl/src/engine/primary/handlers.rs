@@ -6,7 +6,7 @@ use crate::engine::control::api::{
     Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, SyncResponse, VerifyRequest,
     VerifyStopped, WaiveResponse, encode_response,
 };
-use crate::engine::control::conflict_commands::{self, try_each_directory};
+use crate::engine::control::conflict_commands::{self, CopyLocation};
 use crate::engine::control::estimate::{Estimate, estimate_resync};
 use crate::engine::control::responses::{
     build_common_engine_view, build_common_status, build_metadata_update_error,
@@ -101,21 +101,15 @@ pub(crate) fn handle_primary_request(
             encode_response(DONE)
         }
         Request::ListConflictCopies {} => encode_response(list_conflict_copies(shared, &selected)),
-        Request::KeptExport { id, to } => {
-            encode_response(try_each_directory(directories(), |directory| {
-                conflict_commands::export_copy(
-                    &directory.meta_dir,
-                    (&id, &directory.options.path),
-                    &to,
-                )
-            })?)
-        }
+        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
+            &list_copy_locations(shared),
+            &id,
+            &to,
+        )?),
         Request::KeptRemove { id } => {
-            let removed = try_each_directory(directories(), |directory| {
-                conflict_commands::remove_copy(&directory.meta_dir, &id)
-            });
+            let removed = conflict_commands::remove_copy(&list_copy_locations(shared), &id);
             shared.status.notify_watchers();
-            removed.and(encode_response(DONE))
+            encode_response(removed?)
         }
         Request::KeptWaive { .. } => encode_response(WaiveResponse {
             schema: SCHEMA,
@@ -137,6 +131,15 @@ pub(crate) fn handle_primary_request(
             "run the command on the secondary",
         )),
     }
+}
+
+fn list_copy_locations(shared: &PrimaryShared) -> Vec<CopyLocation<'_>> {
+    (shared.directories.iter())
+        .map(|directory| CopyLocation {
+            options: &directory.options,
+            meta_dir: Some(&directory.meta_dir),
+        })
+        .collect()
 }
 
 fn list_conflict_copies(shared: &PrimaryShared, selected: &[usize]) -> ConflictCopies {

@@ -9,7 +9,7 @@ use super::control::api::{
     RecordResponse, Request, RestoreResponse, SCHEMA, Status, VerifyRequest, WaiveResponse,
     encode_response,
 };
-use super::control::conflict_commands::{self, try_each_directory};
+use super::control::conflict_commands::{self, CopyLocation};
 use super::control::responses;
 use super::mount::guard::{MountGuard, ReadOnlyCover};
 use super::mount::{load_replica_metadata, open_backing_dirs};
@@ -175,7 +175,6 @@ fn handle_request(
         &options.directories,
         addressed.directory.as_deref(),
     )?;
-    let directories = || selected.iter().map(|&index| &secondary.directories[index]);
     let primary_only = |operation: &str, advice: &str| {
         Err(Failure::new(
             FailureKind::Refused,
@@ -219,21 +218,15 @@ fn handle_request(
         Request::ListConflictCopies {} => {
             encode_response(list_conflict_copies(secondary, &selected))
         }
-        Request::KeptExport { id, to } => {
-            encode_response(try_each_directory(directories(), |directory| {
-                conflict_commands::export_copy(
-                    &directory.meta_dir,
-                    (&id, &directory.options.path),
-                    &to,
-                )
-            })?)
-        }
+        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
+            &list_copy_locations(secondary),
+            &id,
+            &to,
+        )?),
         Request::KeptRemove { id } => {
-            let removed = try_each_directory(directories(), |directory| {
-                conflict_commands::remove_copy(&directory.meta_dir, &id)
-            });
+            let removed = conflict_commands::remove_copy(&list_copy_locations(secondary), &id);
             secondary.status.notify_watchers();
-            removed.and(encode_response(DONE))
+            encode_response(removed?)
         }
         Request::KeptRestore { dry_run } => encode_response(RestoreResponse {
             schema: SCHEMA,
@@ -282,6 +275,15 @@ fn has_pending_conflict_copy(secondary: &Secondary) -> bool {
     matches!(secondary.waive_conflict_copy(dry_run), Ok(true))
 }
 
+fn list_copy_locations(secondary: &Secondary) -> Vec<CopyLocation<'_>> {
+    (secondary.directories.iter())
+        .map(|directory| CopyLocation {
+            options: &directory.options,
+            meta_dir: Some(&directory.meta_dir),
+        })
+        .collect()
+}
+
 fn list_conflict_copies(secondary: &Secondary, selected: &[usize]) -> ConflictCopies {
     let list = |&index: &usize| {
         let directory = &secondary.directories[index];
@@ -295,6 +297,7 @@ fn list_conflict_copies(secondary: &Secondary, selected: &[usize]) -> ConflictCo
                 path: directory.options.path.clone(),
                 error: secondary.resync_blocked_reason(),
             })),
+            directory_names: Vec::new(),
         };
         (directory.options.name.clone(), copies)
     };
@@ -335,9 +338,14 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
     let version = secondary.status.wait_for_change(seen, timeout);
     let (line, since) = secondary.status.get();
     let session = secondary.has_session();
-    let copies = (secondary.directories.iter()).flat_map(|directory| {
-        conflict_commands::list_copies(&directory.meta_dir, &directory.options.path)
+    let copies = secondary.directories.iter().map(|directory| {
+        let copies = ConflictCopies {
+            kept: conflict_commands::list_copies(&directory.meta_dir, &directory.options.path),
+            ..ConflictCopies::default()
+        };
+        (directory.options.name.clone(), copies)
     });
+    let copies = ConflictCopies::merge_if_several(copies.collect()).kept;
     let mut view = EngineView {
         role: Role::Secondary.into(),
         serving: true,
@@ -347,7 +355,7 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
         is_retired: secondary.is_quiesced(),
         resync_blocked: secondary.resync_blocked_reason(),
         notices: secondary.status.notices(),
-        kept: conflict_commands::summarize_newest_copies(copies.collect()),
+        kept: conflict_commands::summarize_newest_copies(copies),
         identity: secondary.identity(),
         ..responses::build_common_engine_view(version, line, since)
     };

@@ -59,7 +59,11 @@ fn build_mirror_metrics() -> ModuleMetrics {
         replicates: true,
         engine: Some(from_json(&json!({
             "directory": "/var/lib/secret",
-            "kept": [{ "bytes": 10, "path": "/var/lib/secret/kept" }, { "bytes": 5 }],
+            "kept": [
+                { "id": "one", "bytes": 10, "path": "/var/lib/secret/kept" },
+                { "id": "two", "bytes": 3, "directory": "data" },
+                { "id": "two", "bytes": 2, "directory": "wal" },
+            ],
             "counters": {
                 "sequence": 12, "acknowledged": 10, "operations_sent": 11, "bytes_sent": 4096, "objects": 7,
                 "dirty_log_flushes": 3, "dirty_log_hot_hits": 4, "dirty_log_slots": 5,

@@ -308,14 +308,23 @@ impl Secondary {
                 "see the secondary's log",
             )
         };
+        let mut copy_id = None;
         for (directory, accepted) in self.directories.iter().zip(&accepted) {
             if accepted.preserve == Preserve::Everything {
                 let generation = identity.as_ref().map_or(Uuid::nil(), |local| local.current);
                 let reason = "this data existed before the initial sync from the other node";
+                let id = copy_id.get_or_insert_with(|| {
+                    conflict_copy::choose_shared_copy_id(
+                        self.directories.iter().map(|directory| &directory.meta_dir),
+                        generation,
+                        |copy| copy.moving == Some(conflict_copy::MoveStage::Names),
+                    )
+                });
                 // Record the intent to move the local files into a conflict copy before writing the
                 // replica's metadata, because afterwards they count as a copy of the peer's data.
                 conflict_copy::record_pending_move_to_conflict_copy(
                     &directory.meta_dir,
+                    id,
                     generation,
                     reason,
                 )

@@ -33,8 +33,14 @@ impl Secondary {
                 scope,
                 session: number,
             } => {
+                let id = conflict_copy::choose_shared_copy_id(
+                    self.directories.iter().map(|directory| &directory.meta_dir),
+                    identity.current,
+                    |copy| copy.session == Some(number),
+                );
                 for (directory, admitted) in self.directories.iter().zip(admitted) {
                     let provenance = Provenance {
+                        shared_id: Some(&id),
                         generation: identity.current,
                         session: Some(number),
                         reason: "this node had data that the primary lacks",

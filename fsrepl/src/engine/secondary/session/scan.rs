@@ -141,6 +141,7 @@ impl Secondary {
         let copy = || {
             let objects = directory.get_or_open_objects()?;
             let provenance = Provenance {
+                shared_id: None,
                 generation: Uuid::nil(),
                 session: None,
                 reason: "these files were modified while replication was stopped, and the resync \
