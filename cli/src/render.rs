@@ -219,7 +219,10 @@ pub fn render_verify_report(result: &VerifyStatus) -> String {
     let mut lines: Vec<String> = result
         .differences
         .iter()
-        .map(|found| describe_difference(&found.difference))
+        .map(|found| match &found.directory {
+            Some(name) => format!("{name}:{}", describe_difference(&found.difference)),
+            None => describe_difference(&found.difference),
+        })
         .collect();
     let (count, listed) = (result.difference_count, result.differences.len() as u64);
     if count > listed {

@@ -117,6 +117,11 @@ fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
             corrupt_silently(&dir.join(name), size - 10);
         }
 
+        let (_, output) = primary.try_run_cli(["verify", MODULE]);
+        for expected in ["data:/small: differs", "second:/large: differs"] {
+            assert!(output.contains(expected), "{output}");
+        }
+
         let (code, result) = run_verify(&site, 1, &["--repair", "--max-rate", "16MiB/s"]);
         assert_eq!(
             (code, result["left_count"].as_u64()),
@@ -124,6 +129,12 @@ fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
             "{result}"
         );
         assert_eq!(result["source"], "a");
+        for (index, name) in ["data", "second"].into_iter().enumerate() {
+            assert_eq!(
+                result["conflict_copies"][index]["directory"], name,
+                "{result}"
+            );
+        }
         for (name, size) in files {
             assert!(
                 read_file_versions_in_conflict_copies(&site, 1, name) == [patterned_bytes(size)],

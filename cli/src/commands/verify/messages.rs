@@ -137,8 +137,12 @@ pub fn format_conflict_copies(subject: &Subject, status: &VerifyStatus) -> Strin
     let mut text = String::new();
     for saved in &status.conflict_copies {
         let node = saved.node.clone();
+        let directory = (saved.directory.as_ref())
+            .map(|name| format!(" of directory {name}"))
+            .unwrap_or_default();
         text += &format!(
-            "the version on {} was saved as conflict copy {} ({}, {}); see `understudy kept {}`\n",
+            "the version{directory} on {} was saved as conflict copy {} ({}, {}); see \
+             `understudy kept {}`\n",
             node.unwrap_or_else(|| format!("the {}", saved.side)),
             saved.copy.id,
             render::format_count(saved.copy.files, "file"),

@@ -107,9 +107,10 @@ fn find_problem_with_initial_sync_source(
     .or_else(|| (other.free_bytes < target.used_bytes).then_some(SourceProblem::NoSpace))
 }
 
-/// Summarises the files in these directories, omitting the excluded ones.
+/// Summarises the files in these directories, omitting the excluded ones. If there are several
+/// directories, the newest files are listed with absolute paths.
 fn summarize_directories<'a>(
-    directories: impl Iterator<Item = (&'a Path, &'a [String])>,
+    directories: impl ExactSizeIterator<Item = (&'a Path, &'a [String])>,
 ) -> DataSummary {
     let deadline = Instant::now() + COUNT_TIME_LIMIT;
     let mut side = DataSummary {
@@ -117,6 +118,7 @@ fn summarize_directories<'a>(
         ..DataSummary::default()
     };
     let mut newest = NewestFiles::default();
+    let has_several = directories.len() > 1;
     for (root, exclude) in directories {
         let Ok(top) = fs::metadata(root) else {
             side.missing.push(root.to_owned());
@@ -153,6 +155,7 @@ fn summarize_directories<'a>(
                 side.files += 1;
                 side.bytes += if found.is_file() { found.len() } else { 0 };
                 side.used_bytes += found.blocks() * 512;
+                let path = if has_several { root.join(path) } else { path };
                 newest.record_file(&path, found.len(), found.mtime(), found.mtime_nsec() as u32);
             }
             if !side.complete {
@@ -481,6 +484,8 @@ mod tests {
         assert_eq!((found.files, found.bytes, found.complete), (3, 12, true));
         assert_eq!(found.missing, [PathBuf::from("/nonexistent/x")]);
         assert!(found.newest.is_some() && found.free_bytes > 0);
+        let root = temp.path().to_str().unwrap();
+        assert!(found.newest_files[0].name.starts_with(root));
     }
 
     #[test]

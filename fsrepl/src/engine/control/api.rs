@@ -613,6 +613,9 @@ pub struct ConflictCopy {
     /// The node's name in a cluster. The command line fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// The replicated directory, if several were verified.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
 }
 
 /// A difference, with its directory if the module has several.
@@ -746,7 +749,12 @@ impl MergeResponses for VerifyStatus {
             differences: responses.iter().flat_map(found).collect(),
             conflict_copies: responses
                 .iter()
-                .flat_map(|(_, item)| item.conflict_copies.clone())
+                .flat_map(|(name, item)| {
+                    item.conflict_copies.iter().map(move |copy| ConflictCopy {
+                        directory: Some(name.clone()),
+                        ..copy.clone()
+                    })
+                })
                 .collect(),
             by_directory: responses
                 .iter()

@@ -187,6 +187,7 @@ fn create_conflict_copies(
                 copy,
                 side,
                 node: None,
+                directory: None,
             }));
     }
     Ok(())
