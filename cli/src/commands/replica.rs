@@ -83,6 +83,14 @@ pub fn run_resync(args: &ResyncArgs, global: &Global) -> EngineResult {
             &json!({ "name": name, "in_sync": !args.no_wait, "seconds": seconds,
             "conflict_copies": conflict_copies }),
         );
+    } else {
+        let operation = if args.full { "full resync" } else { "resync" };
+        let outcome = if args.no_wait {
+            "was requested; `understudy status` shows its progress"
+        } else {
+            "is complete; both nodes are in sync"
+        };
+        output::print_line(&format!("the {operation} of {name} {outcome}"));
     }
     Ok(())
 }

@@ -142,7 +142,11 @@ fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
             );
         }
         site.wait_in_sync_with_primary(0);
-        site.nodes[1].run_cli(["resync", MODULE, "--full"]);
+        let output = site.nodes[1].run_cli(["resync", MODULE, "--full"]);
+        assert!(
+            output.contains("is complete; both nodes are in sync"),
+            "{output}"
+        );
         site.wait_in_sync_with_primary(0);
         site.stop_module_on_both_nodes();
         site.assert_trees_equal();

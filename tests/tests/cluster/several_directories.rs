@@ -248,6 +248,36 @@ fn conflict_copy_after_split_brain_covers_all_directories() {
     });
 }
 
+#[test]
+fn first_start_previews_and_preserves_all_directories() {
+    run_scenario("c-two-first", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, TWO_DIRECTORIES);
+        write_unique_files(&site.nodes[1].backing_dirs());
+        for node in &mut site.nodes {
+            node.start_daemon();
+        }
+        site.nodes[0].send_module_request("start", json!({}));
+        for node in &site.nodes {
+            node.wait_for_status("waiting for the first start", REACTION_TIMEOUT, |status| {
+                status["reason_code"] == "first_start"
+            });
+        }
+        let output =
+            site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--replace", "b"]);
+        for expected in [
+            "/data/unique\n",
+            "/second/unique\n",
+            "/second on b will be replaced by a copy from a.",
+        ] {
+            assert!(output.contains(expected), "{expected}: {output}");
+        }
+        site.wait_in_sync_with_primary(0);
+        let id = wait_for_shared_conflict_copy(&site);
+        assert_exports_both_directories(&site, &id, "old");
+        assert_removes_both_directories(&site, &id);
+    });
+}
+
 /// A restarted daemon adopts the running engine.
 #[test]
 fn restarted_daemon_reattaches_to_the_engine_of_several_directories() {

@@ -494,9 +494,32 @@ fn print_initial_sync_report(
             .for_each(|line| output::print_line(&output::to_single_line(&line)));
     }
     if report.doubt.is_none() || replace.is_some() {
-        output::print_line(&output::to_single_line(&loss));
+        output::print_line(&output::to_single_line(&describe_initial_sync(
+            module, &report,
+        )));
     }
     Ok(())
+}
+
+/// Describes the effect of the initial sync on the node that is not its source.
+fn describe_initial_sync(module: &ModuleStatus, report: &FirstStartReport) -> String {
+    let (source, other) = (&report.target, &report.other);
+    format!(
+        "The content of {} on {other} will be replaced by a copy from {source}. Any files that \
+         {other} has there are first saved as a conflict copy.",
+        format_directory_paths(module)
+    )
+}
+
+fn format_directory_paths(module: &ModuleStatus) -> String {
+    match module.directories.as_slice() {
+        [] => "its directories".to_owned(),
+        paths => paths
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect::<Vec<_>>()
+            .join(", "),
+    }
 }
 
 /// Formats a one-line summary of the data on one node.
@@ -546,14 +569,7 @@ fn describe_data_loss(
     let other = module
         .other_node(target)
         .map_or("the other node", |node_status| node_status.node.as_str());
-    let directories = match module.directories.as_slice() {
-        [] => "its directories".to_owned(),
-        paths => paths
-            .iter()
-            .map(|path| path.display().to_string())
-            .collect::<Vec<_>>()
-            .join(", "),
-    };
+    let directories = format_directory_paths(module);
     // Show the time of the last sync. The time of the last state change would make the data look
     // newer than it is, because a restart resets it.
     let since = last_sync
