@@ -199,18 +199,18 @@ fn format_age_since(since: &str, now: SystemTime) -> String {
 /// Renders the detail lines below the node table.
 fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
     let mut lines = Vec::new();
-    for directory in &module.directory_states {
+    // All directories share one state, so only the one that is being resynchronised is named. The
+    // progress covers the whole resync.
+    if let Some(resync) = &module.resync {
+        let directory = (module.directory_states.iter())
+            .find(|directory| directory.resync.is_some())
+            .map(|directory| format!("; now in directory {}", directory.name))
+            .unwrap_or_default();
         lines.push(format!(
-            "  directory {}: {} {}, {}",
-            directory.name, directory.state, directory.data, directory.reason
+            "  resync    {}{directory}",
+            format_resync_progress(resync)
         ));
     }
-    lines.extend(
-        module
-            .resync
-            .as_ref()
-            .map(|resync| format!("  resync    {}", format_resync_progress(resync))),
-    );
     if let Some(lag) = module
         .lag
         .or_else(|| module.nodes.iter().find_map(|on| on.congestion))

@@ -314,3 +314,18 @@ fn conflict_copy_of_several_directories_is_counted_once() {
     let text = render_cluster_status(&parse_status(&status), fixed_test_time(), false);
     assert!(text.contains("2 copies, 2.0 KiB"), "{text}");
 }
+
+#[test]
+fn directory_is_named_only_while_it_is_resynchronised() {
+    let render =
+        |status: &Value| render_cluster_status(&parse_status(status), fixed_test_time(), false);
+    let mut status = healthy_status_json();
+    status["modules"][0]["directory_states"] = json!([{ "name": "data" }, { "name": "wal" }]);
+    assert_eq!(render(&status), render(&healthy_status_json()));
+    let resync = json!({ "files_total": 2, "files_done": 1 });
+    status["modules"][0]["resync"] = resync.clone();
+    status["modules"][0]["directory_states"][1]["resync"] = resync;
+    let text = render(&status);
+    assert!(text.contains("(50 %); now in directory wal\n"), "{text}");
+    assert!(!text.contains("directory data"), "{text}");
+}
