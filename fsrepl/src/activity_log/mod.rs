@@ -32,6 +32,7 @@ pub use set::DirtySet;
 use crate::id::{ObjectId, Seq};
 use crate::limits;
 use active::ActiveIndex;
+use crossbeam::utils::CachePadded;
 use open_ops::OpenOps;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use record::MAX_CHANGES;
@@ -40,8 +41,8 @@ use set::{Epoch, MarkedRegion, SlotTable, Ticket};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// The size limits of an activity log.
 #[derive(Clone, Copy, Debug)]
@@ -146,6 +147,9 @@ pub struct ActivityLog {
     /// The object ID high-water mark that operations see. Objects above it are implicitly dirty and
     /// need not be marked.
     published_high_water: AtomicU64,
+    /// Set by every finished operation. It is cleared only while the peer is out of sync, so
+    /// operations merely read it while the peer is in sync.
+    has_changes: CachePadded<AtomicBool>,
     flushes: AtomicU64,
     active_misses: AtomicU64,
 }
@@ -256,6 +260,7 @@ impl ActivityLog {
             flushed: Condvar::new(),
             log: Mutex::new(RingLog::new(Vec::new(), ObjectId(0), Vec::new())),
             published_high_water: AtomicU64::new(dirty.id_high_water.0),
+            has_changes: CachePadded::default(),
             flushes: AtomicU64::new(0),
             active_misses: AtomicU64::new(0),
         };
@@ -298,6 +303,13 @@ impl ActivityLog {
     pub fn has_clearable_regions(&self) -> bool {
         let core = self.core.lock();
         core.in_sync && core.set.used_slot_count() > 0
+    }
+
+    /// Returns true if the peer is out of sync and an operation has finished since this last
+    /// returned true. Sequence numbers do not reveal such operations, because only replicated ones
+    /// receive a new number.
+    pub fn take_unreplicated_changes(&self) -> bool {
+        !self.core.lock().in_sync && self.has_changes.swap(false, SeqCst)
     }
 
     /// Records that the peer is disconnected or being resynchronised. Regions are no longer cleared
@@ -678,6 +690,9 @@ impl LoggedOp<'_> {
     /// Completes the operation with its sequence number.
     pub fn finish(mut self, seq: Seq) {
         self.seq = seq;
+        if !self.activity_log.has_changes.load(SeqCst) {
+            self.activity_log.has_changes.store(true, SeqCst);
+        }
     }
 }
 

@@ -113,6 +113,24 @@ fn attrs_key(object: u64) -> RegionKey {
     RegionKey::for_object(Aspect::Attrs, ObjectId(object))
 }
 
+/// Regression test: a degraded primary took no checkpoints, because its sequence number is
+/// constant.
+#[test]
+fn changes_are_reported_once_while_out_of_sync() {
+    let (activity_log, _) = create_recording_log(64, 1000);
+    activity_log.set_out_of_sync();
+    assert!(!activity_log.take_unreplicated_changes());
+    // A new region, an active region, and an object above the ID high-water mark.
+    for object in [7, 7, 2000] {
+        mark_attrs_and_finish(&activity_log, object, 1);
+        assert!(activity_log.take_unreplicated_changes());
+        assert!(!activity_log.take_unreplicated_changes());
+    }
+    activity_log.set_in_sync(1);
+    mark_attrs_and_finish(&activity_log, 7, 2);
+    assert!(!activity_log.take_unreplicated_changes());
+}
+
 /// Regression test: `EIO` was treated as "nothing changed", so the next checkpoint cleared the
 /// region of a partly written file.
 #[test]

@@ -383,6 +383,27 @@ fn node_with_one_disk_restored_from_an_older_image_is_resynchronised() {
     });
 }
 
+/// Regression test: the revision never advanced on a degraded primary, so a disk that was restored
+/// from an image of any age passed for a current one.
+#[test]
+fn revision_advances_twice_after_a_write_on_a_degraded_primary() {
+    run_scenario("c-disk-revision", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_in_sync(lab, AckMode::Memory);
+        shut_down_secondary(&mut rig);
+        write_and_flush_marker_files(&rig.site.nodes[0], "older");
+        let identity = rig.replica_paths(0)[0].join(".understudy/identity");
+        let read_revision = || -> Option<u64> {
+            let text = fs::read_to_string(&identity).ok()?;
+            let (_, rest) = text.split_once("\"revision\":")?;
+            rest.split([',', '}']).next()?.parse().ok()
+        };
+        let before = poll_until_some(WORK_TIMEOUT, read_revision).expect("read the revision");
+        write_and_flush_marker_files(&rig.site.nodes[0], "newer");
+        let has_advanced = || read_revision().filter(|&revision| revision >= before + 2);
+        poll_until_some(2 * WORK_TIMEOUT, has_advanced).expect("the revision advances");
+    });
+}
+
 /// Follows "The disk was replaced" in docs/recovery.md.
 #[test]
 fn replaced_disk_receives_a_new_copy() {

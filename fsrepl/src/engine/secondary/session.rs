@@ -784,7 +784,9 @@ impl SessionObserver for Secondary {
                     std::time::SystemTime::now(),
                 ));
             }
-        })
+        })?;
+        self.advance_identity_revision();
+        Ok(())
     }
 
     fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), RecordError> {

@@ -35,7 +35,13 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
             .unwrap_or(LAZY_MTIME_DELAY);
         let is_clearable =
             |directory: &PrimaryDirectory| directory.activity_log.has_clearable_regions();
-        let has_work = || seq != last_seq || shared.directories.iter().any(is_clearable);
+        let has_work = || {
+            // Visit every directory, because one checkpoint covers the changes of all.
+            let changed = (shared.directories.iter())
+                .filter(|directory| directory.activity_log.take_unreplicated_changes())
+                .count();
+            changed > 0 || seq != last_seq || shared.directories.iter().any(is_clearable)
+        };
         if due || last_checkpoint.elapsed() >= faults::checkpoint_interval() && has_work() {
             last_checkpoint = Instant::now();
             last_seq = seq;
@@ -92,6 +98,8 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     } else if let Err(err) = shared.store_identity(record) {
         tracing::error!(%err, "failed to record the checkpoint");
     }
+    // A rollback by one revision is not detected, and no further checkpoint may follow.
+    shared.advance_identity_revision();
     let trimmed = committed.and_then(|()| {
         (shared.directories.iter().filter(|_| both_flushed))
             .try_for_each(|directory| directory.activity_log.advance_stable_seq(seq))
