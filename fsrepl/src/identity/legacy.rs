@@ -38,6 +38,7 @@ pub(super) fn merge_per_directory_metadata(locations: &[Location]) -> Option<Ide
             name: location.name.clone(),
             set: record.identity.set,
             state: classify_directory(&record.identity, newest),
+            readded: false,
         },
     };
     // Keep the replica set ID and node ID of the first directory, because the quorum and the peer

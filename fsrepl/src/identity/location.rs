@@ -2,6 +2,7 @@
 
 use super::file::{self, Placement, Record};
 use fsrepl_types::report::Failure;
+use rustix::fs::Dir;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
@@ -41,6 +42,17 @@ impl Location {
             root: None,
             record: None,
         }
+    }
+
+    /// Returns true if the directory is readable and contains application data.
+    pub(super) fn has_files(&self) -> bool {
+        let Some(Ok(entries)) = self.root.as_ref().map(Dir::read_from) else {
+            return false;
+        };
+        entries.map_while(Result::ok).any(|entry| {
+            let name = entry.file_name().to_bytes();
+            !matches!(name, b"." | b".." | b"lost+found") && name != super::META_DIR.as_bytes()
+        })
     }
 
     pub(super) fn placement(&self) -> Option<&Placement> {

@@ -14,8 +14,8 @@ use super::location::Location;
 use super::{cache_marker, legacy};
 use crate::limits::IDENTITY_UNSEEN_REVISIONS;
 use crate::parallel::map_in_parallel;
-use fsrepl_types::identity::{Cache, Identity, IdentityChange, Member, MemberState};
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::identity::{Cache, Identity, IdentityChange, Member, MemberState, Role};
+use fsrepl_types::report::{DataState, Failure, FailureKind};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -51,8 +51,8 @@ impl IdentityStore {
     /// given directories, and its state accounts for a reboot or a remount of any of them.
     ///
     /// # Errors
-    /// The directories belong to different replicas, or two disks are mounted in each other's
-    /// place.
+    /// The directories belong to different replicas, two disks are mounted in each other's place,
+    /// or an empty directory has taken the place of one with data.
     pub fn open(locations: Vec<Location>) -> Result<(IdentityStore, Option<Identity>), Failure> {
         let newest = locations
             .iter()
@@ -138,6 +138,7 @@ impl IdentityStore {
             name: directory.name.clone(),
             set,
             state,
+            readded: false,
         };
         self.directories.iter().zip(sets).map(member).collect()
     }
@@ -288,6 +289,13 @@ fn reconcile_metadata_with_configured_directories(
     };
     let is_present =
         |member: &Member| (locations.iter()).any(|location| member_of(location) == Some(member));
+    let role = record.identity.state.role();
+    let is_dropped = |member: &&Member| {
+        member.state != MemberState::Added
+            && !is_present(member)
+            && locations.iter().all(|other| other.name != member.name)
+    };
+    let mut identity = record.identity.clone();
     let mut directories: Vec<Member> = Vec::new();
     for location in locations {
         ensure_same_replica(location, newest, members)?;
@@ -312,6 +320,18 @@ fn reconcile_metadata_with_configured_directories(
             }
             (None, Some(member)) => (member, Some(MemberState::Replaced)),
             (None, None) => {
+                if let Some(member) = recover_readded_member(location, role) {
+                    identity.require_full_resync();
+                    directories.push(member);
+                    continue;
+                }
+                // Only the last primary would serve an added directory as valid data.
+                if role == Role::Primary
+                    && let Some(dropped) = members.iter().find(is_dropped)
+                    && !location.has_files()
+                {
+                    return Err(build_empty_substitute_failure(location, dropped));
+                }
                 directories.push(Member::added(&location.name));
                 continue;
             }
@@ -324,8 +344,50 @@ fn reconcile_metadata_with_configured_directories(
     }
     Ok(Identity {
         directories,
-        ..record.identity.clone()
+        ..identity
     })
+}
+
+/// Describes a directory that was removed from the module and added again, based on its own copy of
+/// the identity. Returns `None` if it has never held data of this replica. `role` is the node's
+/// most recent role.
+fn recover_readded_member(location: &Location, role: Role) -> Option<Member> {
+    let id = location.placement()?.directory;
+    let identity = &location.record.as_ref()?.identity;
+    let previous = identity.directories.iter().find(|member| member.id == id)?;
+    let is_complete = match previous.state {
+        MemberState::Added | MemberState::Replaced => return None,
+        MemberState::Receiving | MemberState::RolledBack => false,
+        MemberState::Current => identity.state.data_state() != DataState::Inconsistent,
+    };
+    Some(Member {
+        set: previous.set,
+        // As with a new directory, the content counts as valid data only on the last primary.
+        state: if is_complete && role == Role::Primary {
+            MemberState::Current
+        } else {
+            MemberState::RolledBack
+        },
+        readded: true,
+        ..Member::added(&location.name)
+    })
+}
+
+fn build_empty_substitute_failure(location: &Location, dropped: &Member) -> Failure {
+    let name = &dropped.name;
+    Failure::new(
+        FailureKind::Refused,
+        format!(
+            "cannot use {} in place of directory `{name}`",
+            location.path.display()
+        ),
+        "it is empty or unavailable",
+        format!(
+            "mount the disk of `{name}` on it; if that disk is lost, set name = \"{name}\" for it on \
+             both nodes to copy the data from the other node; if it is meant to be empty, start \
+             the module once without either directory"
+        ),
+    )
 }
 
 /// Refuses a directory that has never belonged to the same replica as any of `members`. A directory

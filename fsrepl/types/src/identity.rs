@@ -190,6 +190,9 @@ impl Identity {
         self.base = self.current;
         self.state = ReplicaState::in_sync(side);
         self.mark_directories_up_to_date();
+        for member in &mut self.directories {
+            member.readded = false;
+        }
         self.boot_id = boot;
     }
 

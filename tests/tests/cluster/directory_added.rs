@@ -130,3 +130,26 @@ fn differing_directory_lists_are_refused_without_changing_data() {
         assert!(dirs[0].join("later").exists() && dirs[2].join("added").exists());
     });
 }
+
+/// Regression test: the secondary refused the directory as unrelated data.
+#[test]
+fn readded_directory_is_resynchronised_after_a_conflict_copy() {
+    run_scenario("c-readded", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, with) = create_stopped_module(lab);
+        let without = fs::read_to_string(module_file(&site.nodes[0])).expect("read module.toml");
+        for config in [&with, &without, &with] {
+            for node in &mut site.nodes {
+                restart_daemon_with_config(node, config);
+            }
+            start_module_on_both_nodes(&site);
+            site.wait_in_sync_with_primary(0);
+            site.stop_module_on_both_nodes();
+        }
+        site.assert_trees_equal();
+        let kept = site.nodes[1].backing_dirs()[2].join(".understudy/kept");
+        let mut copies = fs::read_dir(kept)
+            .expect("list the conflict copies")
+            .flatten();
+        assert!(copies.any(|copy| copy.path().join("tree/added").exists()));
+    });
+}

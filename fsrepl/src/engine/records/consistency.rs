@@ -305,6 +305,7 @@ mod tests {
             name: "wal".into(),
             set: Uuid::new_v4(),
             state: MemberState::Added,
+            readded: false,
         });
         assert_eq!(
             consistency_of_new_snapshot(&identity, None, "first"),

@@ -152,7 +152,7 @@ fn added_directory_has_valid_data_only_on_last_primary() {
 }
 
 #[test]
-fn readded_directory_is_treated_as_new() {
+fn readded_directory_is_out_of_date_on_the_secondary() {
     let disks = Disks::in_sync(Side::Secondary);
     let before = disks.load(&ALL);
     let newest = disks.update(&["wal"], |identity| identity.session += 1);
@@ -164,8 +164,72 @@ fn readded_directory_is_treated_as_new() {
     assert_eq!(loaded.session, newest.session);
     assert_eq!(
         states(&loaded),
-        [MemberState::Added, MemberState::Current, MemberState::Added]
+        [
+            MemberState::RolledBack,
+            MemberState::Current,
+            MemberState::RolledBack
+        ]
     );
+    assert_eq!(loaded.data_state(), DataState::Inconsistent);
+}
+
+/// Regression test: the directory received a new set ID, so the peer refused it permanently.
+#[test]
+fn readded_directory_keeps_its_set_and_is_compared_in_full() {
+    for (side, expected) in [
+        (Side::Primary, DataState::Uptodate),
+        (Side::Secondary, DataState::Inconsistent),
+    ] {
+        let disks = Disks::in_sync(side);
+        let before = disks.load(&ALL);
+        disks.update(&ALL[..2], |_| ());
+        disks.update(&ALL, |_| ());
+        let mut loaded = disks.load(&ALL);
+        let directory = loaded.for_directory(2).unwrap();
+        assert_eq!(directory.set, before.directories[2].set);
+        assert!(directory.base.is_nil());
+        assert_eq!(loaded.data_state(), expected);
+        begin_generation(&mut loaded);
+        assert!(loaded.directories[2].readded && !loaded.directories[1].readded);
+        loaded.record_in_sync(side, boot_id().unwrap());
+        assert!(!loaded.directories[2].readded);
+    }
+}
+
+#[test]
+fn incomplete_directory_does_not_become_valid_by_being_readded() {
+    let disks = Disks::in_sync(Side::Primary);
+    disks.update(&ALL, |identity| {
+        identity.directories[2].state = MemberState::Receiving
+    });
+    disks.update(&ALL[..2], |_| ());
+    assert_eq!(disks.load(&ALL).data_state(), DataState::Inconsistent);
+}
+
+/// Regression test: after a change of the path, the primary served an empty directory.
+#[test]
+fn empty_directory_cannot_take_the_place_of_a_member_on_the_last_primary() {
+    let names = ["data", "wal", "moved"];
+    let disks = Disks::in_sync(Side::Primary);
+    let failure = disks.open(&names).unwrap_err();
+    assert_eq!(failure.kind, FailureKind::Refused);
+    assert!(failure.hint.contains("name = \"logs\""), "{failure}");
+
+    let locations = [("data", "data"), ("wal", "wal"), ("logs", "moved")];
+    let opened = IdentityStore::open(
+        locations
+            .map(|(name, disk)| disks.location(name, disk))
+            .into(),
+    );
+    assert_eq!(
+        states(&opened.unwrap().1.unwrap())[2],
+        MemberState::Replaced
+    );
+
+    fs::write(disks.0.path().join("moved/file"), "").unwrap();
+    assert_eq!(states(&disks.load(&names))[2], MemberState::Added);
+    let secondary = Disks::in_sync(Side::Secondary).load(&names);
+    assert_eq!(secondary.data_state(), DataState::Inconsistent);
 }
 
 #[test]

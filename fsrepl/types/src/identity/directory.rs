@@ -16,6 +16,10 @@ pub struct Member {
     /// Identifies the directory's data on both nodes. The secondary adopts it from the primary.
     pub set: Uuid,
     pub state: MemberState,
+    /// True if the directory was removed from the module and added again, and has not been compared
+    /// with the peer's since. Either node may then hold data in it that the other lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub readded: bool,
 }
 
 /// Whether a directory's content is as recent as the rest of its replica, and if not, why.
@@ -44,6 +48,7 @@ impl Member {
             name: name.to_owned(),
             set: Uuid::new_v4(),
             state: MemberState::Added,
+            readded: false,
         }
     }
 }

@@ -6,12 +6,13 @@ use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
 use crate::engine::admission::{Admission, Local, Preserve, Sender, decide_admission};
+use crate::engine::options::Listen;
 use crate::engine::rollback;
 use crate::identity::boot_id;
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, Welcome};
 use crate::{conflict_copy, op};
 use fsrepl_net::wire::Channel;
-use fsrepl_types::identity::{Identity, MemberState};
+use fsrepl_types::identity::{ConflictScope, Identity, MemberState};
 use fsrepl_types::report::{Cause, EngineReason, State, StateLine};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
@@ -270,6 +271,20 @@ impl Secondary {
                     1 => reason,
                     _ => format!("{reason} (directory {})", directory.options.name),
                 };
+                // A cluster has no `--discard-local`.
+                let hint = match (&self.options.listen, &reason_code) {
+                    (
+                        Listen::FromDaemon(_),
+                        EngineReason::OtherSet | EngineReason::UnrelatedData,
+                    ) => format!(
+                        "check that the right disk is mounted on both nodes, because these files \
+                         may be the only copy; if the primary has the right data, stop the module \
+                         on the secondary, run `understudy unguard {}` there, and move the files \
+                         elsewhere",
+                        self.options.name
+                    ),
+                    _ => hint,
+                };
                 Err(build_refusal(reason_code, reason, &hint))
             }
         }
@@ -454,6 +469,13 @@ fn record_admission(
         // overwrites the evidence of the conflict.
         if let Preserve::Conflict(scope) = accepted.preserve {
             identity.require_conflict_copy(scope);
+        }
+        // The generations do not cover the time during which a directory was not in the module. If
+        // only the sender's was removed, an inconsistent replica has already made its copy.
+        let is_readded = std::mem::take(&mut identity.directories[index].readded)
+            || sender.directories[index].readded && identity.state.last_activity().is_some();
+        if is_readded && accepted.is_same_set {
+            identity.require_conflict_copy(ConflictScope::Everything);
         }
         let member = &mut identity.directories[index];
         if !accepted.is_same_set {
