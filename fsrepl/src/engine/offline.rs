@@ -223,8 +223,8 @@ impl ReleasableDirectory {
             .map(|record| record.identity);
         let released = format!("{META_DIR}/{RELEASED}");
         if statat(&tree, released, AtFlags::SYMLINK_NOFOLLOW).is_err() {
-            let set = identity.as_ref().map(|identity| identity.set);
-            Registry::new(state).ensure_registered_replica_has_metadata(tree.path(), set)?;
+            Registry::new(state)
+                .ensure_registered_replica_has_metadata(tree.path(), identity.as_ref())?;
         }
         Ok(ReleasableDirectory { tree, identity })
     }

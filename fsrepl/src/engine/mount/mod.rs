@@ -86,7 +86,8 @@ pub(super) fn load_replica_metadata(
 /// Reads the copy of the identity in the directory `root`, whose canonical path is `path`.
 ///
 /// # Errors
-/// The copy is unreadable, or it is missing although the directory is registered as a replica.
+/// The copy is unreadable, or the directory is registered as a replica and the copy is missing or
+/// belongs to another replica.
 pub(super) fn read_replica_metadata_in_directory(
     name: &str,
     path: &Path,
@@ -96,7 +97,7 @@ pub(super) fn read_replica_metadata_in_directory(
     let location = Location::read(name, path.to_owned(), root)?;
     registry.ensure_registered_replica_has_metadata(
         path,
-        location.record.as_ref().map(|record| record.identity.set),
+        location.record.as_ref().map(|record| &record.identity),
     )?;
     Ok(location)
 }

@@ -2,6 +2,7 @@
 //! disk is not mounted is recognised as missing instead of being mistaken for an empty one.
 
 use crate::limits::IDENTITY_FILE;
+use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -116,18 +117,37 @@ impl Registry {
         }
     }
 
-    /// Refuses `dir` if it is registered but has no identity file, as when its disk is not mounted.
-    /// `found` is the replica set ID from that file, if it exists.
+    /// Refuses `dir` if it is registered but has no identity file, as when its disk is not mounted,
+    /// or that of another replica. `found` is the content of that file, if it exists.
     pub fn ensure_registered_replica_has_metadata(
         &self,
         dir: &Path,
-        found: Option<Uuid>,
+        found: Option<&Identity>,
     ) -> Result<(), Failure> {
         let Some(record) = self.lookup(dir)? else {
             return Ok(());
         };
-        if found.is_some() {
-            return Ok(());
+        if let Some(found) = found {
+            // The name alone differs after a rename, and the set alone after a secondary has
+            // adopted its primary's. Up to schema 2, a directory was registered with its own set.
+            if found.name == record.name
+                || found.set == record.set
+                || (found.directories.iter()).any(|member| member.set == record.set)
+            {
+                return Ok(());
+            }
+            return Err(Failure::new(
+                FailureKind::Refused,
+                format!("cannot use {}", dir.display()),
+                format!(
+                    "it is registered as replica `{}`, but holds the data of `{}`",
+                    record.name, found.name
+                ),
+                format!(
+                    "mount the right disk; if the data was moved here on purpose, remove {}",
+                    self.record_file_path(dir).display()
+                ),
+            ));
         }
         Err(Failure::new(
             FailureKind::Refused,
@@ -181,6 +201,7 @@ fn build_unreadable_record_failure(path: &Path, reason: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fsrepl_types::identity::Member;
 
     #[test]
     fn replicas_can_be_registered_and_unregistered() {
@@ -206,8 +227,12 @@ mod tests {
             .ensure_registered_replica_has_metadata(dir, None)
             .unwrap();
         registry.register("n", dir, set).unwrap();
+        let found = Identity {
+            set,
+            ..Identity::for_new_replica_set("n")
+        };
         registry
-            .ensure_registered_replica_has_metadata(dir, Some(set))
+            .ensure_registered_replica_has_metadata(dir, Some(&found))
             .unwrap();
         let failure = registry
             .ensure_registered_replica_has_metadata(dir, None)
@@ -223,6 +248,37 @@ mod tests {
         registry
             .ensure_registered_replica_has_metadata(dir, None)
             .unwrap();
+    }
+
+    /// Regression test: a module started on the disks of another module.
+    #[test]
+    fn data_of_another_replica_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let registry = Registry::new(temp.path());
+        let (dir, set) = (Path::new("/some/dir"), Uuid::new_v4());
+        registry.register("app", dir, set).unwrap();
+        let check =
+            |found: &Identity| registry.ensure_registered_replica_has_metadata(dir, Some(found));
+        let other = Identity::for_new_replica_set("other");
+        let failure = check(&other).unwrap_err();
+        assert_eq!(failure.kind, FailureKind::Refused);
+        assert!(failure.reason.contains("`other`"), "{failure}");
+
+        let adopted = Identity::for_new_replica_set("app");
+        let renamed = Identity {
+            set,
+            ..other.clone()
+        };
+        let mut migrated = other.clone();
+        migrated.directories.push(Member {
+            set,
+            ..Member::added("dir")
+        });
+        for found in [adopted, renamed, migrated] {
+            check(&found).unwrap();
+        }
+        registry.unregister(dir).unwrap();
+        check(&other).unwrap();
     }
 
     #[test]
