@@ -53,9 +53,51 @@ pub(super) fn open_backing_dirs(
         ensure_not_in_use(&directory.path)?;
         PrivateTree::open(&directory.path)
     };
-    let trees = directories.iter().map(open).collect::<Result<_, _>>()?;
+    let trees: Vec<PrivateTree> = directories.iter().map(open).collect::<Result<_, _>>()?;
+    let paths: Vec<&Path> = directories
+        .iter()
+        .map(|directory| directory.path.as_path())
+        .collect();
+    ensure_no_overlap(&paths)?;
     privilege::apply_oom_and_limit_settings();
     Ok(trees)
+}
+
+/// Refuses directories of which one is, or contains, another, even through a symbolic link or a
+/// bind mount. Stale mounts must have been removed.
+fn ensure_no_overlap(dirs: &[&Path]) -> Result<(), Failure> {
+    let mounts = mountinfo::list_mounts_or_fail()?;
+    let mut resolved = Vec::new();
+    for dir in dirs {
+        let path = dir
+            .canonicalize()
+            .map_err(|err| replication_failure(dir, err))?;
+        // In a chroot, the mount table may lack the mount that contains the directory.
+        let source = mountinfo::resolve_device_and_path(&mounts, &path).ok();
+        resolved.push((path, source));
+    }
+    for (inner, (inner_path, inner_source)) in resolved.iter().enumerate() {
+        for (outer, (outer_path, outer_source)) in resolved.iter().enumerate() {
+            let is_within_source = matches!(
+                (inner_source, outer_source),
+                (Some((device, path)), Some((outer_device, root)))
+                    if device == outer_device && path.starts_with(root)
+            );
+            if inner != outer && (is_within_source || inner_path.starts_with(outer_path)) {
+                return Err(Failure::new(
+                    FailureKind::Refused,
+                    format!("cannot replicate {}", dirs[inner].display()),
+                    format!(
+                        "it is the same directory as {} or is inside it, through a bind mount or \
+                         a symbolic link",
+                        dirs[outer].display()
+                    ),
+                    "replicate only one of the two, or move them apart",
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Reads the replica's identity file from all directories. Nothing is written, so a missing disk
@@ -473,6 +515,31 @@ mod tests {
     use crate::sys::{mount_unresponsive_engine as fuse, run_in_private_mount_namespace};
     use rustix::mount::{MountFlags, mount, mount_bind};
     use std::fs;
+
+    /// Regression test: only the configured paths were compared.
+    #[test]
+    fn overlap_through_a_bind_mount_or_symlink_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let path = |name: &str| temp.path().join(name);
+            for name in ["data/sub", "data2", "same", "nested", "sibling"] {
+                fs::create_dir_all(path(name)).unwrap();
+            }
+            mount_bind(path("data"), path("same")).unwrap();
+            mount_bind(path("data/sub"), path("nested")).unwrap();
+            mount_bind(path("data2"), path("sibling")).unwrap();
+            std::os::unix::fs::symlink("data/sub", path("link")).unwrap();
+            let check = |one: &str, other: &str| {
+                ensure_no_overlap(&[path(one).as_path(), path(other).as_path()])
+            };
+            for name in ["same", "nested", "link"] {
+                assert_eq!(check("data", name).unwrap_err().kind, FailureKind::Refused);
+                assert_eq!(check(name, "data").unwrap_err().kind, FailureKind::Refused);
+            }
+            check("data", "data2").unwrap();
+            check("data", "sibling").unwrap();
+        });
+    }
 
     #[test]
     fn cleanup_without_mounts_does_nothing() {
