@@ -69,6 +69,7 @@ cases! {
     Outdated
     MayBeOutdated
     Incomplete
+    NoCurrentCopy
     Split
     FenceFailed
     PromotionWaits
@@ -390,6 +391,16 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
              lost, restore the snapshot taken before the resync with `understudy kept {module} \
              restore --node {node}`, then run `understudy promote {module} --node {node} \
              --accept outdated`.",
+        ),
+        Case::NoCurrentCopy => (
+            Critical,
+            HealthCode::Incomplete,
+            "{module} is down: {down}. Neither node has a complete, up-to-date copy, because a \
+             disk was replaced or restored from an image, or a resync did not complete.",
+            "The most recent writes may be lost.",
+            "Mount the original disk if it still exists. Otherwise compare the copies with \
+             `understudy status {module}`, and run `understudy promote {module} --node NODE` for \
+             the better one; the command explains how to confirm the loss.",
         ),
         Case::Split => (
             Critical,

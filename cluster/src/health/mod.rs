@@ -194,6 +194,9 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
                     | ReasonCode::MayLag
                     | ReasonCode::ConsentNeeded,
                 ) if unreachable => pair(Case::MayBeOutdated, node_status),
+                Some(ReasonCode::Unusable) if !unreachable => {
+                    pair(Case::NoCurrentCopy, node_status)
+                }
                 Some(ReasonCode::Inconsistent | ReasonCode::Unusable) => {
                     pair(Case::Incomplete, node_status)
                 }

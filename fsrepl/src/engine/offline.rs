@@ -95,29 +95,31 @@ impl OfflineReplica {
         }
     }
 
-    /// Returns true if [`OfflineReplica::open`] is likely to find all directories available. This
+    /// Checks whether [`OfflineReplica::open`] is likely to find all directories available. This
     /// leaves their mounts in place, so it can be polled without exposing them to writes.
-    pub fn is_available(directories: &[DirectoryOptions], state: &Path) -> bool {
+    ///
+    /// # Errors
+    /// A directory is unavailable, or the directories do not belong together.
+    pub fn probe(directories: &[DirectoryOptions], state: &Path) -> Result<(), Failure> {
         // The mount of a dead engine hides the directory, and only `open` removes it.
         let is_hidden =
             |directory: &DirectoryOptions| fuse_device_mounted_on(&directory.path).is_some();
         if directories.iter().any(is_hidden) {
-            return true;
+            return Ok(());
         }
         let registry = Registry::new(state);
         let read = |directory: &DirectoryOptions| {
-            let path = directory.path.canonicalize().ok()?;
-            let root = std::fs::File::open(&path).ok()?;
+            let failure = |err| mount::replication_failure(&directory.path, err);
+            let path = directory.path.canonicalize().map_err(failure)?;
+            let root = std::fs::File::open(&path).map_err(failure)?;
             mount::read_replica_metadata_in_directory(
                 &directory.name,
                 &path,
                 root.into(),
                 &registry,
             )
-            .ok()
         };
-        let locations: Option<Vec<_>> = directories.iter().map(read).collect();
-        locations.is_some_and(|locations| IdentityStore::open(locations).is_ok())
+        IdentityStore::open(directories.iter().map(read).collect::<Result<_, _>>()?).map(drop)
     }
 
     /// Returns false if none of `directories` has ever been a replica, according to the state

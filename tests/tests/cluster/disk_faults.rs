@@ -159,12 +159,9 @@ fn primary_waits_for_its_missing_second_disk() {
     assert_primary_waits_for_missing_disk("c-disk-missing-1", 1);
 }
 
-/// Regression test: with its disk missing, the node could not read its replica's metadata, and
-/// consented to the promotion of its outdated peer.
-#[test]
-fn outdated_secondary_is_not_promoted_while_primary_disk_is_missing() {
-    run_scenario("c-disk-missing-only", SCENARIO_TIMEOUT, |lab| {
-        let mut rig = Rig::start(lab, AckMode::Disk, 1, true);
+fn assert_secondary_waits_for_unreadable_primary(name: &'static str, has_witness: bool) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut rig = Rig::start(lab, AckMode::Disk, 1, has_witness);
         rig.site.wait_in_sync_with_primary(0);
         // After a power cut, the secondary does not know that the primary has continued.
         rig.cut_power(&[1]);
@@ -178,11 +175,65 @@ fn outdated_secondary_is_not_promoted_while_primary_disk_is_missing() {
             status["reason_code"] == "directory_unavailable"
         });
         rig.boot(1);
-        wait_for_waiting_phase_with_data_state(&rig.site.nodes[1], "outdated");
-        assert_promotion_refused(&rig.site.nodes[1]);
+        let b = &rig.site.nodes[1];
+        if has_witness {
+            wait_for_waiting_phase_with_data_state(b, "outdated");
+        } else {
+            b.wait_for_status("the unreadable peer", REACTION_TIMEOUT, |status| {
+                status["reason_code"] == "peer_unwilling"
+            });
+        }
+        assert_promotion_refused(b);
 
         rig.mount_data_disk(0, 0);
         assert_in_sync_with_markers(&rig, 0, &["alone"]);
+    });
+}
+
+/// Regression test: with its disk missing, the node could not read its replica's metadata, and
+/// consented to the promotion of its outdated peer.
+#[test]
+fn outdated_secondary_is_not_promoted_while_primary_disk_is_missing() {
+    assert_secondary_waits_for_unreadable_primary("c-disk-missing-only", true);
+}
+
+/// Regression test: the node with the missing disk appeared to have no data. Its outdated peer was
+/// elected, and took the absence of a refusal for permission.
+#[test]
+fn outdated_secondary_is_not_promoted_without_quorum_while_primary_disk_is_missing() {
+    assert_secondary_waits_for_unreadable_primary("c-disk-missing-nq", false);
+}
+
+/// Regression test: the promoted node saw the newer generation of its reachable peer, and gave up
+/// the primary role at once.
+#[test]
+fn forced_promotion_succeeds_while_node_with_missing_disk_is_reachable() {
+    run_scenario("c-disk-forced", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_in_sync(lab, AckMode::Memory);
+        write_and_flush_marker_files(&rig.site.nodes[0], "replicated");
+        shut_down_secondary(&mut rig);
+        write_and_flush_marker_files(&rig.site.nodes[0], "alone");
+        rig.shut_down_node(0).expect("the node is running");
+        rig.boot_without_disk(0, 1);
+        rig.start_daemon(0);
+        rig.boot(1);
+        let b = &rig.site.nodes[1];
+        b.wait_for_status("the unavailable peer", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "peer_unwilling"
+        });
+
+        b.run_cli(["promote", MODULE, "--accept", "outdated"]);
+        b.wait_phase("Alone", REACTION_TIMEOUT);
+        write_and_flush_marker_files(b, "promoted");
+
+        rig.mount_data_disk(0, 1);
+        rig.site.wait_in_sync_with_primary(1);
+        assert_marker_files_present(&rig.replica_paths(0), &["replicated", "promoted"]);
+        assert_eq!(
+            rig.list_conflict_copies(0).len(),
+            DIRECTORIES,
+            "the overridden writes must be saved"
+        );
     });
 }
 

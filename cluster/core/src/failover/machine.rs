@@ -394,9 +394,13 @@ impl Machine {
         };
         let from = self.view.phase;
         let to = row.to.unwrap_or(from);
-        // A row that only repeats the current state produces no step.
+        // A row that only repeats the current state produces no step. A directory that is now
+        // unavailable for another reason is not a repetition.
+        let has_new_reason = row.code == ReasonCode::DirectoryUnavailable
+            && self.render_reason(row.because) != self.reason;
         if to == from
             && row.code == self.code
+            && !has_new_reason
             && row.actions.iter().all(|action| action.is_internal())
         {
             self.run_internal_actions(row.actions);
@@ -451,6 +455,7 @@ impl Machine {
             view.was_handed_over = false;
         }
         view.phase = to;
+        view.overridden_generation = None;
         self.deadline = None;
     }
 
@@ -461,6 +466,11 @@ impl Machine {
                 Action::RecordFailure => self.view.restart_budget.record_failure(now),
                 Action::Backoff => self.view.backoff_until = now + self.view.policy.retry_backoff(),
                 Action::ThenStop => self.view.stop_requested = true,
+                Action::OverrideQuorum => {
+                    let peer = self.view.reachable_peer();
+                    self.view.overridden_generation =
+                        peer.and_then(|peer| peer.candidate.replica.current);
+                }
                 Action::StartTimer(Timer::RestartDelay) => {
                     self.deadline = Some(self.view.restart_budget.earliest_restart_time())
                 }

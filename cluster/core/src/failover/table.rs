@@ -147,7 +147,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
          {arbiters}", SuspendTimeout;
     PRIMARY_PHASES, Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "{peer} has continued with newer data", Superseded;
-    &[Promoting], Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
+    &[Promoting], Evaluate, SUPERSEDED_NOT_OVERRIDDEN => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "{peer} has continued with newer data", Superseded;
     PRIMARY_PHASES, Evaluate, LOSES_SPLIT => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
         "split brain: {peer} was the last primary and continues; local changes are saved as \
@@ -291,7 +291,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, EXHAUSTED => None, [], "the application failed too often on this node", Exhausted;
     &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; waiting for {peer} to confirm", AwaitingGrant;
     &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", PeerElected;
-    &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "the node with the most complete data was stopped by the operator or after a failure", PeerUnwilling;
+    &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "{peer} may have newer data, but it is stopped, has failed too often or is missing a disk", PeerUnwilling;
     &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "neither node has a complete, up-to-date copy; to use the available data anyway, promote a node with --accept", Unusable;
     &[Waiting], Evaluate, PEER_UNKNOWN => None, [], "looking for {peer}", AwaitingPeer;
     &[Waiting], Evaluate, LOST_INCONSISTENT => None, [], "the data is inconsistent after an unfinished resync; waiting for {peer}", Inconsistent;
@@ -313,7 +313,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     // Recording the promotion intent rereads the replica's metadata file. That can reveal that the
     // page cache was lost, and with it any acknowledged writes that were not flushed.
     &[Asking], Evaluate, LOST_POWER_CUT => Some(Waiting), [CancelPromotionRequest], "unflushed writes may be missing here, and {peer} may have them", PowerCut;
-    &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "the node with the most complete data was stopped by the operator or after a failure", PeerUnwilling;
+    &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "{peer} may have newer data, but it is stopped, has failed too often or is missing a disk", PeerUnwilling;
     &[Asking], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting), [CancelPromotionRequest], "{peer} is lost", PeerLost;
     // Back off after yielding, because the peer is about to become primary and must not see a
     // competing request.

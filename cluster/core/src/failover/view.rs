@@ -7,8 +7,8 @@ use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
 use crate::quorum::fence::{Requirement, requirement_to_run_without_peer};
 use crate::replica::{
-    Candidate, DataState, Election, LeaseHolder, NoWinnerReason, Relation, Replica, Role,
-    compare_generation_histories, elect_primary,
+    Candidate, DataState, Election, Generation, LeaseHolder, NoWinnerReason, Relation, Replica,
+    Role, compare_generation_histories, elect_primary,
 };
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
@@ -73,6 +73,8 @@ pub struct View {
     pub blocking_check: Option<String>,
     /// The operator's `--accept` override, while a promotion is being evaluated.
     pub accept: Option<Accept>,
+    /// The peer's generation when the operator forced a promotion, until the phase changes.
+    pub overridden_generation: Option<Generation>,
     /// The reason text of the last event, for status messages.
     pub last_reason: String,
     /// The last unresolved failure.
@@ -118,6 +120,7 @@ impl View {
             restart_budget: RestartBudget::default(),
             blocking_check: None,
             accept: None,
+            overridden_generation: None,
             last_reason: String::new(),
             last_failure: None,
             peer_config_differs: false,
@@ -187,14 +190,30 @@ impl View {
     }
 
     /// Returns the result of the election between both nodes, or `None` if the peer is unreachable.
+    ///
+    /// A peer that cannot read its replica may have the newest data. This node then wins only if it
+    /// could also become primary with the peer lost.
     pub fn elect_primary(&self) -> Option<Election> {
-        self.reachable_peer().map(|peer_state| {
-            elect_primary(
-                &self.to_primary_candidate(),
-                &peer_state.candidate,
-                self.policy.auto_resolves_split_brain(),
-            )
-        })
+        let peer = &self.reachable_peer()?.candidate;
+        if peer.replica.is_unreadable && !self.may_promote_without_peer() {
+            return Some(Election::NoWinner(NoWinnerReason::Unwilling));
+        }
+        Some(elect_primary(
+            &self.to_primary_candidate(),
+            peer,
+            self.policy.auto_resolves_split_brain(),
+        ))
+    }
+
+    /// Returns true if the operator has promoted this node although the peer has newer data, and the
+    /// peer still has the same data and cannot serve it. The promotion then supersedes that data.
+    pub fn is_overriding_newer_peer(&self) -> bool {
+        self.overridden_generation.is_some()
+            && self.reachable_peer().is_some_and(|peer| {
+                !peer.candidate.serving
+                    && peer.candidate.replica.current == self.overridden_generation
+            })
+            && self.elect_primary() != Some(Election::Peer)
     }
 
     /// Returns true if the election has no winner for this reason.
@@ -294,7 +313,10 @@ impl View {
     /// Returns the `--accept` value that a promotion currently requires, or `None` if it needs
     /// none.
     pub fn accept_flag_required_for_promotion(&self) -> Option<Accept> {
-        match (self.reachable_peer(), self.compare_data_with_peer()) {
+        let readable_peer = self
+            .reachable_peer()
+            .filter(|peer| !peer.candidate.replica.is_unreadable);
+        match (readable_peer, self.compare_data_with_peer()) {
             _ if self.replica.current.is_none() => Some(Accept::First),
             _ if self.replica.data == DataState::Inconsistent => Some(Accept::Inconsistent),
             (Some(_), Some(Relation::Diverged { .. } | Relation::Unrelated)) => Some(Accept::Split),
@@ -438,6 +460,9 @@ guards! {
         !view.replication && view.reachable_peer().is_some() && view.serving_peer().is_none()
     };
     SUPERSEDED "peer has newer data" |view| view.compare_data_with_peer() == Some(Relation::Behind);
+    SUPERSEDED_NOT_OVERRIDDEN "peer has newer data, and the operator has not overridden it" |view| {
+        view.compare_data_with_peer() == Some(Relation::Behind) && !view.is_overriding_newer_peer()
+    };
     LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split_brain;
     BOTH_SERVE "both are primary, no automatic resolution" |view| {
         let has_diverged = matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));

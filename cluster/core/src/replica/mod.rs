@@ -74,6 +74,14 @@ pub struct Replica {
     /// The holder of the failover lease, which may start the next generation.
     #[serde(rename = "right")]
     pub lease_holder: LeaseHolder,
+    /// True if the node has a replica but cannot read its metadata, for example because no disk is
+    /// mounted. The other fields then have their defaults, and the replica may be the newest.
+    #[serde(
+        rename = "unreadable",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub is_unreadable: bool,
 }
 
 impl Default for Replica {
@@ -91,6 +99,7 @@ impl Default for Replica {
             abandoned_intents: Vec::new(),
             yielded_to: None,
             lease_holder: LeaseHolder::Peer,
+            is_unreadable: false,
         }
     }
 }
@@ -152,6 +161,7 @@ impl Replica {
             abandoned_intents: identity.abandoned_intents.clone(),
             yielded_to: identity.yielded_to,
             lease_holder: identity.lease_holder,
+            is_unreadable: false,
         }
     }
 }

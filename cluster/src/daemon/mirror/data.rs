@@ -51,6 +51,10 @@ pub struct LocalReplica {
     pub unavailable: Option<String>,
     /// The earliest time for the next check whether the directories are available again.
     next_poll: Instant,
+    /// The error of the previous such check, if it failed.
+    last_poll_error: Option<String>,
+    /// True if the directories hold a replica, but none of them could be read.
+    is_unreadable: bool,
 }
 
 impl LocalReplica {
@@ -66,6 +70,8 @@ impl LocalReplica {
             conflict_copies: Vec::new(),
             unavailable: None,
             next_poll: Instant::now(),
+            last_poll_error: None,
+            is_unreadable: false,
         }
     }
 
@@ -77,11 +83,13 @@ impl LocalReplica {
 
     /// Returns the state of the replica, on which decisions are based.
     pub fn replica_state(&self) -> Replica {
-        self.identity
-            .as_ref()
-            .map_or_else(Replica::default, |identity| {
-                Replica::from_identity(identity, &self.boot, self.durable)
-            })
+        match &self.identity {
+            Some(identity) => Replica::from_identity(identity, &self.boot, self.durable),
+            None => Replica {
+                is_unreadable: self.is_unreadable,
+                ..Replica::default()
+            },
+        }
     }
 
     /// Returns the replica's state together with the other stored values that the controller needs.
@@ -141,6 +149,9 @@ impl LocalReplica {
             }
             Err(failure) => Some(failure),
         };
+        self.is_unreadable = self.identity.is_none()
+            && failure.is_some()
+            && OfflineReplica::may_exist(&self.directories, &self.state);
         self.set_unavailable(failure.as_ref());
     }
 
@@ -157,14 +168,19 @@ impl LocalReplica {
         self.next_poll = Instant::now() + AVAILABILITY_POLL_INTERVAL;
     }
 
-    /// Returns true if the replica was unavailable and is worth reading again. The disks are
-    /// checked at most once per [`AVAILABILITY_POLL_INTERVAL`].
-    pub fn has_become_available(&mut self) -> bool {
+    /// Returns true if the replica was unavailable, and now seems to be available or to be
+    /// unavailable for another reason. The disks are checked at most once per
+    /// [`AVAILABILITY_POLL_INTERVAL`].
+    pub fn has_availability_changed(&mut self) -> bool {
         if self.unavailable.is_none() || Instant::now() < self.next_poll {
             return false;
         }
         self.next_poll = Instant::now() + AVAILABILITY_POLL_INTERVAL;
-        OfflineReplica::is_available(&self.directories, &self.state)
+        let error = OfflineReplica::probe(&self.directories, &self.state)
+            .err()
+            .map(|failure| failure.to_string());
+        let previous = std::mem::replace(&mut self.last_poll_error, error);
+        self.last_poll_error.is_none() || self.last_poll_error != previous
     }
 
     /// Restores the pre-resync snapshot. With `dry_run`, only checks that this is possible.
@@ -244,7 +260,7 @@ impl LocalReplica {
             (Some(identity), _) => identity.current,
             // Do not consent: the unavailable disk may hold the newest data, and the consent cannot
             // be recorded on it.
-            (None, Some(reason)) if OfflineReplica::may_exist(&self.directories, &self.state) => {
+            (None, Some(reason)) if self.is_unreadable => {
                 let operation = "cannot update the replica metadata";
                 return Err(Failure::new(FailureKind::Failed, operation, reason, ""));
             }

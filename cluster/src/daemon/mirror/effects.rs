@@ -465,7 +465,7 @@ impl Mirror {
     /// Rereads the replica if the module is waiting for directories that have become available.
     pub(super) fn poll_unavailable_directories(&mut self) {
         let is_waiting = self.controller.failover_state_machine().phase() == Phase::Waiting;
-        if is_waiting && self.engine.is_none() && self.disk.has_become_available() {
+        if is_waiting && self.engine.is_none() && self.disk.has_availability_changed() {
             self.reread_replica();
             self.feed_input_to_controller(Input::Stored(
                 self.disk.build_persisted_controller_state(),
