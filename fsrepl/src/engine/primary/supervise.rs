@@ -634,9 +634,12 @@ impl Supervisor {
     ) -> Option<Receiver<()>> {
         let shared = &self.shared;
         bulk.bind_to_session(shared.primary.clone(), self.epoch);
-        // After a failure, start with the next directory. If the secondary ran out of space, only
-        // the deletions in another directory on the same file system may free some.
+        // Each attempt starts with the next directory, until one succeeds. If the secondary ran out
+        // of space, only the deletions in another directory on the same file system may free some.
         let first = shared.next_resync_start.load(SeqCst);
+        shared
+            .next_resync_start
+            .store((first + 1) % shared.directories.len(), SeqCst);
         // Request all conflict copies first, so that nothing is overwritten if one of them fails.
         let resynced = self
             .for_each_directory(first, &mut bulk, |directory, _, bulk| {
@@ -653,8 +656,7 @@ impl Supervisor {
                 1 => err.to_string(),
                 _ => format!("{err} (directory {})", directory.options.name),
             };
-            let next = (first + 1) % shared.directories.len();
-            shared.next_resync_start.store(next, SeqCst);
+
             shared
                 .primary
                 .disconnect_peer(reason, EngineReason::ResyncFailed);
@@ -805,6 +807,7 @@ impl Supervisor {
             identity.record_in_sync(shared.role_when_in_sync(), boot);
         })?;
         shared.lost_power.store(false, SeqCst);
+        shared.next_resync_start.store(0, SeqCst);
         faults::inject_at("in-sync-before-journal");
         let (seq, _) = shared.primary.assigned_and_acked_seq();
         for directory in &shared.directories {
