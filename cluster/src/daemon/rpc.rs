@@ -203,7 +203,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                     tracing::info!(
                         peer = name,
                         network,
-                        "the state of a network changed: {state}"
+                        "the state of a network changed: {}",
+                        state.description()
                     )
                 }
                 PeerChange::Restarted => {

@@ -70,13 +70,15 @@ impl RecordError {
     /// Converts the error into a failure of `operation`. `default_hint` is used only if the cause
     /// has no hint of its own.
     pub fn into_failure(self, operation: &str, default_hint: &str) -> Failure {
-        let (reason, hint) = match self {
-            RecordError::Store(cause) if !cause.hint.is_empty() => {
-                (format!("{}: {}", cause.operation, cause.reason), cause.hint)
-            }
-            other => (other.to_string(), default_hint.to_owned()),
-        };
-        Failure::new(FailureKind::Failed, operation, reason, hint)
+        match self {
+            RecordError::Store(cause) => cause.wrap(operation, default_hint),
+            other => Failure::new(
+                FailureKind::Failed,
+                operation,
+                other.to_string(),
+                default_hint,
+            ),
+        }
     }
 }
 

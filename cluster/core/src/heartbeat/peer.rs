@@ -318,14 +318,15 @@ pub enum LinkState {
     Down,
 }
 
-impl std::fmt::Display for LinkState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
+impl LinkState {
+    /// Returns a description for log messages.
+    pub fn description(self) -> &'static str {
+        match self {
             LinkState::New => "no heartbeat has arrived yet",
             LinkState::Up => "heartbeats pass in both directions",
             LinkState::Deaf => "the peer does not receive this node's heartbeats",
             LinkState::Down => "no heartbeats arrive from the peer",
-        })
+        }
     }
 }
 
