@@ -51,8 +51,8 @@ impl IdentityStore {
     /// given directories, and its state accounts for a reboot or a remount of any of them.
     ///
     /// # Errors
-    /// The directories belong to different replicas, two disks are mounted in each other's place,
-    /// or an empty directory has taken the place of one with data.
+    /// The directories belong to different replicas, or two disks are mounted in each other's
+    /// place.
     pub fn open(locations: Vec<Location>) -> Result<(IdentityStore, Option<Identity>), Failure> {
         let newest = locations
             .iter()
@@ -290,7 +290,7 @@ fn reconcile_metadata_with_configured_directories(
     let is_present =
         |member: &Member| (locations.iter()).any(|location| member_of(location) == Some(member));
     let role = record.identity.state.role();
-    let is_dropped = |member: &&Member| {
+    let is_dropped = |member: &Member| {
         member.state != MemberState::Added
             && !is_present(member)
             && locations.iter().all(|other| other.name != member.name)
@@ -302,6 +302,7 @@ fn reconcile_metadata_with_configured_directories(
         let durable_revision = |member: &Member| placement.durable.get(&member.id).copied();
         let missing =
             (members.iter()).find(|member| member.name == location.name && !is_present(member));
+        let readded = recover_readded_member(location, role);
         let (member, state) = match (member_of(location), missing) {
             (Some(member), _) => {
                 reject_swapped_disks(location, member, locations, &directories)?;
@@ -312,6 +313,12 @@ fn reconcile_metadata_with_configured_directories(
                 let is_rolled_back = is_behind && member.state == MemberState::Current;
                 (member, is_rolled_back.then_some(MemberState::RolledBack))
             }
+            // The directory was recorded as new while its disk was not mounted.
+            (None, Some(member)) if member.state == MemberState::Added && readded.is_some() => {
+                identity.require_full_resync();
+                directories.extend(readded);
+                continue;
+            }
             // The directory cannot be examined, or a crash prevented its first write.
             (None, Some(member))
                 if location.root.is_none() || durable_revision(member).is_none() =>
@@ -320,19 +327,25 @@ fn reconcile_metadata_with_configured_directories(
             }
             (None, Some(member)) => (member, Some(MemberState::Replaced)),
             (None, None) => {
-                if let Some(member) = recover_readded_member(location, role) {
+                if let Some(member) = readded {
                     identity.require_full_resync();
                     directories.push(member);
                     continue;
                 }
-                // Only the last primary would serve an added directory as valid data.
-                if role == Role::Primary
-                    && let Some(dropped) = members.iter().find(is_dropped)
-                    && !location.has_files()
-                {
-                    return Err(build_empty_substitute_failure(location, dropped));
-                }
-                directories.push(Member::added(&location.name));
+                // An empty directory that appears while another disappears may be a changed path
+                // without its disk. The last primary would otherwise serve it as valid data.
+                let is_substitute = role == Role::Primary
+                    && members.iter().any(is_dropped)
+                    && !location.has_files();
+                let state = if is_substitute {
+                    MemberState::Replaced
+                } else {
+                    MemberState::Added
+                };
+                directories.push(Member {
+                    state,
+                    ..Member::added(&location.name)
+                });
                 continue;
             }
         };
@@ -371,23 +384,6 @@ fn recover_readded_member(location: &Location, role: Role) -> Option<Member> {
         readded: true,
         ..Member::added(&location.name)
     })
-}
-
-fn build_empty_substitute_failure(location: &Location, dropped: &Member) -> Failure {
-    let name = &dropped.name;
-    Failure::new(
-        FailureKind::Refused,
-        format!(
-            "cannot use {} in place of directory `{name}`",
-            location.path.display()
-        ),
-        "it is empty or unavailable",
-        format!(
-            "mount the disk of `{name}` on it; if that disk is lost, set name = \"{name}\" for it on \
-             both nodes to copy the data from the other node; if it is meant to be empty, start \
-             the module once without either directory"
-        ),
-    )
 }
 
 /// Refuses a directory that has never belonged to the same replica as any of `members`. A directory

@@ -211,9 +211,9 @@ fn incomplete_directory_does_not_become_valid_by_being_readded() {
 fn empty_directory_cannot_take_the_place_of_a_member_on_the_last_primary() {
     let names = ["data", "wal", "moved"];
     let disks = Disks::in_sync(Side::Primary);
-    let failure = disks.open(&names).unwrap_err();
-    assert_eq!(failure.kind, FailureKind::Refused);
-    assert!(failure.hint.contains("name = \"logs\""), "{failure}");
+    let loaded = disks.load(&names);
+    assert_eq!(states(&loaded)[2], MemberState::Replaced);
+    assert_eq!(loaded.data_state(), DataState::Inconsistent);
 
     let locations = [("data", "data"), ("wal", "wal"), ("logs", "moved")];
     let opened = IdentityStore::open(
