@@ -95,17 +95,15 @@ impl OfflineReplica {
         }
     }
 
-    /// Checks whether [`OfflineReplica::open`] is likely to find all directories available. This
-    /// leaves their mounts in place, so it can be polled without exposing them to writes.
-    ///
-    /// # Errors
-    /// A directory is unavailable, or the directories do not belong together.
-    pub fn probe(directories: &[DirectoryOptions], state: &Path) -> Result<(), Failure> {
+    /// Returns the reasons why [`OfflineReplica::open`] is likely to fail or to find directories
+    /// unavailable, with at most one for each directory. This leaves their mounts in place, so it
+    /// can be polled without exposing them to writes.
+    pub fn probe(directories: &[DirectoryOptions], state: &Path) -> Vec<Failure> {
         // The mount of a dead engine hides the directory, and only `open` removes it.
         let is_hidden =
             |directory: &DirectoryOptions| fuse_device_mounted_on(&directory.path).is_some();
         if directories.iter().any(is_hidden) {
-            return Ok(());
+            return Vec::new();
         }
         let registry = Registry::new(state);
         let read = |directory: &DirectoryOptions| {
@@ -119,7 +117,17 @@ impl OfflineReplica {
                 &registry,
             )
         };
-        IdentityStore::open(directories.iter().map(read).collect::<Result<_, _>>()?).map(drop)
+        let (mut locations, mut failures) = (Vec::new(), Vec::new());
+        for directory in directories {
+            match read(directory) {
+                Ok(location) => locations.push(location),
+                Err(failure) => failures.push(failure),
+            }
+        }
+        if failures.is_empty() {
+            failures.extend(IdentityStore::open(locations).err());
+        }
+        failures
     }
 
     /// Returns false if none of `directories` has ever been a replica, according to the state

@@ -119,6 +119,8 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[Returning, Pausing], Restart, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restart requested by the operator", Restart;
     &[Alone, Prim], Restart, ALWAYS => Some(Restarting), [StopApplication, StartTimer(Timer::Stop)], "restart requested by the operator", Restart;
 
+    &[Stopped, Waiting], Promote, NO_DATA_PEER_UNREADABLE => None, [Refuse],
+        "this node has no data, and {peer} cannot read its copy; mount the disks of {peer}, or shut it down to start without its data", PeerUnwilling;
     &[Stopped, Waiting], Promote, ACCEPT_FIRST => Some(Promoting), [CreateSet, FencePeer, PromoteEngine],
         "first start: the operator chose this node's data", FirstStart;
     &[Alone, Prim], Promote, ACCEPT_SPLIT_SERVING => None, [OverrideQuorum], "split brain: the operator chose this node's data", SplitAccepted;

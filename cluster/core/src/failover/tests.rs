@@ -806,3 +806,68 @@ fn first_restart_is_immediate_and_later_ones_back_off() {
     restart_budget.reset();
     assert_eq!(restart_budget.earliest_restart_time(), at(0));
 }
+
+/// Makes the peer of `machine` a reachable node that cannot read its replica.
+fn make_peer_unreadable(machine: &mut Machine) {
+    let replica = Replica {
+        is_unreadable: true,
+        ..Replica::default()
+    };
+    let mut peer = make_advertised_state(1, &replica, State::Wait);
+    peer.candidate.willing = false;
+    machine.handle_event(moment_at_ms(100), Event::Replication(false));
+    machine.handle_event(moment_at_ms(100), Event::Peer(peer));
+}
+
+/// Returns node 2 after a restart with `replica`, without a quorum and with an unreadable peer.
+fn restart_beside_unreadable_peer(replica: Replica, failover: bool) -> Machine {
+    let policy = Policy {
+        failover,
+        ..Policy::new(QuorumKind::None, Profile::LAN)
+    };
+    let mut machine = Machine::new(NodeId(2), "node1", policy, moment_at_ms(0));
+    machine.handle_event(moment_at_ms(0), Event::Replica(replica));
+    machine.handle_event(moment_at_ms(0), Event::Presence(Presence::Reachable));
+    make_peer_unreadable(&mut machine);
+    machine.handle_event(moment_at_ms(100), Event::Command(Command::Start));
+    machine
+}
+
+fn promote(machine: &mut Machine, accept: Option<Accept>) -> Phase {
+    machine.handle_event(moment_at_ms(200), Event::Command(Command::Promote(accept)));
+    machine.phase()
+}
+
+#[test]
+fn restarted_secondary_needs_accept_while_its_peer_is_unreadable() {
+    for failover in [true, false] {
+        let mut machine = restart_beside_unreadable_peer(make_in_sync_replicas().1, failover);
+        assert_eq!(promote(&mut machine, None), Phase::Waiting);
+        assert_eq!(
+            promote(&mut machine, Some(Accept::Outdated)),
+            Phase::Promoting
+        );
+    }
+}
+
+#[test]
+fn last_primary_starts_while_its_peer_is_unreadable() {
+    let machine = restart_beside_unreadable_peer(make_in_sync_replicas().0, true);
+    assert_eq!(machine.phase(), Phase::Asking);
+}
+
+#[test]
+fn node_without_data_is_not_promoted_while_its_peer_is_unreadable() {
+    let mut machine = restart_beside_unreadable_peer(Replica::default(), true);
+    assert_eq!(promote(&mut machine, Some(Accept::First)), Phase::Waiting);
+}
+
+#[test]
+fn in_sync_secondary_is_promoted_by_command_while_its_peer_is_unreadable() {
+    let mut machine = make_secondary_machine(QuorumKind::None);
+    machine.handle_event(moment_at_ms(50), Event::Command(Command::Failover(false)));
+    machine.handle_event(moment_at_ms(50), Event::Replication(true));
+    make_peer_unreadable(&mut machine);
+    assert_eq!(machine.phase(), Phase::Waiting);
+    assert_eq!(promote(&mut machine, None), Phase::Asking);
+}

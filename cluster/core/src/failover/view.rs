@@ -195,7 +195,13 @@ impl View {
     /// could also become primary with the peer lost.
     pub fn elect_primary(&self) -> Option<Election> {
         let peer = &self.reachable_peer()?.candidate;
-        if peer.replica.is_unreadable && !self.may_promote_without_peer() {
+        let may_promote = || match self.promotion_blocker() {
+            None => true,
+            // With automatic failover off, only the operator's `promote` leads to this phase.
+            Some(PromotionBlocker::FailoverOff) => self.phase == Phase::Asking,
+            Some(_) => false,
+        };
+        if peer.replica.is_unreadable && !may_promote() {
             return Some(Election::NoWinner(NoWinnerReason::Unwilling));
         }
         Some(elect_primary(
@@ -288,15 +294,17 @@ impl View {
             DataState::Uptodate if secondary && !self.policy.failover && self.policy.is_async => {
                 Some(PromotionBlocker::MayLag)
             }
-            DataState::Uptodate if secondary && !self.policy.failover => {
-                Some(PromotionBlocker::FailoverOff)
-            }
+
             // Unless the quorum records which node it has allowed to continue, this node cannot
             // learn whether the primary continued without it.
             DataState::Uptodate
                 if secondary && !self.policy.kind.records_its_decisions() && !self.was_in_sync =>
             {
                 Some(PromotionBlocker::SecondaryWaits)
+            }
+            // This comes last, because it is the only blocker that `promote` lifts without `--accept`.
+            DataState::Uptodate if secondary && !self.policy.failover => {
+                Some(PromotionBlocker::FailoverOff)
             }
             DataState::Uptodate => None,
         }
@@ -490,6 +498,9 @@ guards! {
     PREFERRED_READY "preferred node ready and stable, with the same configuration; no verify is running" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
+    };
+    NO_DATA_PEER_UNREADABLE "no data on this node, the peer cannot read its replica" |view| {
+        view.replica.current.is_none() && view.reachable_peer().is_some_and(|peer| peer.candidate.replica.is_unreadable)
     };
     ACCEPT_FIRST "--accept first; no data on either node, peer is not primary" |view| {
         let nothing = view.compare_data_with_peer().is_none_or(|relation| relation == Relation::Empty);

@@ -51,8 +51,8 @@ pub struct LocalReplica {
     pub unavailable: Option<String>,
     /// The earliest time for the next check whether the directories are available again.
     next_poll: Instant,
-    /// The error of the previous such check, if it failed.
-    last_poll_error: Option<String>,
+    /// The errors of the previous such check.
+    last_poll_errors: Vec<String>,
     /// True if the directories hold a replica, but none of them could be read.
     is_unreadable: bool,
 }
@@ -70,7 +70,7 @@ impl LocalReplica {
             conflict_copies: Vec::new(),
             unavailable: None,
             next_poll: Instant::now(),
-            last_poll_error: None,
+            last_poll_errors: Vec::new(),
             is_unreadable: false,
         }
     }
@@ -176,11 +176,10 @@ impl LocalReplica {
             return false;
         }
         self.next_poll = Instant::now() + AVAILABILITY_POLL_INTERVAL;
-        let error = OfflineReplica::probe(&self.directories, &self.state)
-            .err()
-            .map(|failure| failure.to_string());
-        let previous = std::mem::replace(&mut self.last_poll_error, error);
-        self.last_poll_error.is_none() || self.last_poll_error != previous
+        let failures = OfflineReplica::probe(&self.directories, &self.state);
+        let errors = failures.iter().map(Failure::to_string).collect();
+        let previous = std::mem::replace(&mut self.last_poll_errors, errors);
+        failures.is_empty() || self.last_poll_errors != previous
     }
 
     /// Restores the pre-resync snapshot. With `dry_run`, only checks that this is possible.
