@@ -36,7 +36,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 /// The interval at which a pending invitation is checked for a joining machine and for expiry.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const FAILED_OPERATION: &str = "cannot set up this server";
+const FAILED_OPERATION: &str = "cannot set up this node";
 
 /// The callback that performs `understudy init`.
 type Init = Box<dyn Fn(NewCluster) -> EngineResult + Send + Sync>;
@@ -381,7 +381,7 @@ async fn create_cluster(call: SetupCall<NewCluster>) -> Result<SetupProgress, Ht
                 || TcpListener::bind((address, 0)).is_err()
         }) {
             return Err(invalid_input_error(format!(
-                "{address} is not an address of this server that other servers can reach"
+                "{address} is not an address of this node that other nodes can reach"
             )));
         }
         (console.init)(new).map(|()| state.progress_report.step = Step::Witness)

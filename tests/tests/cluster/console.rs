@@ -797,7 +797,7 @@ fn switchover_works_in_a_browser() {
             pulled.elapsed()
         );
         site.nodes[0].power_off();
-        browser.expect_text("a is not responding. Continue on another server: b");
+        browser.expect_text("a is not responding. Continue on another node: b");
         // Regression test: the page kept showing a green OK for a status that was no longer
         // current.
         browser.expect_text("last known, may be outdated");
@@ -1003,7 +1003,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         browser.expect_text("causes a split brain");
         for (button, host, address, end) in [
             ("a witness", hub, third, "is the witness"),
-            ("the other server", &b.host, second, "now form a cluster"),
+            ("the other node", &b.host, second, "now form a cluster"),
         ] {
             browser.click(&format!("//button[.='Invite {button}']"));
             browser.expect_text("The code is valid");
@@ -1012,7 +1012,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
             browser.run_in_new_tab(&start_setup_console(host, &address), || {
                 browser.fill_field("Address of the first", &first);
                 browser.fill_field("Code", code.as_str().expect("a code"));
-                browser.fill_field("Name of this server", &format!("{}{ENTER}", host.name));
+                browser.fill_field("Name of this node", &format!("{}{ENTER}", host.name));
                 browser.expect_text(end);
             });
         }
