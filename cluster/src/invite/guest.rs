@@ -111,10 +111,11 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
             reason: cause,
             hint,
         } => {
+            let separator = if hint.is_empty() { "" } else { "; " };
             return Err(build_join_failure(
                 FailureKind::Refused,
                 format!("{}: {cause}", host.node),
-                format!("{hint}; the invitation code is still valid"),
+                format!("{hint}{separator}the invitation code is still valid"),
             ));
         }
     };

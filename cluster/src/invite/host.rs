@@ -11,6 +11,7 @@ use super::{
 };
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{ErrorCode, Message, NodeIdentity, Serials, Server, SharedKeys, limits};
+use cluster_config::edit::EditError;
 use cluster_config::load::CLUSTER_FILE;
 use cluster_config::push::{self, FileImage, PushError};
 use cluster_config::{Cluster, NodeConfig, Problem, Quorum};
@@ -18,7 +19,7 @@ use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use fsrepl::engine::control::handoff;
 use fsrepl_net::connection_limiter::PortSlots;
-use fsrepl_net::wire::KeyRing;
+use fsrepl_net::wire::{KeyError, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use parking_lot::Mutex;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -214,8 +215,13 @@ impl Host {
             role,
             networks,
         });
-        std::fs::create_dir_all(run)
-            .map_err(|err| build_invite_failure(err, "specify another directory with --run"))?;
+        std::fs::create_dir_all(run).map_err(|err| {
+            Failure::from_io(
+                "cannot invite a machine",
+                &err,
+                "specify another directory with --run",
+            )
+        })?;
         let receiver = handoff::Receiver::bind(run, INVITATION_ENDPOINT).map_err(|err| {
             build_invite_failure(
                 &err,
@@ -561,11 +567,32 @@ pub const WITNESS_PORT: u16 = 7409;
 /// The name of the witness key file, next to `cluster.toml`.
 const WITNESS_KEY: &str = "witness.key";
 
-/// The reason for a refusal, and a hint for the operator.
+/// The reason for a refusal, and a hint for the operator, which may be empty.
 type JoinRefusal = (String, String);
 
 fn build_join_refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -> JoinRefusal {
     (reason.to_string(), hint.into())
+}
+
+const WRITABLE_CONFIG_HINT: &str =
+    "make sure that the configuration directory on the inviting node is writable";
+
+fn build_key_refusal(err: KeyError) -> JoinRefusal {
+    let hint = match &err {
+        KeyError::Io { source, .. } => hint_for_io_error(source, WRITABLE_CONFIG_HINT),
+        _ => "",
+    };
+    build_join_refusal(err, hint)
+}
+
+fn build_edit_refusal(err: EditError) -> JoinRefusal {
+    let hint = match &err {
+        EditError::Io(source) => hint_for_io_error(source, WRITABLE_CONFIG_HINT),
+        EditError::Invalid(_) => "correct the configuration on the inviting node",
+        // The message already contains the next step.
+        EditError::UnsupportedLayout(..) => "",
+    };
+    build_join_refusal(err, hint)
 }
 
 fn load_cluster_or_refuse(dir: &Path) -> Result<Cluster, JoinRefusal> {
@@ -650,9 +677,8 @@ pub(super) fn admit_node(
             }
             let name = choose_node_name(&cluster, request)?;
             let like = &host.networks;
-            cluster_config::edit::add_node(dir, &name, &request.addresses, like).map_err(
-                |cause| build_join_refusal(cause, "correct the configuration on the inviting node"),
-            )?;
+            cluster_config::edit::add_node(dir, &name, &request.addresses, like)
+                .map_err(build_edit_refusal)?;
             name
         }
     };
@@ -744,17 +770,11 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
         None => {
             let file = dir.join(WITNESS_KEY);
             if !file.exists() {
-                KeyRing::generate_file(&file).map_err(|err| {
-                    build_join_refusal(
-                        err,
-                        "make sure that the configuration directory is writable",
-                    )
-                })?;
+                KeyRing::generate_file(&file).map_err(build_key_refusal)?;
             }
             let listens = SocketAddr::new(*address, WITNESS_PORT);
-            cluster_config::edit::add_witness(dir, listens, WITNESS_KEY).map_err(|err| {
-                build_join_refusal(err, "correct the configuration on the inviting node")
-            })?;
+            cluster_config::edit::add_witness(dir, listens, WITNESS_KEY)
+                .map_err(build_edit_refusal)?;
             file
         }
     };
@@ -766,4 +786,30 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
         files: Vec::new(),
         keys: vec![FileImage { path, ..key }],
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::ErrorKind;
+
+    #[test]
+    fn refusal_hints_fit_the_io_error() {
+        for (kind, expected) in [
+            (ErrorKind::PermissionDenied, WRITABLE_CONFIG_HINT),
+            (
+                ErrorKind::StorageFull,
+                "free some space on that file system",
+            ),
+            (ErrorKind::OutOfMemory, ""),
+        ] {
+            let key_error = KeyError::Io {
+                path: WITNESS_KEY.into(),
+                what: "create",
+                source: kind.into(),
+            };
+            assert_eq!(build_key_refusal(key_error).1, expected);
+            assert_eq!(build_edit_refusal(EditError::Io(kind.into())).1, expected);
+        }
+    }
 }

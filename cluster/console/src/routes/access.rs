@@ -185,16 +185,42 @@ async fn update_users_on_all_nodes(
         );
         Ok(access.users.send_to_peers(daemon))
     });
-    let unreachable = changed.await?.map_err(|err: UserError| {
-        Failure::new(
-            FailureKind::Usage,
-            "cannot change the users",
-            err.to_string(),
-            "correct the values and try again",
-        )
-    })?;
+    let unreachable = changed.await?.map_err(build_user_failure)?;
     Ok(UsersChanged {
         schema: SCHEMA,
         unreachable,
     })
+}
+
+fn build_user_failure(err: UserError) -> Failure {
+    const OPERATION: &str = "cannot change the users";
+    match &err {
+        UserError::Store(cause) => Failure::from_io(
+            OPERATION,
+            cause,
+            "make sure that the configuration directory is writable",
+        ),
+        UserError::Hash(_) => Failure::new(FailureKind::Failed, OPERATION, err.to_string(), ""),
+        _ => Failure::new(
+            FailureKind::Usage,
+            OPERATION,
+            err.to_string(),
+            "correct the values and try again",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::ErrorKind;
+
+    #[test]
+    fn failed_write_is_not_reported_as_invalid_input() {
+        let full = build_user_failure(UserError::Store(ErrorKind::StorageFull.into()));
+        assert_eq!(full.kind, FailureKind::Failed);
+        assert_eq!(full.hint, "free some space on that file system");
+        let invalid = build_user_failure(UserError::PasswordTooShort);
+        assert_eq!(invalid.kind, FailureKind::Usage);
+    }
 }
