@@ -599,10 +599,10 @@ fn describe_data_loss(
              resynchronised from {target}"
         ),
         Accept::Inconsistent => format!(
-            "the data that {target} has not received: its resync is incomplete, so files may be \
-             missing or of different ages, and the application may fail to start or find \
-             corruption; when {other} returns, it saves its data as a conflict copy and is \
-             resynchronised from {target}"
+            "the data that is missing on {target}, because a resync is incomplete or a disk was \
+             replaced or restored: files may be missing or of different ages, and the application \
+             may fail to start or find corruption; when {other} returns, it saves its data as a \
+             conflict copy and is resynchronised from {target}"
         ),
         Accept::Split => format!(
             "everything that {other} wrote during the split brain; {other} saves it as a \
@@ -668,6 +668,10 @@ mod tests {
                 "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or \
                  later)"
             )
+        );
+        assert!(
+            describe_data_loss(Accept::Inconsistent, &module, "a", None)
+                .contains("a resync is incomplete or a disk was replaced or restored")
         );
         for accept in [Accept::Outdated, Accept::Inconsistent, Accept::Split] {
             let text = describe_data_loss(accept, &module, "a", None);

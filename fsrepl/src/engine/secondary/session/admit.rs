@@ -271,18 +271,10 @@ impl Secondary {
                     1 => reason,
                     _ => format!("{reason} (directory {})", directory.options.name),
                 };
-                // A cluster has no `--discard-local`.
-                let hint = match (&self.options.listen, &reason_code) {
-                    (
-                        Listen::FromDaemon(_),
-                        EngineReason::OtherSet | EngineReason::UnrelatedData,
-                    ) => format!(
-                        "check that the right disk is mounted on both nodes, because these files \
-                         may be the only copy; if the primary has the right data, stop the module \
-                         on the secondary, run `understudy unguard {}` there, and move the files \
-                         elsewhere",
-                        self.options.name
-                    ),
+                let hint = match self.options.listen {
+                    Listen::FromDaemon(_) => {
+                        build_cluster_hint(reason_code, &self.options.name).unwrap_or(hint)
+                    }
                     _ => hint,
                 };
                 Err(build_refusal(reason_code, reason, &hint))
@@ -549,6 +541,47 @@ impl Secondary {
                 %err,
                 "failed to start the thread that counts the files in the conflict copy"
             );
+        }
+    }
+}
+
+/// Returns the hint for a refusal in a cluster, which has no `mount`, `receive` or
+/// `--discard-local`. Returns `None` if the standalone hint also applies to a cluster.
+fn build_cluster_hint(reason_code: EngineReason, module: &str) -> Option<String> {
+    match reason_code {
+        EngineReason::OtherSet | EngineReason::UnrelatedData => Some(format!(
+            "check that the right disk is mounted on both nodes, because these files may be the \
+             only copy; if the primary has the right data, stop the module on the secondary, run \
+             `understudy unguard {module}` there, and move the files elsewhere"
+        )),
+        EngineReason::Diverged => Some(format!(
+            "on the node whose data you want to keep, run `understudy promote {module} --accept \
+             split`; the other node saves its changes as a conflict copy"
+        )),
+        EngineReason::LocalNewer | EngineReason::SenderLostPower => Some(format!(
+            "run `understudy stop {module}` and then `understudy start {module}`, so that the \
+             node with the newest data becomes primary"
+        )),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_hints_name_only_cluster_commands() {
+        for (code, command) in [
+            (EngineReason::OtherSet, "understudy unguard db"),
+            (EngineReason::UnrelatedData, "understudy unguard db"),
+            (EngineReason::Diverged, "promote db --accept split"),
+            (EngineReason::LocalNewer, "understudy start db"),
+            (EngineReason::SenderLostPower, "understudy start db"),
+        ] {
+            let hint = build_cluster_hint(code, "db").expect("a cluster hint");
+            assert!(hint.contains(command), "{hint}");
+            assert!(!hint.contains("--discard-local"), "{hint}");
         }
     }
 }
