@@ -253,7 +253,11 @@ impl Standalone {
             self.status_store.increment_restart_count(&self.module.name);
         }
         self.log_step(step);
-        let context = CallContext::new(step.state.into(), step.state.into(), step.code.into());
+        let context = CallContext::new(
+            step.state.into(),
+            step.state.into(),
+            step.script_action.into(),
+        );
         for action in &step.actions {
             match action {
                 ServiceAction::Start => self.app.start(context.clone()),

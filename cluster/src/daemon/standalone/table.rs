@@ -14,6 +14,7 @@
 
 use cluster_config::Application;
 use cluster_core::Moment;
+use cluster_core::controller::ScriptAction;
 use cluster_core::failover::{ReasonCode, RestartBudget, State};
 use std::time::Duration;
 
@@ -53,6 +54,8 @@ pub enum ServiceAction {
 pub struct ServiceStep {
     pub state: State,
     pub actions: Vec<ServiceAction>,
+    /// The value of `UNDERSTUDY_ACTION` for the scripts that `actions` run.
+    pub script_action: ScriptAction,
     pub reason: String,
     pub code: ReasonCode,
 }
@@ -333,9 +336,20 @@ impl ServiceMachine {
         self.deadline = None;
         self.reason = reason.to_owned();
         self.code = code;
+        let script_action = match to {
+            ServicePhase::Starting if code == ReasonCode::Restart => ScriptAction::Restart,
+            ServicePhase::Starting | ServicePhase::Up => ScriptAction::Start,
+            ServicePhase::Stopping(AfterStop::Start, _) | ServicePhase::Backoff(_) => {
+                ScriptAction::Restart
+            }
+            ServicePhase::Stopping(..) | ServicePhase::Stopped | ServicePhase::Waiting => {
+                ScriptAction::Stop
+            }
+        };
         ServiceStep {
             state: self.state(),
             actions,
+            script_action,
             reason: reason.to_owned(),
             code,
         }
@@ -423,6 +437,31 @@ mod tests {
             machine.handle_event(moment_at_seconds(53), ServiceEvent::Start)[0].actions,
             [ServiceAction::Start]
         );
+    }
+
+    #[test]
+    fn scripts_receive_the_documented_actions() {
+        let mut machine = ServiceMachine::new(None, moment_at_seconds(0));
+        for (seconds, event, expected) in [
+            (0, ServiceEvent::Start, "start"),
+            (1, ServiceEvent::Restart, "restart"),
+            // The stop times out and is forced.
+            (4000, ServiceEvent::Tick, "restart"),
+            (4001, ServiceEvent::AppStopped, "restart"),
+            (4002, ServiceEvent::Wait("no disk".into()), "stop"),
+            (4003, ServiceEvent::AppStopped, ""),
+            (4004, ServiceEvent::WaitCleared, "start"),
+            (4005, ServiceEvent::Stop, "stop"),
+            (8000, ServiceEvent::Tick, "stop"),
+        ] {
+            let actual: String = machine
+                .handle_event(moment_at_seconds(seconds), event)
+                .into_iter()
+                .filter(|step| !step.actions.is_empty())
+                .map(|step| <&str>::from(step.script_action))
+                .collect();
+            assert_eq!(actual, expected, "at {seconds} s");
+        }
     }
 
     #[test]
