@@ -479,7 +479,10 @@ impl Controller {
             self.last_refusal = Some(refusal);
             return;
         }
-        self.action = select_script_action(step.from, step.reason_code);
+        // A forced stop continues the action whose stop timed out.
+        if step.reason_code != ReasonCode::Killing {
+            self.action = select_script_action(step.from, step.reason_code);
+        }
         let is_serving = matches!(self.machine.phase(), Phase::Alone | Phase::Prim);
         self.effects
             .push(Effect::PublishTransition(step.clone(), is_serving));
@@ -887,6 +890,19 @@ mod tests {
         assert_eq!(controller.apply_input(Moment::ZERO, give.clone()), given);
         controller.apply_input(Moment::ZERO, Input::LeaseMoveFailed(session));
         assert_eq!(controller.apply_input(Moment::ZERO, give), records);
+    }
+
+    /// Regression test: the script of a forced stop received the action `start`.
+    #[test]
+    fn forced_stop_keeps_the_action_of_the_stop() {
+        let (mut controller, _) = create_in_sync_controller(true);
+        controller.apply_input(Moment::ZERO, Input::Event(Event::Command(Command::StopAll)));
+        let effects = controller.apply_input(Moment::from_secs(3600), Input::Tick);
+        let action = effects.iter().find_map(|effect| match effect {
+            Effect::ForceStopApplication(context) => Some(context.action),
+            _ => None,
+        });
+        assert_eq!(action, Some(ScriptAction::Stop));
     }
 
     /// Regression test: scripts received the action `restart` at the first start and after a
