@@ -1,7 +1,7 @@
 //! The only place where this crate calls the entry points of the replication engine (`fsrepl`).
 
-use fsrepl_net::wire::keys::{Auth, KeyRing};
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_net::wire::keys::{Auth, KeyError, KeyRing};
+use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use serde::de::DeserializeOwned;
 use std::path::Path;
 use std::time::Duration;
@@ -17,23 +17,40 @@ pub fn load_auth_keys(key: Option<&Path>) -> Result<Auth, Failure> {
     };
     match KeyRing::load(file) {
         Ok(ring) => Ok(Auth::Keys(ring)),
-        Err(err) => Err(Failure::new(
-            FailureKind::Usage,
-            "cannot use the key file",
-            err.to_string(),
-            "create one with `understudy keygen FILE` and copy the same file to both nodes",
-        )),
+        Err(err) => {
+            let hint = match &err {
+                KeyError::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {
+                    hint_for_io_error(source, "check the path and the permissions of the file")
+                }
+                // This message already includes the command that corrects the mode.
+                KeyError::Mode { .. } => "",
+                _ => "create one with `understudy keygen FILE` and copy it to both nodes",
+            };
+            Err(Failure::new(
+                FailureKind::Usage,
+                "cannot use --key",
+                err.to_string(),
+                hint,
+            ))
+        }
     }
 }
 
 /// Creates a key file. An existing file is never overwritten.
 pub fn generate_key_file(file: &Path) -> Result<(), Failure> {
     KeyRing::generate_file(file).map(|_| ()).map_err(|err| {
+        let hint = match &err {
+            KeyError::Io { source, .. } => hint_for_io_error(
+                source,
+                "specify a new file in an existing, writable directory",
+            ),
+            _ => "",
+        };
         Failure::new(
             FailureKind::Failed,
-            "cannot create a key file",
+            "key generation failed",
             err.to_string(),
-            "specify a new file in an existing directory",
+            hint,
         )
     })
 }

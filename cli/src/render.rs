@@ -328,7 +328,10 @@ fn render_conflict_copy_part(tree: &ConflictCopyInfo, node: &str) -> Vec<String>
     let (description, dirs_label) = match (tree.moving, tree.whole) {
         (None, true) => ("the entire directory", "directory"),
         (None, false) => ("only the changed files", "new directory"),
-        _ => ("the entire directory, still being counted", "directory"),
+        _ => (
+            "the entire directory (totals are not final yet)",
+            "directory",
+        ),
     };
     let mut lines =
         Vec::from_iter((tree.directory.as_ref()).map(|name| format_row("directory", name)));

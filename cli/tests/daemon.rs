@@ -231,7 +231,7 @@ fn start_exits_with_4_on_timeout_and_with_3_if_blocked() {
         &make_fake_daemon(&STOPPED, &looking),
         &["start", "db", "--timeout", "300ms"],
         4,
-        "start db has not completed",
+        "`understudy start db` has not completed",
     );
     let first = [
         ("WAIT", "not_ready", "first_start"),

@@ -492,10 +492,10 @@ impl Load for Rtt {
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                metric_for_round_trip(0),
-                metric_for_round_trip(1),
-                metric_for_round_trip(2),
-                metric_for_round_trip(3),
+                metric_for_network_delay_case(0),
+                metric_for_network_delay_case(1),
+                metric_for_network_delay_case(2),
+                metric_for_network_delay_case(3),
             ]
         }
     }
@@ -503,9 +503,9 @@ impl Load for Rtt {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                target_for_round_trip(1),
-                target_for_round_trip(2),
-                target_for_round_trip(3),
+                target_for_network_delay_case(1),
+                target_for_network_delay_case(2),
+                target_for_network_delay_case(3),
             ]
         }
     }
@@ -554,14 +554,14 @@ impl Load for Rtt {
     }
 }
 
-const fn metric_for_round_trip(index: usize) -> Metric {
+const fn metric_for_network_delay_case(index: usize) -> Metric {
     Metric {
         name: RTT_METRICS[index].1,
         unit: "µs",
     }
 }
 
-const fn target_for_round_trip(index: usize) -> Target {
+const fn target_for_network_delay_case(index: usize) -> Target {
     Target::for_default_configuration(
         RTT_METRICS[index].1,
         Reference::To(BenchConfig::Raw),

@@ -55,12 +55,12 @@ impl Load for Pgbench {
         if self.with_delay {
             &const {
                 [
-                    metric_for_round_trip(0),
-                    metric_for_round_trip(1),
-                    metric_for_round_trip(2),
-                    metric_for_round_trip(3),
-                    metric_for_round_trip(4),
-                    metric_for_round_trip(5),
+                    metric_for_network_delay_case(0),
+                    metric_for_network_delay_case(1),
+                    metric_for_network_delay_case(2),
+                    metric_for_network_delay_case(3),
+                    metric_for_network_delay_case(4),
+                    metric_for_network_delay_case(5),
                 ]
             }
         } else {
@@ -75,10 +75,10 @@ impl Load for Pgbench {
         if self.with_delay {
             &const {
                 [
-                    target_for_round_trip(1),
-                    target_for_round_trip(2),
-                    target_for_round_trip(3),
-                    target_for_round_trip(5),
+                    target_for_network_delay_case(1),
+                    target_for_network_delay_case(2),
+                    target_for_network_delay_case(3),
+                    target_for_network_delay_case(5),
                 ]
             }
         } else {
@@ -193,14 +193,14 @@ const LAN_TARGETS: [Target; 7] = [
     Target::for_io_uring_against_sockets(TPS, BenchConfig::Fsync, SOCKET_RATE),
 ];
 
-const fn metric_for_round_trip(index: usize) -> Metric {
+const fn metric_for_network_delay_case(index: usize) -> Metric {
     Metric {
         name: RTT_CASES[index].1,
         unit: "ms",
     }
 }
 
-const fn target_for_round_trip(index: usize) -> Target {
+const fn target_for_network_delay_case(index: usize) -> Target {
     Target::for_fsync_configuration(
         RTT_CASES[index].1,
         Reference::To(BenchConfig::Floor),

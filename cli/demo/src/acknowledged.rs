@@ -60,8 +60,9 @@ pub struct Recorder {
 
 impl Recorder {
     pub fn start(from: impl Read + Send + 'static, output: &Path) -> Result<Recorder, Failure> {
-        let file =
-            File::create(output).map_err(io_error_mapper("cannot record acknowledgements"))?;
+        let file = File::create(output).map_err(io_error_mapper(
+            "cannot write the log of acknowledged writes",
+        ))?;
         let state = Arc::new(Mutex::new(RecorderState::default()));
         let shared = Arc::clone(&state);
         let reader = std::thread::spawn(move || {
@@ -116,7 +117,9 @@ impl Recorder {
                 .join()
                 .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
         });
-        ended.map_err(io_error_mapper("cannot record acknowledgements"))?;
+        ended.map_err(io_error_mapper(
+            "cannot write the log of acknowledged writes",
+        ))?;
         self.take_recent_latencies();
         Ok(self.total)
     }

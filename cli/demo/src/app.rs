@@ -111,7 +111,7 @@ impl App {
     /// Checks that node `index` has every write that was acknowledged on a client connection that
     /// has since closed.
     pub fn check_acknowledged_data(self, env: &DemoEnv, index: usize) -> Result<Findings, Failure> {
-        let cannot = io_error_mapper("cannot read the record of acknowledgements");
+        let cannot = io_error_mapper("cannot read the log of acknowledged writes");
         let record = fs::read_to_string(env.path("record")).map_err(cannot)?;
         let closed_record = env.path("record.over");
         fs::write(
@@ -126,7 +126,7 @@ impl App {
                     .arg(env.paths.data.join("ledger"))
                     .arg("--acknowledged")
                     .arg(&closed_record);
-                run_and_parse_json(&mut command, "cannot read the replica")
+                run_and_parse_json(&mut command, "the check for lost writes did not complete")
             }
             App::Sql(database) => {
                 let table_rows = sql::read_rows(env, database)?;
@@ -137,7 +137,7 @@ impl App {
                     &mut findings,
                 )
                 .map_err(io_error_mapper(
-                    "cannot parse the record of acknowledgements",
+                    "cannot parse the log of acknowledged writes",
                 ))?;
                 Ok(findings)
             }

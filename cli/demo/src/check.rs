@@ -149,7 +149,7 @@ fn parse_acknowledgement_record(lines: impl BufRead) -> io::Result<BTreeMap<u32,
         let invalid = || {
             io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("invalid line in the record of acknowledgements: `{line}`"),
+                format!("invalid line in the log of acknowledged writes: `{line}`"),
             )
         };
         let fields: Vec<&str> = line.split(' ').collect();

@@ -38,7 +38,10 @@ impl DemoEnv {
         let work_dir = tempfile::Builder::new()
             .prefix("understudy-demo-")
             .tempdir_in(&base)
-            .map_err(io_error_mapper("cannot create a work directory"))?;
+            .map_err(|err| {
+                let operation = format!("cannot create a work directory in {}", base.display());
+                Failure::from_io(operation, &err, "set TMPDIR to a writable directory")
+            })?;
         let disk = work_dir.path().join("disk");
         let data = disk.join("data");
         let paths = DemoPaths {
@@ -51,8 +54,9 @@ impl DemoEnv {
         };
         // The database user must be able to traverse the work directory to reach its data.
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        fs::set_permissions(work_dir.path(), permissions)
-            .map_err(io_error_mapper("cannot create a work directory"))?;
+        fs::set_permissions(work_dir.path(), permissions).map_err(io_error_mapper(
+            "cannot set the permissions of the work directory",
+        ))?;
         for directory in [&paths.config, &paths.disk, &work_dir.path().join("keys")] {
             fs::create_dir_all(directory)
                 .map_err(io_error_mapper("cannot create the demo's directories"))?;

@@ -115,7 +115,12 @@ fn run_and_parse_json<T: serde::de::DeserializeOwned>(
 ) -> Result<T, Failure> {
     let output = command.output().map_err(io_error_mapper(operation))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
-        let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let stderr = stderr.trim();
+        let reason = match stderr.strip_prefix("understudy: ").unwrap_or(stderr) {
+            "" => format!("the helper process printed no result ({})", output.status),
+            message => message.to_owned(),
+        };
         Failure::new(
             FailureKind::Failed,
             operation,
@@ -178,14 +183,16 @@ pub fn run_helper_process(part: &DemoPart) -> EngineResult {
         )?)),
         DemoPart::Check { dir, acknowledged } => {
             let mut findings = Findings::default();
-            check::check_ledger_against_acks(dir, acknowledged, &mut findings)
-                .map_err(io_error_mapper("cannot check the ledger"))?;
+            check::check_ledger_against_acks(dir, acknowledged, &mut findings).map_err(
+                io_error_mapper("cannot read the ledger files or the acknowledgement log"),
+            )?;
             print(serde_json::json!(findings))
         }
         DemoPart::CheckTree { dir, manifest } => {
             let mut findings = Findings::default();
-            check::compare_tree_with_manifest(dir, manifest, &mut findings)
-                .map_err(io_error_mapper("cannot check the generated files"))?;
+            check::compare_tree_with_manifest(dir, manifest, &mut findings).map_err(
+                io_error_mapper("cannot read the sample files or their checksums"),
+            )?;
             print(serde_json::json!(findings))
         }
         DemoPart::List { dir } => {

@@ -241,7 +241,7 @@ impl Node {
                 let hint = "run the demo again with --keep and check the logs that it lists";
                 return Err(Failure::new(
                     FailureKind::TimedOut,
-                    format!("{} did not become {description}", self.name()),
+                    format!("timed out waiting for {} to be {description}", self.name()),
                     cause,
                     hint,
                 ));

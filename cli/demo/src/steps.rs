@@ -426,14 +426,14 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
             .is_some_and(|state| !state.is_primary())
     };
     first.wait_for_status(
-        "aware that node2 has taken over",
+        "a non-primary node after node2 took over",
         STEP_TIMEOUT,
         &env.interrupt,
         idle,
         |_| {},
     )?;
     env.interrupt.sleep(PARTITION_DURATION)?;
-    let reason = find_refusal_reason(&first.read_module_log(), after_seq);
+    let reason = find_logged_step_down_reason(&first.read_module_log(), after_seq);
     out.print_step(
         "node1 resumes",
         format!("and reports: {}", to_single_line(&reason)),
@@ -441,8 +441,8 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
     let turns = work.recorder.service_stats().host_changes;
     if turns != 1 {
         return Err(guarantee_violation_error(
-            "both nodes acknowledged writes alternately",
-            format!("the acknowledging node changed {turns} times"),
+            "split brain was not prevented",
+            format!("the node that acknowledges writes changed {turns} times instead of once"),
         ));
     }
     out.print_step(
@@ -468,7 +468,7 @@ fn last_event_seq(events: &[Entry]) -> u64 {
 
 /// Returns the reason of the first state change after event `after_seq` whose code is in
 /// [`REFUSALS`]. If there is none, returns the reason of the first state change after that event.
-fn find_refusal_reason(events: &[Entry], after_seq: u64) -> String {
+fn find_logged_step_down_reason(events: &[Entry], after_seq: u64) -> String {
     let new = || {
         events
             .iter()
@@ -508,7 +508,7 @@ pub fn verify_results(
     );
     if !differing.is_empty() {
         return Err(guarantee_violation_error(
-            "the nodes' trees differ",
+            "the replicated directory differs between the nodes",
             differing.join(", "),
         ));
     }
@@ -580,8 +580,10 @@ fn check_tree_matches_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineRes
         .arg(env.paths.data.join("tree"))
         .arg("--manifest")
         .arg(env.path("manifest"));
-    let findings: crate::check::Findings =
-        crate::run_and_parse_json(&mut command, "cannot read the generated files")?;
+    let findings: crate::check::Findings = crate::run_and_parse_json(
+        &mut command,
+        "the check of the sample files did not complete",
+    )?;
     out.print_step(
         "files",
         format!(
@@ -594,7 +596,7 @@ fn check_tree_matches_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineRes
         Ok(())
     } else {
         Err(guarantee_violation_error(
-            "the tree differs from the data that was written",
+            "the sample files on node2 differ from those written on node1",
             findings.problems.join(", "),
         ))
     }
@@ -625,10 +627,10 @@ mod tests {
             event(3, ReasonCode::Fenced),
             event(4, ReasonCode::PeerServes),
         ];
-        assert_eq!(find_refusal_reason(&events, 1), "fenced 3");
-        assert_eq!(find_refusal_reason(&events, 3), "peer_serves 4");
+        assert_eq!(find_logged_step_down_reason(&events, 1), "fenced 3");
+        assert_eq!(find_logged_step_down_reason(&events, 3), "peer_serves 4");
         assert_eq!(
-            find_refusal_reason(&events, last_event_seq(&events)),
+            find_logged_step_down_reason(&events, last_event_seq(&events)),
             "nothing"
         );
     }

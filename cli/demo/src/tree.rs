@@ -29,10 +29,12 @@ pub fn generate_tree(root: &Path, files: u32, manifest: &Path) -> Result<TreeSiz
         generate_directory_files(root, files, dir_index as u32)
     });
     let (lines, bytes): (String, Vec<u64>) = directories
-        .map_err(io_error_mapper("cannot generate the sample files"))?
+        .map_err(io_error_mapper("cannot write a sample file"))?
         .into_iter()
         .unzip();
-    fs::write(manifest, lines).map_err(io_error_mapper("cannot write the file digests"))?;
+    fs::write(manifest, lines).map_err(io_error_mapper(
+        "cannot write the checksums of the sample files",
+    ))?;
     Ok(TreeSize {
         files: files.into(),
         bytes: bytes.iter().sum(),

@@ -114,12 +114,12 @@ fn run_config_diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
         node::REQUEST_TIMEOUT,
     )?;
     if let (true, Some(name)) = (response.nodes.is_empty(), &args.node) {
-        let reason = format!("there is no other node {name}");
+        let reason = format!("{name} is this node or is not in the cluster");
         return Err(Failure::new(
             FailureKind::Usage,
             "cannot compare the configuration",
             reason,
-            "see `understudy status`",
+            "specify another node; `understudy status` lists them",
         ));
     }
     if global.json {
@@ -320,7 +320,8 @@ fn check_config_files(files: &[PathBuf], config: &Path) -> Result<CheckReport, F
                     FailureKind::Usage,
                     "cannot check the configuration",
                     reason,
-                    "specify configuration files, or none to check all of them",
+                    "specify such a file, or omit the file names to check the whole \
+                        configuration",
                 ));
             }
         }
@@ -371,7 +372,7 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
             FailureKind::Usage,
             operation,
             Problem::summarize(&problems),
-            "correct it; `understudy config check` lists all errors",
+            "correct cluster.toml; `understudy config check` lists all errors",
         )
     })?;
     let local = check::find_local_nodes(&cluster);
@@ -407,7 +408,8 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
             FailureKind::Failed,
             format!("failed to send the test notification ({channel})"),
             err.to_string(),
-            "correct [notify] in cluster.toml",
+            "check that the destination works, and check its settings under [notify] \
+                in cluster.toml",
         )),
     }
 }

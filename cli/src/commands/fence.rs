@@ -17,7 +17,7 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
     let fail = |kind, cause: &str, hint: &str| {
         Failure::new(
             kind,
-            format!("cannot confirm that {name} is off"),
+            format!("cannot confirm that {name} is powered off"),
             cause,
             hint,
         )
@@ -27,8 +27,13 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
         fail(FailureKind::Usage, &Problem::summarize(&problems), hint)
     })?;
     if cluster.fence_agent_if_no_quorum().is_none() {
-        let cause = "this is needed only if cluster.toml has a [fence] section and no quorum";
-        return Err(fail(FailureKind::Usage, cause, "see `understudy status`"));
+        let cause = "manual confirmation applies only to a cluster that has a [fence] section \
+            and no quorum";
+        return Err(fail(
+            FailureKind::Usage,
+            cause,
+            "if a module is waiting, `understudy status` shows why",
+        ));
     }
     let Some(peer) = cluster.nodes.iter().find(|peer| peer.name == *name) else {
         let hint = "use a name from cluster.toml";
@@ -40,7 +45,11 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
     });
     if is_reachable {
         let hint = "power it off first, then run this command again on the surviving node";
-        return Err(fail(FailureKind::Refused, "it is running", hint));
+        return Err(fail(
+            FailureKind::Refused,
+            "its daemon is still reachable",
+            hint,
+        ));
     }
     if !dry_run {
         fencer::record_manual_power_off_confirmation(&global.run, peer.id).map_err(|err| {

@@ -130,7 +130,7 @@ fn read_config_text(path: &Path) -> Result<String, Failure> {
         usage_error(
             OPERATION,
             &format!("{}: {reason}", path.display()),
-            "specify the other product's configuration file",
+            "specify a readable SafeKit or keepalived configuration file",
         )
     };
     let mut bytes = Vec::new();
@@ -179,8 +179,11 @@ fn append_with_includes(path: &Path, depth: usize, source: &mut Source) -> Engin
         if source.lines.len() > MAX_LINES {
             return Err(usage_error(
                 OPERATION,
-                &format!("{} and its includes have too many lines", path.display()),
-                "import a file that contains a single instance",
+                &format!(
+                    "{} and the files it includes exceed {MAX_LINES} lines",
+                    path.display()
+                ),
+                "copy the vrrp_instance block to a separate file, and import that file",
             ));
         }
         files
@@ -313,7 +316,7 @@ fn write_module_and_report(
             format!("start {name}")
         };
         let first = if notes.iter().any(|note| note.todo) {
-            "complete the `to do` items, then "
+            "complete the items marked `to do` above, then "
         } else {
             ""
         };
@@ -339,7 +342,7 @@ fn write_module_and_report(
             Err(usage_error(
                 &operation,
                 first,
-                "complete the `to do` items, then run `understudy config check`",
+                "complete the items marked `to do` above, then run `understudy config check`",
             ))
         }
     }

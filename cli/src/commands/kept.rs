@@ -358,7 +358,7 @@ fn allow_resync_without_conflict_copy(
     Err(last_error.unwrap_or_else(|| {
         Failure::new(
             FailureKind::Refused,
-            format!("cannot skip the conflict copy of {name}"),
+            format!("cannot let {name} resync without a conflict copy"),
             "no resync is waiting for a conflict copy to be made",
             format!("run `understudy status {name}` to see the current state"),
         )

@@ -39,7 +39,7 @@ pub fn print_module_log(args: &LogArgs, global: &Global) -> EngineResult {
     response
         .events
         .iter()
-        .for_each(|entry| print_entry(entry, global.json));
+        .for_each(|entry| print_log_entry(entry, global.json));
     if args.follow {
         follow_log(args, response.position, global)
     } else {
@@ -75,7 +75,7 @@ fn print_log_file(args: &LogArgs, global: &Global, daemon_error: Failure) -> Eng
     })?;
     entries
         .iter()
-        .for_each(|entry| print_entry(entry, global.json));
+        .for_each(|entry| print_log_entry(entry, global.json));
     Ok(())
 }
 
@@ -96,7 +96,7 @@ fn follow_log(args: &LogArgs, mut after: u64, global: &Global) -> EngineResult {
             Ok(response) => {
                 for entry in response.events {
                     after = after.max(entry.seq);
-                    print_entry(&entry, global.json);
+                    print_log_entry(&entry, global.json);
                 }
             }
             Err(failure) => {
@@ -110,7 +110,7 @@ fn follow_log(args: &LogArgs, mut after: u64, global: &Global) -> EngineResult {
     }
 }
 
-fn print_entry(entry: &Entry, as_json: bool) {
+fn print_log_entry(entry: &Entry, as_json: bool) {
     output::print_line(&if as_json {
         json!(entry).to_string()
     } else {

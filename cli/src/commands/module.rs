@@ -178,7 +178,7 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
             Err(usage_error(
                 &summary,
                 first,
-                "correct it, then run `understudy config check`",
+                "correct its module.toml, then run `understudy config check`",
             ))
         }
     }

@@ -123,7 +123,7 @@ fn reexec_daemon(program: &Path) -> Failure {
         .exec();
     Failure::new(
         FailureKind::Failed,
-        "cannot restart the daemon",
+        format!("cannot restart the daemon from {}", program.display()),
         err.to_string(),
         "start it with `systemctl start understudy`",
     )
@@ -137,7 +137,7 @@ pub fn run_witness(args: &WitnessArgs, global: &Global) -> EngineResult {
     let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
-            "cannot run the witness",
+            "cannot install the signal handlers of the witness",
             err.to_string(),
             "check the resource limits of the process, and start it again",
         )

@@ -208,9 +208,11 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
         return Ok(());
     }
     if let Some(name) = managed_module.filter(|_| !records.is_empty()) {
-        let reason = format!("the daemon on this node still manages {name}");
-        let hint = "run `systemctl stop understudy` first; to release only one module, remove \
-             its configuration directory and run `understudy reload`";
+        let reason =
+            format!("the daemon is running, and module {name} is still in its configuration");
+        let hint = "run `systemctl stop understudy` first; to release only one module, \
+            remove modules/NAME from the configuration directory and run `understudy \
+            reload`";
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot release the directories",
@@ -308,8 +310,9 @@ fn ensure_selected_replicas_stopped(
     match running.iter().find(|name| is_selected(name)) {
         None => Ok(managed_module),
         Some(name) => {
-            let hint = "run `systemctl start understudy` and then `understudy stop`, or \
-                 terminate its `understudy mount` or `receive` process";
+            let hint = "if it is a module, run `systemctl start understudy` and then `understudy \
+                stop MODULE`; otherwise, terminate its `understudy mount` or `understudy \
+                receive` process";
             refuse(name, hint.into())
         }
     }
@@ -327,8 +330,8 @@ fn open_replica_for_release(
             false => {
                 let file = Registry::new(&global.state).record_file_path(dir);
                 let hint = format!(
-                    "mount the disk that holds the directory, or remove the record {} if the \
-                     directory was deleted on purpose",
+                    "mount the disk that holds the directory; if the directory was \
+                        deleted on purpose, unregister it by deleting {}",
                     file.display()
                 );
                 Failure { hint, ..failure }

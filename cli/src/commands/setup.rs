@@ -143,7 +143,7 @@ fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineRes
         .map_err(|err| build_file_creation_error(file, &err))?;
     if let Err(problems) = load_cluster_file(temp_file.path()) {
         let first = problems.first().map(cluster_config::Problem::message);
-        let hint = "correct --name and --node; nothing was written";
+        let hint = "correct the value of --name, --node or --address; nothing was written";
         return Err(Failure::new(
             FailureKind::Usage,
             "cannot create a valid configuration from these arguments",
@@ -383,7 +383,7 @@ fn print_console_link(link: &ConsoleLink, global: &Global) {
     output::print_line(
         "\n\
          The link can be used once and expires in ten minutes. The browser shows a warning \
-         because it does not trust this cluster yet. Check that",
+         because it does not trust this cluster's certificate yet. Check that",
     );
     output::print_line(&format!(
         "the certificate's SHA-256 fingerprint is {}",

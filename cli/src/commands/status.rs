@@ -416,8 +416,8 @@ pub fn print_servers_assigned_to_client(args: &FarmArgs, global: &Global) -> Eng
 fn describe_server_assigned_to_client(rule: &ClientAssignment) -> String {
     let server = match &rule.server {
         Some(server) => format!("goes to {server}"),
-        None => "goes to no server: none is serving, or the rule depends on the client's port and \
-             none was given"
+        None => "no server found: either no server is active, or this rule also needs the \
+            client's port (specify IP:PORT)"
             .into(),
     };
     format!("{} ({} {}): {server}", rule.rule, rule.protocol, rule.port)

@@ -72,7 +72,7 @@ fn create_bundle_file(path: &Path) -> Result<File, Failure> {
 }
 
 fn build_write_error(path: &Path, err: &std::io::Error) -> Failure {
-    let hint = "specify a new file in an existing directory ";
+    let hint = "specify a new file in an existing directory";
     Failure::from_io(format!("cannot write {}", path.display()), err, hint)
 }
 

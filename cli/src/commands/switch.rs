@@ -71,9 +71,10 @@ pub fn set_farm_server_drained(
             module.kind
         );
         let hint = if module.is_mirror() {
-            "use `understudy swap` or `understudy stop --node`"
+            "to move it off a node, use `understudy swap MODULE` or `understudy stop \
+                MODULE --node NODE`"
         } else {
-            "use `understudy stop`"
+            "to take it out of service, use `understudy stop MODULE`"
         };
         return Err(Failure::new(
             FailureKind::Usage,

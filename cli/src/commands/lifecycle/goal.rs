@@ -263,8 +263,9 @@ impl Goal {
         if let Some(event) = start_failure {
             return if node_status.is_serving() {
                 Progress::Failed(format!(
-                    "{} on {}: {}; the module is running on the original node again",
-                    event.state, event.node, event.reason
+                    "the module failed to start on {} (state {}): {}; it is running on \
+                        the original node again",
+                    event.node, event.state, event.reason
                 ))
             } else {
                 Progress::Pending
@@ -349,7 +350,7 @@ impl LogFollower {
         let received: Vec<Entry> = first.into_iter().chain(self.receiver.try_iter()).collect();
         for entry in received {
             if self.print_entries {
-                print_entry(&entry, self.json);
+                print_log_entry_as_progress(&entry, self.json);
             }
             self.entries.push(entry);
         }
@@ -371,7 +372,7 @@ impl Drop for LogFollower {
     }
 }
 
-fn print_entry(entry: &Entry, json: bool) {
+fn print_log_entry_as_progress(entry: &Entry, json: bool) {
     if entry.kind == EventKind::Output {
         return;
     }

@@ -283,7 +283,7 @@ impl<'a> Invocation<'a> {
                 Progress::Failed(reason) => {
                     return Err(self.build_failure_with_hint(
                         FailureKind::Failed,
-                        "the command failed",
+                        "failed",
                         &reason,
                         &status,
                     ));
@@ -331,7 +331,8 @@ impl<'a> Invocation<'a> {
             ReasonCode::Unusable,
         ]) {
             format!(
-                "see `understudy promote --help` and `understudy log {}`",
+                "choose the node whose data to keep, and promote it; see `understudy \
+                    promote --help` and `understudy log {}`",
                 self.module
             )
         } else {
@@ -342,7 +343,11 @@ impl<'a> Invocation<'a> {
         };
         Failure::new(
             kind,
-            format!("{} {}: {summary}", self.kind.subcommand_name(), self.module),
+            format!(
+                "`understudy {} {}` {summary}",
+                self.kind.subcommand_name(),
+                self.module
+            ),
             reason,
             hint,
         )
@@ -350,7 +355,7 @@ impl<'a> Invocation<'a> {
 
     fn timeout_error(&self, log_follower: &LogFollower) -> Failure {
         let summary = format!(
-            "{} {} has not completed",
+            "`understudy {} {}` has not completed",
             self.kind.subcommand_name(),
             self.module
         );
@@ -415,13 +420,13 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
         return Ok(());
     };
     let hint = format!(
-        "the command was applied on {}; when {node} is back, run `understudy {verb} {module} \
-         --node {node}`",
+        "it succeeded on {}; when {node} is back, run `understudy {verb} \
+            {module} --node {node}`",
         accepting_nodes(response).join(", ")
     );
     Err(Failure::new(
         FailureKind::Failed,
-        format!("{verb} {module}: {node} did not accept the command"),
+        format!("`understudy {verb} {module}` failed on {node}"),
         error,
         hint,
     ))

@@ -158,8 +158,8 @@ pub fn build_incomplete_verify_error(operation: String, status: &VerifyStatus) -
     let waiver = "to overwrite without a conflict copy, use --no-preserve";
     let hint = match status.reason_code {
         Some(PreserveFailure::NoSpace) => format!(
-            "provide more free space on that node (a conflict copy may use half of it) and run \
-             the command again; {waiver}"
+            "provide more free space on that node (a conflict copy may use at most half of the \
+             free space) and run the command again; {waiver}"
         ),
         Some(PreserveFailure::Other) => format!(
             "check that node's disk, copy the readable files elsewhere, and run the command \
@@ -171,7 +171,10 @@ pub fn build_incomplete_verify_error(operation: String, status: &VerifyStatus) -
             .to_owned(),
         None => "see `understudy status`, and run the command again".to_owned(),
     };
-    let cause = status.reason.as_deref().unwrap_or("it was stopped");
+    let cause = status
+        .reason
+        .as_deref()
+        .unwrap_or("the operation was stopped before it completed");
     Failure::new(FailureKind::Failed, operation, cause, hint)
 }
 

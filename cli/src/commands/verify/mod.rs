@@ -147,7 +147,7 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
         let hint = format!("use `--source {primary}` or `--source {secondary}`");
         fail(
             FailureKind::Usage,
-            "the source is not one of its nodes",
+            "--source names neither the primary nor the secondary",
             &hint,
         )
     } else if !subject.is_module {
@@ -159,8 +159,9 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
             &messages::describe_manual_switchover_steps(subject),
         )
     } else if args.no_wait {
-        let cause = "a repair from the secondary has to swap the roles first and wait for that";
-        fail(FailureKind::Usage, cause, "leave out --no-wait")
+        let cause = "a repair from the secondary must first wait for a switchover, which \
+            --no-wait prevents";
+        fail(FailureKind::Usage, cause, "omit --no-wait")
     } else {
         Ok(Side::Secondary)
     }
@@ -371,7 +372,7 @@ impl Verification<'_> {
             let timeout = humantime::format_duration(self.args.timeout);
             return Err(Failure::new(
                 FailureKind::TimedOut,
-                format!("{} is not verified", self.subject.name),
+                format!("failed to verify {}", self.subject.name),
                 format!("the verification did not complete within {timeout}"),
                 "use a longer --timeout",
             ));
@@ -408,7 +409,10 @@ impl Verification<'_> {
             Err(Failure::new(kind, operation, cause, hint))
         };
         if self.interrupted.load(SeqCst) {
-            return fail(FailureKind::Failed, "interrupted before the swap");
+            return fail(
+                FailureKind::Failed,
+                "interrupted before the primary and secondary roles were swapped",
+            );
         }
         self.print_text(&format!(
             "swapping the roles, so that {source} becomes the primary\n"
@@ -431,10 +435,16 @@ impl Verification<'_> {
                 None => {}
             }
             if self.interrupted.load(SeqCst) {
-                return fail(FailureKind::Failed, "interrupted during the swap");
+                return fail(
+                    FailureKind::Failed,
+                    "interrupted while the primary and secondary roles were being swapped",
+                );
             }
             if self.has_timed_out() || Instant::now() > deadline {
-                return fail(FailureKind::TimedOut, "the swap did not complete in time");
+                return fail(
+                    FailureKind::TimedOut,
+                    "timed out waiting for the nodes to swap roles and resync",
+                );
             }
             std::thread::sleep(POLL_INTERVAL);
         }
