@@ -43,8 +43,8 @@ impl Replica {
             }
             if let Some(directory) = directory {
                 let reason = format!(
-                    "{name} is not a module of a running daemon on this node, and replicates \
-                     only one directory"
+                    "--directory applies only to modules, and no daemon on this node runs a \
+                     module named {name}"
                 );
                 return Err(Failure::new(
                     FailureKind::Usage,

@@ -4,7 +4,7 @@
 use super::system::{self, Interface, PortUsage};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use cluster_core::quorum::fence::longest_io_suspension;
-use fsrepl_net::wire::keys::KeyRing;
+use fsrepl_net::wire::keys::{KeyError, KeyRing};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
@@ -145,19 +145,33 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
     all
 }
 
+/// Returns `replace_hint`, unless the key file does not need to be replaced.
+fn hint_for_key_error(error: &KeyError, replace_hint: &'static str) -> &'static str {
+    match error {
+        // The error already names the command that corrects the mode.
+        KeyError::Mode { .. } => "",
+        KeyError::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
+            "run the command as root"
+        }
+        _ => replace_hint,
+    }
+}
+
 fn check_keys_and_credentials(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     if let Err(error) = KeyRing::load(&cluster.key_file) {
-        findings.add_error(
-            error.to_string(),
-            "create it with `understudy keygen`, or copy it from another node",
+        let hint = hint_for_key_error(
+            &error,
+            "copy the key file from another node, or run `understudy keygen` for a new cluster",
         );
+        findings.add_error(error.to_string(), hint);
     }
     if let Some(Quorum::Witness { key_file, .. }) = &cluster.quorum {
         if let Err(error) = KeyRing::load(key_file) {
-            findings.add_error(
-                error.to_string(),
-                "copy the key file that the witness has for this cluster",
+            let hint = hint_for_key_error(
+                &error,
+                "copy this cluster's witness key from another node or from the witness",
             );
+            findings.add_error(error.to_string(), hint);
         } else if KeyRing::load(key_file).ok() == KeyRing::load(&cluster.key_file).ok() {
             findings.add_error(
                 "the witness key is the same as the cluster key",
@@ -202,7 +216,10 @@ fn check_credential_files<'a>(
         if let Err(error) = std::fs::File::open(file) {
             findings.add_error(
                 format!("cannot read {} ({error})", file.display()),
-                format!("install the file, or correct {table}"),
+                format!(
+                    "make sure that the file exists and is readable, or correct its path in \
+                     {table} of cluster.toml"
+                ),
             );
         }
     }
@@ -299,7 +316,7 @@ fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
                 "[fence] delay is {:?}, so both nodes may power each other off in a partition",
                 fence.delay
             ),
-            "set it to more than the time that the agent needs to cut the power",
+            "set `delay` to more than the time that the fence agent needs to power off a node",
         );
     }
     let needed = longest_io_suspension(&cluster.profile, fence.delay, fence.timeout);
@@ -310,7 +327,7 @@ fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
                 "fencing may take {needed:?}, but suspended writes fail with EIO after {:?}",
                 cluster.profile.suspend_timeout
             ),
-            "raise [times] hold, or lower [fence] timeout or delay",
+            "in cluster.toml, raise `hold` in [times], or lower `timeout` or `delay` in [fence]",
         );
     }
 }
@@ -408,7 +425,10 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
         match &ip.interface {
             Some(name) if !system::has_interface(name) => {
                 findings.add_error(
-                    format!("no interface {name} for the address {}", ip.address),
+                    format!(
+                        "the interface {name} of the virtual IP {} does not exist on this node",
+                        ip.address
+                    ),
                     "specify an interface that exists on every node",
                 );
             }
@@ -445,7 +465,7 @@ fn check_subnet_matches_one_interface(
             format!(
                 "no interface of this node is in the network of the address {address}/{prefix}"
             ),
-            "correct the address, or specify its interface",
+            "correct `address` or set `interface` in [[virtual_ip]] of module.toml",
         ),
         [_] => {}
         several => findings.add(
@@ -454,7 +474,7 @@ fn check_subnet_matches_one_interface(
                 "several interfaces are in the network of the address {address}/{prefix}: {}",
                 several.join(", ")
             ),
-            "specify the interface that clients use",
+            "set `interface` in [[virtual_ip]] to the one that clients use",
         ),
     }
 }
@@ -487,7 +507,7 @@ fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
         if !systemd {
             findings.add_error(
                 format!("the unit {unit} needs systemd, which is not running on this node"),
-                "use scripts or `run` instead",
+                "in module.toml, replace the unit with scripts or with a program (`run`)",
             );
         }
     }

@@ -257,7 +257,10 @@ impl Account<'_> {
                      {id} belongs to {taken}",
                     a.node, b.node
                 ),
-                format!("create {name} with an ID that is free on both nodes"),
+                format!(
+                    "give {name} the same unused ID on both nodes, then correct the ownership of \
+                     its files"
+                ),
             ),
             // The account may come from a directory service, which the local files do not list.
             (None, None)
@@ -269,7 +272,7 @@ impl Account<'_> {
                     "{kind} {name}, the owner of {directory} on {}, is missing on {}",
                     a.node, b.node
                 ),
-                format!("`{add} {id} {name}` on {}", b.node),
+                format!("run `{add} {id} {name}` on {}", b.node),
             ),
         }
     }

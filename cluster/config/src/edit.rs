@@ -178,7 +178,8 @@ pub fn add_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cl
         is_applied,
         || {
             EditError::Io(io::Error::other(
-                "cannot add [quorum] to cluster.toml; add it by hand",
+                "cannot add the witness to cluster.toml automatically; add a [quorum] table with \
+                 kind = \"witness\", `address` and `key_file` by hand",
             ))
         },
     )

@@ -234,7 +234,8 @@ fn validate_paths(images: &[FileImage]) -> Result<(), PushError> {
         if !is_transferable_path(&image.path) {
             return Err(file_refused_error(
                 &image.path,
-                "neither cluster.toml nor a file in a module's directory",
+                "this path is not allowed: a node accepts only cluster.toml and files in \
+                 modules/NAME/",
             ));
         }
         if !paths.insert(Path::new(&image.path)) {
@@ -245,7 +246,8 @@ fn validate_paths(images: &[FileImage]) -> Result<(), PushError> {
         if path.ancestors().skip(1).any(|above| paths.contains(above)) {
             return Err(file_refused_error(
                 path,
-                "one of its parent directories is a file",
+                "the received configuration also contains a file with the path of one of this \
+                 file's parent directories",
             ));
         }
     }
@@ -267,7 +269,10 @@ fn validate_key_files(keys: &[FileImage]) -> Result<(), PushError> {
             || !is_private_key(&key.bytes)
             || keys[..*at].iter().any(|one| one.path == key.path)
     }) {
-        Some((_, key)) => Err(file_refused_error(&key.path, "not a cluster key file")),
+        Some((_, key)) => Err(file_refused_error(
+            &key.path,
+            "this received key file has an invalid name or content, or was sent twice",
+        )),
         None => Ok(()),
     }
 }
@@ -494,8 +499,8 @@ fn find_quorum_change_problem(dir: &Path, next: &Cluster) -> Option<&'static str
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
-            "the pushed configuration has no [quorum], but this node has one: push from the node \
-             that has it, or set `kind = \"none\"` there to run without a quorum",
+            "the pushed configuration has no [quorum], but this node has one: push from this node \
+             instead. To remove the quorum, push a [quorum] table with `kind = \"none\"`",
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
         (_, Some(Quorum::Witness { key_file, .. })) if !key_file.exists() => Some(

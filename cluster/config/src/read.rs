@@ -39,7 +39,8 @@ pub(super) fn read_text(file: &Path) -> Result<String, Problem> {
             "this file is larger than 1 MiB, which is the limit",
         ));
     }
-    String::from_utf8(bytes).map_err(|_| problem("this file contains invalid UTF-8"))
+    String::from_utf8(bytes)
+        .map_err(|_| problem("this file contains invalid UTF-8; convert it to UTF-8"))
 }
 
 /// A parsed document and the errors found in it so far.

@@ -106,7 +106,7 @@ pub fn decode_response<A: DeserializeOwned>(response: Value) -> Result<A, HttpFa
             FailureKind::Failed,
             "invalid response from a node",
             err.to_string(),
-            "see `understudy status`",
+            "check with `understudy status` that all nodes run the same version",
         )
     };
     Ok(serde_json::from_value(response).map_err(invalid)?)

@@ -128,11 +128,16 @@ async fn parse_input<T: DeserializeOwned>(
     }
     let body = Bytes::from_request(request, &()).await;
     let body = body.map_err(|cause| {
+        let hint = if cause.status() == axum::http::StatusCode::PAYLOAD_TOO_LARGE {
+            "send a smaller request"
+        } else {
+            "send the request again"
+        };
         build_http_failure(
             cause.status(),
             "cannot read the request",
             cause.body_text(),
-            "send a smaller request",
+            hint,
         )
     })?;
     // Reject unknown fields, so that a misspelt `dryrun` does not execute the command.

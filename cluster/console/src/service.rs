@@ -49,17 +49,19 @@ impl ConsoleHooks for WebConsole {
     }
 
     fn merge_users(&self, config: &Path, text: &str) -> Result<(), Failure> {
-        let failed = |cause: String| {
+        const OPERATION: &str = "cannot store the console's users";
+        let users: Users = serde_json::from_str(text).map_err(|cause| {
             Failure::new(
                 FailureKind::Failed,
-                "cannot store the console's users",
-                cause,
-                "check the configuration directory",
+                OPERATION,
+                format!("the user list received from another node is invalid ({cause})"),
+                "check with `understudy status` that all nodes run the same version",
             )
-        };
-        let users: Users = serde_json::from_str(text).map_err(|cause| failed(cause.to_string()))?;
-        let merged = self.access.users.merge(config, users);
-        merged.map_err(|cause| failed(cause.to_string()))
+        })?;
+        self.access.users.merge(config, users).map_err(|cause| {
+            let hint = format!("make sure that {} is writable", config.display());
+            Failure::from_io(OPERATION, &cause, &hint)
+        })
     }
 
     fn handle_peer_reachable(&self) {

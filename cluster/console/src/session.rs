@@ -72,8 +72,8 @@ pub fn start_session(
 ) -> Result<LoginResponse, HttpFailure> {
     let principal = found.ok_or_else(|| {
         tracing::warn!(%from, "failed login at the console");
-        let hint = "check the name and password; a link works once and expires after ten \
-             minutes, and `understudy console` creates a new one";
+        let hint = "check the name and password, or run `understudy console` for a new login link \
+             (each link works once, within ten minutes)";
         build_http_failure(
             StatusCode::UNAUTHORIZED,
             "cannot log in",

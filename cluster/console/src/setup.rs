@@ -61,9 +61,18 @@ struct State {
 }
 
 fn setup_failure(err: impl std::fmt::Display) -> Failure {
-    let hint = "specify an address of this machine with --address, and make sure that no other \
-         `understudy console` is running";
-    Failure::new(FailureKind::Failed, FAILED_OPERATION, err.to_string(), hint)
+    let reason = format!("the web console failed to start ({err})");
+    Failure::new(FailureKind::Failed, FAILED_OPERATION, reason, "")
+}
+
+fn listen_failure(address: SocketAddr, err: &std::io::Error) -> Failure {
+    let hint = if err.kind() == std::io::ErrorKind::AddrInUse {
+        "stop the process that uses this port, such as another `understudy console`"
+    } else {
+        "specify an address of this machine with --address"
+    };
+    let reason = format!("the web console cannot listen on {address} ({err})");
+    Failure::new(FailureKind::Failed, FAILED_OPERATION, reason, hint)
 }
 
 fn invalid_input_error(reason: impl Into<String>) -> Failure {
@@ -125,8 +134,7 @@ pub fn serve_setup_console(
     )
     .map_err(setup_failure)?;
     let address = SocketAddr::new(address, Ports::default().console);
-    let listener =
-        TcpListener::bind(address).map_err(|err| setup_failure(format!("{address}: {err}")))?;
+    let listener = TcpListener::bind(address).map_err(|err| listen_failure(address, &err))?;
     let (start_sender, input) = bounded(1);
     let console = Arc::new(SetupConsole {
         config: config.to_owned(),

@@ -458,12 +458,15 @@ impl<'a> InstanceReader<'a> {
             self.notes.add_action_required_note(
                 statement.line,
                 origin,
-                format!("{program} does not exist on this node: install it, or change `{path}`"),
+                format!(
+                    "{program} does not exist on this node: install it, or correct its path in \
+                     the script `{path}`"
+                ),
             );
         } else if program.contains("/keepalived/") {
             let text = format!(
-                "{program} is needed on both nodes and may be removed with keepalived: move it \
-                 into the module's directory, and change `{path}`"
+                "{program} is needed on both nodes, but uninstalling keepalived may delete it: \
+                 move it into the module's directory, and update its path in the script `{path}`"
             );
             self.notes
                 .add_action_required_note(statement.line, origin, text);
@@ -502,8 +505,8 @@ impl<'a> InstanceReader<'a> {
             remote.clone()
         };
         let text = format!(
-            "preferred_node is {preferred}, because this is the file of {local} and its state is \
-             {}: check that this is correct",
+            "preferred_node was set to {preferred}, because this keepalived.conf has `state {}` \
+             and is assumed to come from {local}: check that this is correct",
             state.first_argument()
         );
         self.notes.add_info(state.line, "state", text);
@@ -553,8 +556,8 @@ impl<'a> InstanceReader<'a> {
                         0,
                         path,
                         format!(
-                            "keepalived had a notify script for only one of start and stop: add \
-                             the commands for the other to `{path}`"
+                            "keepalived.conf has no notify script to {path} the application, so \
+                             the module's `{path}` script is empty: add the commands to it"
                         ),
                     );
                     self.files.push(make_rendered_file(

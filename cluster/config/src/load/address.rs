@@ -42,7 +42,7 @@ fn read_virtual_ip(
         for node in owners {
             value.reject_value(
                 &format!("is the address of node {}", node.name),
-                "use an address that no node has",
+                "choose an unused address for the virtual IP",
             );
         }
         if earlier.iter().any(|other| other.address == address) {
@@ -151,7 +151,8 @@ pub(super) fn read_farm(
             if !is_valid {
                 value.reject_value(
                     "is so short that one lost heartbeat could count as a failure",
-                    "use at least four times the cluster's heartbeat interval (`pulse`)",
+                    "use at least four times the heartbeat interval (`pulse` in [times] of \
+                     cluster.toml)",
                 );
             }
             is_valid

@@ -256,7 +256,8 @@ fn check_networks_match_first_node(
     let Some(first) = first else { return true };
     if first.networks.len() != networks.len() {
         let expected = format!(
-            "{}, as on node {}: one address for each network, in the same order",
+            "{} like node {}, because all nodes must list one address per network in the same \
+             order",
             first.networks.len(),
             first.name
         );
@@ -267,7 +268,8 @@ fn check_networks_match_first_node(
         if ours.advertise.is_ipv4() != theirs.advertise.is_ipv4() {
             value.report_problem(
                 format!(
-                    "address {} is {} here and {} on node {}, which mixes IPv4 and IPv6",
+                    "entry {} is {} for this node but {} for node {}, which mixes IPv4 and IPv6 \
+                     in one network",
                     index + 1,
                     ours.advertise,
                     theirs.advertise,
@@ -280,7 +282,7 @@ fn check_networks_match_first_node(
         if (ours.heartbeat, ours.replication) != (theirs.heartbeat, theirs.replication) {
             value.report_problem(
                 format!(
-                    "the roles of address {} differ from those on node {}",
+                    "entry {} has different `roles` than the corresponding entry of node {}",
                     index + 1,
                     first.name
                 ),

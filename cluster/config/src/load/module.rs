@@ -474,7 +474,7 @@ fn check_dependencies_run_on_same_nodes(valid: &[&Module], problems: &mut Vec<(S
                     module,
                     (key, name),
                     "does not run on all nodes of this module",
-                    "name a module that runs on at least the same nodes",
+                    "add the missing nodes to that module's `nodes`, or remove the dependency",
                 ));
             }
         }
@@ -555,7 +555,10 @@ fn check_directory_is_distinct(
     {
         let max_len = limits::MAX_DIRECTORY_NAME_LEN;
         section.report_problem(
-            format!("\"{}\" is not a valid name for a directory", replicate.name),
+            format!(
+                "\"{}\" is not a valid `name` for a [[replicate]] table",
+                replicate.name
+            ),
             format!("set `name` to at most {max_len} bytes without `/`"),
         );
         return false;

@@ -95,7 +95,7 @@ fn unsuitable_fence_times_are_reported() {
     };
     assert_eq!(findings(""), "");
     assert!(findings("delay = \"0s\"").contains("power each other off"));
-    assert!(findings("delay = \"30s\"").contains("raise [times] hold"));
+    assert!(findings("delay = \"30s\"").contains("raise `hold` in [times]"));
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn missing_interfaces_users_programs_and_systemd_are_reported() {
         "UID 3999999998, is not a user on this node",
         "warning: module db: the group of ",
         "no interface of this node is in the network of the address 198.51.100.7/24",
-        "no interface nowhere0 for the address 198.51.100.8",
+        "the interface nowhere0 of the virtual IP 198.51.100.8 does not exist",
         "the program /nowhere/program in [application] run cannot be used",
     ] {
         assert!(findings.contains(part), "{part}: {findings}");

@@ -201,6 +201,12 @@ fn build_user_failure(err: UserError) -> Failure {
             "make sure that the configuration directory is writable",
         ),
         UserError::Hash(_) => Failure::new(FailureKind::Failed, OPERATION, err.to_string(), ""),
+        UserError::TooManyUsers => Failure::new(
+            FailureKind::Usage,
+            OPERATION,
+            err.to_string(),
+            "remove a user first",
+        ),
         _ => Failure::new(
             FailureKind::Usage,
             OPERATION,

@@ -115,7 +115,10 @@ fn read_process_check<'a>(
         reader.notes.add_action_required_note(
             line,
             element,
-            format!("{name}: the maximum of {max_count} processes is not checked"),
+            format!(
+                "{name}: atmax=\"{max_count}\" is not supported: add a check of kind `script` if \
+                 you need an upper limit on the number of processes"
+            ),
         );
     }
     if min_count < 1 {
@@ -305,8 +308,8 @@ fn add_notes_for_local_address_check<'a>(
             continue;
         }
         let text = format!(
-            "add [[check]] with kind = \"interface\", interface set to the one that has \
-             {address}, and on_failure = \"wait\""
+            "this check was not imported: add [[check]] with kind = \"interface\" and on_failure \
+             = \"wait\", and set `interface` to the network interface that has {address}"
         );
         reader
             .notes

@@ -242,7 +242,8 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
     reader.report_attributes_with_alternative(
         &mut attrs,
         &["forcestoptimeout"],
-        "processes that survive a forced stop are killed shortly afterwards",
+        "not imported, because understudy kills the remaining processes a fixed time after a \
+         forced stop",
     );
     attrs.ignore_attributes(&["logging", "userlogsize"]);
     reader.report_unused_attributes(attrs);
@@ -362,7 +363,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
         reader.notes.add_action_required_note(
             line,
             "<rfs>",
-            "scripts=\"on\": the _rfs_ scripts are not called",
+            "scripts=\"on\": understudy does not call SafeKit's replication hook scripts (_rfs_)",
         );
     }
     if attrs.take("syncat").is_some() {
@@ -556,12 +557,12 @@ const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     ("deconfig", "understudy has no configuration step to undo"),
     (
         "state",
-        "a check of kind `script` reports the application's health",
+        "to report the application's health, add a check of kind `script`",
     ),
     (
         "confcheck",
-        "`alike` in module.toml names a script that prints the state that must be identical on \
-         both nodes",
+        "to detect differences between the nodes, set `alike` in module.toml to a script that \
+         prints the settings to compare",
     ),
 ];
 
@@ -696,12 +697,13 @@ fn suggest_replacement_for_safekit_feature(word: &str) -> (bool, &'static str) {
         ),
         "errd" => (
             false,
-            "it is not needed, because checks do not run while a module starts or stops. \
-             Elsewhere, use `understudy checks off MODULE`",
+            "it is not needed in start and stop scripts, because checks do not run while a module \
+             starts or stops. In other scripts, use `understudy checks off MODULE`",
         ),
         "restart" | "swap" | "start" => (
             true,
-            "use `understudy restart`, `swap` or `start` with \"$UNDERSTUDY_MODULE\" --no-wait",
+            "use `understudy restart \"$UNDERSTUDY_MODULE\" --no-wait`, or the same with `swap` \
+             or `start`",
         ),
         "prim" | "second" => (
             true,
@@ -719,7 +721,8 @@ fn suggest_replacement_for_safekit_feature(word: &str) -> (bool, &'static str) {
         ),
         word if word.starts_with('$') => (
             true,
-            "it refers to SafeKit's directories or tools, which are removed with SafeKit",
+            "it refers to SafeKit's directories or tools, which will be missing once SafeKit is \
+             uninstalled: change the script to work without them",
         ),
         _ => (true, "understudy has no known replacement for it"),
     }

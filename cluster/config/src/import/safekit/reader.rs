@@ -272,7 +272,10 @@ impl<'a> Reader<'a> {
             self.notes.add_action_required_note(
                 attrs.line,
                 &*attrs.element,
-                format!("{name} = \"{value}\" is not an integer in the allowed range"),
+                format!(
+                    "{name} = \"{value}\" was ignored, because it is not an integer or is out of \
+                     range: check the corresponding setting in module.toml"
+                ),
             );
         }
         number

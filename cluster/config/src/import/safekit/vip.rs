@@ -221,7 +221,8 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
         reader.notes.add_info(
             line,
             element,
-            "it applied to one address, but a rule now applies to all addresses of the module",
+            "virtual_addr was ignored, because a load balancing rule always applies to all \
+             virtual IPs of the module",
         );
     }
     reader.report_unused_attributes(attrs);

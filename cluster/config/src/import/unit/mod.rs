@@ -597,7 +597,7 @@ fn propose_start_and_stop_timeouts(unit: &Unit, proposal: &mut Proposal) {
         None => "systemd sets no limit, but a failover must not wait forever",
     };
     proposal.reasons.push(format!(
-        "It may take {} s to stop: {reason}.",
+        "Its stop timeout is set to {} s: {reason}.",
         stop.as_secs()
     ));
 }
