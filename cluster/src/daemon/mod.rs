@@ -224,7 +224,7 @@ fn find_local_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Fail
             "correct the addresses, or select the node with --node",
         )),
         _ => Err(usage(
-            "this machine has addresses of several nodes".into(),
+            "the IP addresses of this machine match several nodes in cluster.toml".into(),
             "select the node with --node",
         )),
     }
@@ -254,7 +254,7 @@ fn build_node(
         build_operation_failure(
             "cannot use the witness key",
             cause,
-            "see [quorum] in cluster.toml",
+            "its path is set in [quorum] of cluster.toml",
         )
     })?;
     let quorum_handle = QuorumHandle::new(&quorum);

@@ -221,8 +221,8 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
             .inputs
             .send(ModuleMessage::ConfigFilesChanged(module));
         return vec![
-            "files have changed but settings have not; changed scripts take effect the next time \
-             they run"
+            "the module's files have changed, but its settings are the same; edited scripts \
+             take effect the next time they run"
                 .into(),
         ];
     }
@@ -359,7 +359,11 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
         } => {
             node.status_store.log_notice(
                 &held.module,
-                &format!("failed to reset the connections to {}: {cause}", held.ip),
+                &format!(
+                    "failed to reset the TCP connections to the removed virtual address {}, \
+                     so their clients may have to wait for a timeout: {cause}",
+                    held.ip
+                ),
                 ReasonCode::ResetFailed,
             );
         }

@@ -58,8 +58,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                 },
                 _ => Message::error(
                     ErrorCode::NotNow,
-                    "the peer cannot decide at the moment whether this node may continue as \
-                     primary",
+                    "temporarily unable to grant or refuse the request to run as primary",
                 ),
             }
         }
@@ -203,7 +202,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                     tracing::info!(
                         peer = name,
                         network,
-                        "the state of a network changed: {}",
+                        "the state of a heartbeat link to the peer changed: {}",
                         state.description()
                     )
                 }

@@ -466,7 +466,8 @@ impl StatusStore {
             tracing::error!(
                 module,
                 %err,
-                "failed to store the operator's setting; it will be lost when the daemon restarts"
+                "failed to save the module's desired state (such as started or stopped) to \
+                 disk; the change will be lost when the daemon restarts"
             );
         }
     }

@@ -39,8 +39,8 @@ const MAX_LOG_SIZE: u64 = 1 << 20;
 /// Describes the exit of an engine that did not record a reason.
 fn describe_exit(status: ExitStatus) -> String {
     if status.signal() == Some(libc::SIGSYS) {
-        return "a seccomp filter killed the replication engine; if it forbids io_uring, set \
-             transport = \"plain\""
+        return "a seccomp filter killed the replication engine; if the filter forbids io_uring, \
+             set transport = \"plain\" in module.toml"
             .into();
     }
     status.to_string()
@@ -144,7 +144,7 @@ fn build_start_error(module: &str, err: impl std::fmt::Display) -> Failure {
         FailureKind::Failed,
         format!("failed to start the replication engine of {module}"),
         err.to_string(),
-        "see the engine's log and `understudy log`",
+        format!("see `understudy log {module}`"),
     )
 }
 

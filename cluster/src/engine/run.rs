@@ -58,7 +58,8 @@ fn build_spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
             path.display()
         ),
         err.to_string(),
-        "in a cluster, replication engines are started by `understudy daemon`",
+        "the daemon writes this file, so start the module with `understudy start MODULE` \
+         instead of running the engine directly",
     )
 }
 
@@ -81,7 +82,14 @@ pub fn load_key_ring(file: &Path) -> Result<KeyRing, Failure> {
 }
 
 fn convert_key_error(err: KeyError) -> Failure {
-    let hint = "create one with `understudy keygen FILE` and copy the same file to all nodes";
+    // The messages of most other errors already state what is expected.
+    let hint = match &err {
+        KeyError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
+            "copy it from another node or, for a new cluster, create one with `understudy keygen \
+             FILE` and copy the same file to all nodes"
+        }
+        _ => "",
+    };
     Failure::new(
         FailureKind::Usage,
         "cannot use the key file",

@@ -120,7 +120,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[Alone, Prim], Restart, ALWAYS => Some(Restarting), [StopApplication, StartTimer(Timer::Stop)], "restart requested by the operator", Restart;
 
     &[Stopped, Waiting], Promote, NO_DATA_PEER_UNREADABLE => None, [Refuse],
-        "this node has no data, and {peer} cannot read its copy; mount the disks of {peer}, or shut it down to start without its data", PeerUnwilling;
+        "this node has no data, and {peer} cannot read its copy; mount the disks on {peer}, or, to start without that copy, shut {peer} down and repeat the command", PeerUnwilling;
     &[Stopped, Waiting], Promote, ACCEPT_FIRST => Some(Promoting), [CreateSet, FencePeer, PromoteEngine],
         "first start: the operator chose this node's data", FirstStart;
     &[Alone, Prim], Promote, ACCEPT_SPLIT_SERVING => None, [OverrideQuorum], "split brain: the operator chose this node's data", SplitAccepted;
@@ -294,7 +294,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; waiting for {peer} to confirm", AwaitingGrant;
     &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", PeerElected;
     &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "{peer} may have newer data, but it is stopped, has failed too often or is missing a disk", PeerUnwilling;
-    &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "neither node has a complete, up-to-date copy; to use the available data anyway, promote a node with --accept", Unusable;
+    &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "neither node has a complete, up-to-date copy; to use the available data anyway, run `understudy promote` on one node and add the --accept value that it reports", Unusable;
     &[Waiting], Evaluate, PEER_UNKNOWN => None, [], "looking for {peer}", AwaitingPeer;
     &[Waiting], Evaluate, LOST_INCONSISTENT => None, [], "the data is inconsistent after an unfinished resync; waiting for {peer}", Inconsistent;
     &[Waiting], Evaluate, LOST_OUTDATED => None, [], "the data is outdated because {peer} continued without this node; waiting for it to return", Outdated;

@@ -75,7 +75,7 @@ pub struct ServerSerials {
 
 /// The error for a datagram that is not a valid heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a valid heartbeat of this version")]
+#[error("the heartbeat is malformed or uses another protocol version")]
 pub struct Malformed;
 
 impl Heartbeat {

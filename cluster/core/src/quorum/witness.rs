@@ -118,9 +118,13 @@ pub enum Reply {
 impl std::fmt::Display for Reply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Reply::Known { .. } | Reply::KnownMany { .. } => "the current records",
+            Reply::Known { .. } | Reply::KnownMany { .. } => {
+                "no decision, only a copy of its records"
+            }
             Reply::Granted { .. } => "granted",
-            Reply::Refused { .. } => "refused, because the request conflicts with its record",
+            Reply::Refused { .. } => {
+                "refused, because the request conflicts with the recorded state of the module"
+            }
             Reply::Blank => "it has no record of this module",
             Reply::Malformed => "the request is invalid",
         })

@@ -129,7 +129,8 @@ pub(super) fn start_http_server(
         tracing::error!(
             %err,
             port = node.config.cluster.ports.console,
-            "failed to start the console: change `console` in [ports] of cluster.toml"
+            "failed to start the web console; if its port is in use, change `console` in \
+             [ports] of cluster.toml and restart the daemon"
         );
     }
     Ok(http)

@@ -150,7 +150,7 @@ impl TlsEndpoint {
 fn build_file_error(path: &Path, err: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Usage,
-        format!("cannot serve HTTPS with {}", path.display()),
+        format!("cannot use the file {} for HTTPS", path.display()),
         err.to_string(),
         hint,
     )

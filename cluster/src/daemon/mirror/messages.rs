@@ -197,7 +197,7 @@ impl Mirror {
         ) || !self.ensure_application_stopped()
         {
             let (cause, hint) = (
-                "the module is neither stopped nor waiting on this node",
+                "the module or its application is still active on this node",
                 "stop the module on this node first",
             );
             return Err(Failure::new(

@@ -54,10 +54,10 @@ pub fn route_command(
         return Err(build_usage_failure(
             operation(),
             format!(
-                "it is not configured on {}",
+                "the module is not configured on {}",
                 node.config.cluster.node_name(id)
             ),
-            "specify one of its nodes",
+            "pass one of the module's nodes to --node",
         ));
     }
     let target = match (request, named) {
@@ -70,7 +70,7 @@ pub fn route_command(
                     return Err(build_refusal_failure(
                         operation(),
                         "the module is not running on any node",
-                        "see `understudy status`",
+                        &format!("find out why with `understudy status {module}`"),
                     ));
                 }
             }
@@ -271,7 +271,10 @@ pub fn run_local_command(
         Request::Promote(_) => Command::Promote(args.accept),
         _ => {
             return Err(build_usage_failure(
-                "invalid request",
+                format!(
+                    "cannot run the command `{}` on {module}",
+                    request.command_name()
+                ),
                 "this command does not apply to a module",
                 "",
             ));
@@ -339,7 +342,10 @@ pub fn run_local_command(
                 FailureKind::TimedOut,
                 operation(),
                 cause,
-                "try again, and check `understudy log`",
+                format!(
+                    "the command may still take effect, so check `understudy log {module}` \
+                     before you repeat it"
+                ),
             ))
         }
     }
@@ -405,12 +411,12 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
     let deadline = std::time::Instant::now() + limit;
     while !handles.iter().all(stopped) {
         if std::time::Instant::now() > deadline {
-            let reason = "some modules are still running";
+            let reason = format!("some modules are still running after {} s", limit.as_secs());
             return Err(Failure::new(
                 FailureKind::TimedOut,
                 "cannot shut down cleanly",
                 reason,
-                "see `understudy status`",
+                "run `understudy status` to see which modules have not stopped",
             ));
         }
         node.status_store
@@ -430,7 +436,8 @@ pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
         node.config.cluster.ports.console,
     );
     node.console.create_login_link(address).ok_or_else(|| {
-        let advice = "see the daemon's log, and `console` in [ports] of cluster.toml";
+        let advice = "if `console` in [ports] of cluster.toml is 0, set it to a port and restart \
+             the daemon; otherwise see the daemon's log for the cause";
         build_refusal_failure(
             "cannot open the web console",
             "it is disabled or failed to start on this node",
@@ -463,7 +470,7 @@ pub fn find_farm_servers_for_client(
         build_usage_failure(
             operation,
             format!("`{client}` is not a valid address"),
-            "use IP or IP:PORT",
+            "specify the client as IP or IP:PORT",
         )
     })?;
     let advice = "start it, or run the command on a node where it is running";

@@ -94,8 +94,11 @@ pub fn push_config(
     if nodes.is_empty() {
         return Err(build_refusal_failure(
             "cannot push the configuration",
-            "there is no other node of that name",
-            "see cluster.toml",
+            match only {
+                Some(name) => format!("{name} is not one of the other nodes of this cluster"),
+                None => "the cluster has no other nodes".to_owned(),
+            },
+            "the nodes are listed in cluster.toml",
         ));
     }
     Ok(ConfigPushResponse {
@@ -239,8 +242,9 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
                     .map(|text| change(&file, text)),
             );
         } else {
-            registry::start_module(node, module)
-                .map_err(|err| build_config_failure("cannot start a new module", err))?;
+            registry::start_module(node, module).map_err(|err| {
+                build_config_failure(&format!("cannot start the new module {name}"), err)
+            })?;
             changes.push(change(&file, "new".into()));
         }
     }
@@ -322,7 +326,7 @@ pub fn replace_node(
         .find(|&&id| have_common_mirror_module(&node.config, id, target))
     {
         let err = format!(
-            "its mirror peer {} has the only other copy of the data and is unreachable",
+            "{}, which has the only other copy of the data on {name}, is unreachable",
             node.config.cluster.node_name(id)
         );
         return Err(build_refusal_failure(
@@ -374,8 +378,8 @@ fn refuse_if_node_reachable(node: &Node, target: NodeId, operation: &str) -> Res
         .get()
         .is_some_and(|heartbeats| heartbeats.node_reachability(target) == Presence::Reachable);
     if is_reachable || responds_to_ping(node, target) {
-        let hint = "run `understudy shutdown` there and power it off first; for maintenance, \
-             `understudy stop MODULE --node NODE` is enough";
+        let hint = "run `understudy shutdown` on that node and power it off first; if you only \
+             need to do maintenance on it, use `understudy stop MODULE --node NODE` instead";
         return Err(build_refusal_failure(
             operation,
             "its daemon is still responding",

@@ -29,7 +29,7 @@ const FAILED_OPERATION: &str = "cannot create the module";
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn template_error_to_failure(err: templates::Error) -> Failure {
-    build_usage_failure(FAILED_OPERATION, err.to_string(), "correct the input")
+    build_usage_failure(FAILED_OPERATION, err.to_string(), "")
 }
 
 /// Validates the module on all nodes. Unless this is a dry run, writes it, pushes it to the other
@@ -137,8 +137,8 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         return Err(build_refusal_failure(
             FAILED_OPERATION,
             format!("{unit} is running on {node}"),
-            "check the module's settings again and confirm that the service may be stopped; \
-             nothing was changed",
+            "the module must start this service itself, so repeat the check of the module's \
+             settings and confirm that the service may be stopped; nothing was changed",
         ));
     }
     write_module(&node.config.dir.join(MODULES_DIR).join(&new.name), &files)?;
@@ -336,7 +336,8 @@ fn validate_module_on_node(
         add(
             Severity::Warning,
             format!(
-                "{unit} will be disabled; other instances that it starts at boot must be enabled \
+                "{unit} will be disabled, so it will no longer start any instance of the \
+                 application at boot; if this node has other instances, enable their units \
                  individually"
             ),
         );

@@ -48,7 +48,7 @@ pub fn forward_to_engine(
         | Request::KeptRestore { .. } => {
             return Err(build_usage_failure(
                 "cannot send this request to the replication engine",
-                "only the daemon may send it",
+                "the request is reserved for the daemon's internal use",
                 "",
             ));
         }
@@ -62,7 +62,10 @@ pub fn forward_to_engine(
             conflict_commands::handle_offline_request(&directories, &selected, request)
         }
         Err(failure) if failure.kind == FailureKind::Unreachable => Err(Failure {
-            reason: "the module's replication engine is not running on that node".into(),
+            reason: format!(
+                "the replication engine is not running on {}",
+                config.node_name()
+            ),
             hint: format!("start it with `understudy start {}`", module.name),
             ..failure
         }),

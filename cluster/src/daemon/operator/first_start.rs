@@ -196,7 +196,7 @@ pub fn compare_node_data_for_first_start(
     })?;
     let Some(other) = handle.module.nodes.iter().copied().find(|id| *id != target) else {
         return Err(build_usage_failure(
-            "cannot compare the nodes",
+            format!("cannot compare the data of {module} between nodes"),
             "the module has only one node",
             "",
         ));
@@ -219,9 +219,9 @@ pub fn compare_node_data_for_first_start(
             source,
             other_thread.join().unwrap_or_else(|_| {
                 Err(build_refusal_failure(
-                    "cannot query the other node",
-                    "the query was aborted",
-                    "",
+                    "cannot inspect the data on the other node",
+                    "an internal error occurred",
+                    "see the daemon's log on this node",
                 ))
             }),
         )

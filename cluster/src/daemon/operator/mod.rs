@@ -138,8 +138,9 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         }),
         other => Err(build_usage_failure(
             format!("cannot run the command `{}`", other.command_name()),
-            "it is accepted only from the local command line",
-            "send it to the daemon of the local node",
+            "it was forwarded by another node, but is accepted only from the local command \
+             line",
+            &format!("run the command on {}", node.name()),
         )),
     }
 }
@@ -160,7 +161,11 @@ fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failur
         None => log.tail(count).map_err(|err| {
             Failure::new(
                 FailureKind::Failed,
-                "cannot read the log",
+                format!(
+                    "cannot read the event log of {} on {}",
+                    log_request.module,
+                    node.name()
+                ),
                 err.to_string(),
                 "",
             )
@@ -288,7 +293,10 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
             FailureKind::Failed,
             operation.clone(),
             reason,
-            format!("wait until the invitation has ended, then start the daemon on {name}"),
+            format!(
+                "wait until `understudy invite` has exited on {name}, then start the daemon \
+                 there"
+            ),
         )),
         Message::Error { reason, .. } => Err(invalid_response(reason)),
         _ => Err(invalid_response(

@@ -328,7 +328,7 @@ fn command_to_event(command: Command) -> Result<ServiceEvent, Refusal> {
         Command::Reset => Ok(ServiceEvent::Reset),
         Command::Failover(_) => Ok(ServiceEvent::Tick),
         Command::Swap | Command::Promote(_) => {
-            Err("only a module of kind mirror has a primary and a secondary".into())
+            Err("this command applies only to mirror modules".into())
         }
     }
 }
