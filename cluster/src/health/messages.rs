@@ -369,8 +369,8 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
              start on its outdated copy.",
             "Nothing is lost, provided that {peer} comes back.",
             "Bring {peer} back, and {module} starts automatically. Only if that node is \
-             permanently lost, run `understudy promote {module} --node {node} --accept \
-             outdated`, which gives up its newest changes.",
+             permanently lost, run `understudy promote {module} --node {node} --accept outdated`, \
+             which gives up the changes that only {peer} has.",
         ),
         Case::MayBeOutdated => (
             Critical,

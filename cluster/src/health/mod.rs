@@ -338,6 +338,13 @@ impl MessageRenderer<'_> {
         } else {
             messages::data_loss_text(service.had_all_acked_writes, no_split_brain)
         };
+        // In a command, an unknown node is shown as an argument for the operator to fill in.
+        let mut text = text.to_owned();
+        for (option, node) in [("--node {node}", self.node), ("--node {peer}", self.peer)] {
+            if node.is_none() {
+                text = text.replace(option, "--node NODE");
+            }
+        }
         let mut text = text
             .replace("{lost}", lost)
             .replace(
@@ -664,8 +671,9 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
         found.add_warning(
             FindingCode::FlushFailed,
             format!(
-                "a flush of {name} has failed on {}, so its disk may lack acknowledged writes; \
-                 run `understudy swap {name}`, then check that disk",
+                "flushing the data of {name} to disk failed on {}, so that disk may lack \
+                 acknowledged writes; move the module to the other node with `understudy swap \
+                 {name}`, then check the disk",
                 primary.node
             ),
         );
@@ -734,8 +742,8 @@ fn warn_about_differing_unreplicated_settings(module: &ModuleStatus, found: &mut
             String::new()
         };
         let text = format!(
-            "{} depends on items that are not replicated and that differ between {} and {}: \
-             {}{more}. Make them identical, or clients will be affected after a failover",
+            "{} depends on files or settings that are not replicated and that differ between {} \
+             and {}: {}{more}. Make them identical, or clients will be affected after a failover",
             module.name,
             one.node,
             other.node,
@@ -787,11 +795,11 @@ fn warn_if_quorum_missing(status: &ClusterStatus, found: &mut Findings) {
         && status.quorum.kind == QuorumBackend::None
         && status.quorum.is_explicit == Some(false)
     {
-        let text = "no quorum is configured, so a network partition causes split brain: both \
-             nodes continue, and one node's changes are saved as a conflict copy when they \
-             reconnect. To prevent that, add a witness on a third machine with `understudy \
-             invite --witness`. If this is intended, set `kind = \"none\"` in [quorum] of \
-             cluster.toml";
+        let text = "no quorum is configured, so a network partition causes split brain: both nodes \
+             continue, and one node's changes are saved as a conflict copy when they reconnect. \
+             To prevent that, add a witness on a third machine with `understudy invite \
+             --witness`. To run without a quorum and hide this message, set `kind = \"none\"` in \
+             [quorum] of cluster.toml";
         found.found.push(Finding {
             level: Level::Ok,
             code: FindingCode::NoQuorum.into(),

@@ -278,14 +278,20 @@ impl NotifyWorker {
                 if since.elapsed() + backoff > limits::NOTIFY_RETRY_WINDOW {
                     log_message(
                         &self.log,
-                        format!("{name} kept failing, so the notification is discarded: {err}"),
+                        format!(
+                            "discarded a notification because delivery via {name} kept failing: \
+                             {err}"
+                        ),
                     );
                     break;
                 }
                 if backoff == limits::NOTIFY_RETRY_MIN {
                     log_message(
                         &self.log,
-                        format!("{name} failed and will be retried for one hour: {err}"),
+                        format!(
+                            "sending a notification via {name} failed and will be retried for one \
+                             hour: {err}"
+                        ),
                     );
                 }
                 if self.wait_for_stop(backoff) {

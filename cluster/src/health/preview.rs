@@ -124,7 +124,10 @@ pub fn predict_command_steps(
             } else if let [(node, peer)] = requesting[..] {
                 let overruled = !with_code(&[ReasonCode::Accepted]).is_empty();
                 steps.extend((!overruled).then(|| {
-                    format!("{node} requests promotion, and waits if it is not granted.")
+                    format!(
+                        "{node} requests promotion to primary; the next steps wait until it is \
+                         granted."
+                    )
                 }));
                 steps.push(start_step(node));
                 if peer.reachable && (peer.state != State::Stop || first_steps.len() > 1) {

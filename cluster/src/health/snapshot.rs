@@ -22,7 +22,8 @@ pub fn build_promotion_warning(module: &str, kept: &ConflictCopies) -> Option<St
         "consistent"
     };
     Some(format!(
-        "the snapshot taken before the resync is {consistency}, and a promotion discards it \
-         unless it is restored first with `understudy kept {module} restore`"
+        "the node has a snapshot of its data from before the resync, which is {consistency}; a \
+         promotion discards the snapshot, so to use it, first run `understudy kept {module} \
+         restore`"
     ))
 }

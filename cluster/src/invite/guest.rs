@@ -9,9 +9,9 @@ use super::{
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{connect_replication, limits};
 use cluster_config::load::CLUSTER_FILE;
-use cluster_config::push;
+use cluster_config::push::{self, PushError};
 use fsrepl_net::wire::KeyRing;
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -78,7 +78,7 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
     let version_error = |cause: String| {
         build_join_failure(
             FailureKind::Failed,
-            cause,
+            format!("cannot decode the inviting node's first message: {cause}"),
             "use the same version of understudy on both machines",
         )
     };
@@ -98,8 +98,12 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
     let exchange_error = |cause: ExchangeError| {
         build_join_failure(
             FailureKind::Failed,
-            format!("{cause}; nothing was written on this machine"),
-            "create a new invitation",
+            format!(
+                "the transfer of the configuration from {} failed: {cause}; nothing was written \
+                 on this machine",
+                host.node
+            ),
+            format!("run `understudy invite` on {} for a new code", host.node),
         )
     };
     secure
@@ -111,11 +115,10 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
             reason: cause,
             hint,
         } => {
-            let separator = if hint.is_empty() { "" } else { "; " };
             return Err(build_join_failure(
                 FailureKind::Refused,
-                format!("{}: {cause}", host.node),
-                format!("{hint}{separator}the invitation code is still valid"),
+                format!("{} refused this machine: {cause}", host.node),
+                hint,
             ));
         }
     };
@@ -225,7 +228,10 @@ fn detect_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
     let found = found.map_err(|cause| {
         build_join_failure(
             FailureKind::Failed,
-            format!("no route to a network of the cluster ({cause})"),
+            format!(
+                "cannot detect this machine's addresses: it has no route to one of the inviting \
+                 node's networks ({cause})"
+            ),
             "specify this machine's addresses with --address",
         )
     })?;
@@ -257,14 +263,25 @@ fn install_received_files(
     request: &JoinRequest,
     welcome: Welcome,
 ) -> Result<Joined, Failure> {
-    let failed = |cause: String| {
+    let failed = |cause: String, hint: &str| {
+        let separator = if hint.is_empty() { "" } else { ", then " };
         build_join_failure(
             FailureKind::Failed,
             format!("{cause}; the existing configuration is unchanged"),
             format!(
-                "correct the problem, then create a new invitation on {}",
+                "{hint}{separator}run `understudy invite` on {} for a new code",
                 host.node
             ),
+        )
+    };
+    let writable_hint = format!("make sure that {} is writable", options.config.display());
+    let write_failed = |directory: &Path, err: io::Error| {
+        failed(
+            format!(
+                "cannot install the received files in {}: {err}",
+                directory.display()
+            ),
+            hint_for_io_error(&err, &writable_hint),
         )
     };
     match host.role {
@@ -274,9 +291,18 @@ fn install_received_files(
                 .mode(0o755)
                 .recursive(true)
                 .create(&options.config)
-                .map_err(|cause| failed(cause.to_string()))?;
+                .map_err(|err| write_failed(&options.config, err))?;
             push::install_config_with_keys(&options.config, &welcome.files, &welcome.keys)
-                .map_err(|cause| failed(cause.to_string()))?;
+                .map_err(|err| {
+                    let hint = match &err {
+                        PushError::Io { source, .. } => hint_for_io_error(source, &writable_hint),
+                        PushError::Invalid(_) => {
+                            "use the same version of understudy on both machines"
+                        }
+                        PushError::Refused { .. } => "",
+                    };
+                    failed(err.to_string(), hint)
+                })?;
             if was_empty {
                 // There was no previous configuration, so remove the backup directory if it is
                 // empty.
@@ -297,13 +323,14 @@ fn install_received_files(
             let keys = options.config.join(WITNESS_KEYS_DIR);
             for key in &welcome.keys {
                 install_witness_key(&keys, &host.cluster, &key.bytes)
-                    .map_err(|cause| failed(cause.to_string()))?;
+                    .map_err(|err| write_failed(&keys, err))?;
             }
-            let address = request
-                .addresses
-                .first()
-                .copied()
-                .ok_or_else(|| failed("this machine has no address".into()))?;
+            let address = request.addresses.first().copied().ok_or_else(|| {
+                failed(
+                    "no IP address was found for the witness to listen on".into(),
+                    "choose one to pass with --address",
+                )
+            })?;
             Ok(Joined::Witness {
                 cluster: host.cluster.clone(),
                 listen: SocketAddr::new(address, host::WITNESS_PORT),
@@ -318,7 +345,7 @@ fn install_witness_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<(
     if !cluster_config::is_valid_name(cluster) {
         return Err(io::Error::new(
             ErrorKind::InvalidData,
-            "the cluster name is invalid",
+            format!("the inviting node sent the invalid cluster name {cluster:?}"),
         ));
     }
     DirBuilder::new().mode(0o700).recursive(true).create(keys)?;

@@ -187,7 +187,7 @@ impl Host {
         daemon: bool,
     ) -> Result<Host, Failure> {
         let cluster = cluster_config::load_cluster(config).map_err(|problems| {
-            let hint = "create a cluster with `understudy init`, or correct its file";
+            let hint = "create a cluster with `understudy init`, or correct cluster.toml";
             Failure::new(
                 FailureKind::Usage,
                 "cannot invite a machine",
@@ -327,7 +327,7 @@ impl Host {
                 Err(RecvTimeoutError::Disconnected) => {
                     return Err(ended(
                         FailureKind::Failed,
-                        "connections can no longer be accepted".into(),
+                        "the thread that accepts joining machines has exited unexpectedly".into(),
                     ));
                 }
             };
@@ -336,7 +336,8 @@ impl Host {
                 InvitationEvent::Joined(machine) => return Ok(machine),
                 InvitationEvent::WrongCode { from, remaining: 0 } => {
                     let reason = format!(
-                        "received {} wrong codes, the last from {from}; nothing was disclosed",
+                        "received {} wrong codes, the last from {from}; the invitation was \
+                         closed, and no keys or configuration were sent",
                         limits::MAX_GUESSES
                     );
                     return Err(ended(FailureKind::Refused, reason));
@@ -347,10 +348,11 @@ impl Host {
                          it was written",
                         machine.name
                     );
-                    let hint = "check that machine, then invite it again";
+                    let hint = "see the output of `understudy join` on that machine; if it \
+                         failed, run `understudy invite` again";
                     return Err(Failure::new(
                         FailureKind::Failed,
-                        "the invitation has been used",
+                        "the join was not confirmed",
                         reason,
                         hint,
                     ));
@@ -386,7 +388,9 @@ fn listen_on_control_port_in_place_of_daemon(
     });
     let no_daemon = Message::Error {
         code: ErrorCode::NoDaemon.into(),
-        reason: "its daemon is not running; `understudy invite` is listening on its port".into(),
+        reason: "the node's daemon is not running; only `understudy invite` is listening on the \
+             control port"
+            .into(),
     };
     let handler = Arc::new(move |_: &_, _| no_daemon.encode());
     let identity = NodeIdentity::for_cluster_node(&cluster.name, me.id, &me.name)
@@ -497,11 +501,10 @@ impl JoinHandler {
                     "the configuration is larger than {} MiB",
                     limits::MAX_MESSAGE_BYTES >> 20
                 );
-                response = JoinResponse::Refused {
+                response = build_retryable_refusal(
                     reason,
-                    hint: "move files that are not configuration out of the module directories"
-                        .into(),
-                };
+                    "move files that are not configuration out of the module directories",
+                );
                 bytes = encode_message(&response);
             }
             let joined = match response {
@@ -543,7 +546,7 @@ impl JoinHandler {
         if self.attempts.lock().used {
             return JoinResponse::Refused {
                 reason: "the invitation was used by another machine".into(),
-                hint: "create a new invitation".into(),
+                hint: "run `understudy invite` again for a new code".into(),
             };
         }
         let admitted = match self.role {
@@ -551,7 +554,7 @@ impl JoinHandler {
             InvitedAs::Witness => admit_witness(&self.config, request),
         };
         admitted.map_or_else(
-            |(reason, hint)| JoinResponse::Refused { reason, hint },
+            |(reason, hint)| build_retryable_refusal(reason, &hint),
             JoinResponse::Welcome,
         )
     }
@@ -574,6 +577,15 @@ fn build_join_refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -
     (reason.to_string(), hint.into())
 }
 
+/// Returns a refusal after which the guest can try again with the same invitation code.
+fn build_retryable_refusal(reason: String, hint: &str) -> JoinResponse {
+    let separator = if hint.is_empty() { "" } else { "; " };
+    JoinResponse::Refused {
+        reason,
+        hint: format!("{hint}{separator}the invitation code is still valid"),
+    }
+}
+
 const WRITABLE_CONFIG_HINT: &str =
     "make sure that the configuration directory on the inviting node is writable";
 
@@ -588,7 +600,9 @@ fn build_key_refusal(err: KeyError) -> JoinRefusal {
 fn build_edit_refusal(err: EditError) -> JoinRefusal {
     let hint = match &err {
         EditError::Io(source) => hint_for_io_error(source, WRITABLE_CONFIG_HINT),
-        EditError::Invalid(_) => "correct the configuration on the inviting node",
+        EditError::Invalid(_) => {
+            "correct the configuration on the inviting node (see `understudy config check`)"
+        }
         // The message already contains the next step.
         EditError::UnsupportedLayout(..) => "",
     };
@@ -599,7 +613,7 @@ fn load_cluster_or_refuse(dir: &Path) -> Result<Cluster, JoinRefusal> {
     cluster_config::load_cluster(dir).map_err(|problems| {
         build_join_refusal(
             Problem::summarize(&problems),
-            "correct the configuration on the inviting node",
+            "correct the configuration on the inviting node (see `understudy config check`)",
         )
     })
 }
@@ -650,15 +664,16 @@ pub(super) fn admit_node(
         None => {
             if request.addresses.len() != host.networks.len() {
                 let cause = format!(
-                    "the number of addresses differs: the joining machine specified {}, but {} \
-                     has {}",
+                    "the joining machine needs one address per cluster network: it specified {}, \
+                     but {} has {}",
                     request.addresses.len(),
                     host.name,
                     host.networks.len()
                 );
                 return Err(build_join_refusal(
                     cause,
-                    "specify one address per network with --address, in the same order",
+                    "specify one address per network with --address, in the order used in \
+                     cluster.toml",
                 ));
             }
             if let Some(address) = request
@@ -667,12 +682,14 @@ pub(super) fn admit_node(
                 .find(|address| !is_remote_address(**address, host))
             {
                 let cause = format!(
-                    "{address} is not an address at which {} could reach another machine",
+                    "{address} cannot be the joining machine's address: it is a loopback or \
+                     non-unicast address, or belongs to {}",
                     host.name
                 );
                 return Err(build_join_refusal(
                     cause,
-                    "use --address to specify the address at which other machines reach it",
+                    "use --address to specify the address at which the nodes can reach the \
+                     joining machine",
                 ));
             }
             let name = choose_node_name(&cluster, request)?;
@@ -683,7 +700,10 @@ pub(super) fn admit_node(
         }
     };
     let invite_error = |cause: PushError| {
-        build_join_refusal(cause, "correct the configuration on the inviting node")
+        build_join_refusal(
+            cause,
+            "correct the configuration on the inviting node (see `understudy config check`)",
+        )
     };
     let cluster = load_cluster_or_refuse(dir)?;
     Ok(Welcome {
@@ -750,9 +770,10 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
     {
         return Err(build_join_refusal(
             format!(
-                "{address} belongs to a node of the cluster, or cannot belong to another machine"
+                "{address} cannot be the witness's address: it belongs to a node of the cluster, \
+                 or is a loopback or non-unicast address"
             ),
-            "the witness must be a third machine, so that it survives the failure of a node",
+            "run `understudy join` on a third machine, with --address if it has several addresses",
         ));
     }
     let file = match &cluster.quorum {
@@ -778,8 +799,12 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
             file
         }
     };
-    let key = push::read_key_file_for_transfer(dir, &file)
-        .map_err(|err| build_join_refusal(err, "correct the configuration on the inviting node"))?;
+    let key = push::read_key_file_for_transfer(dir, &file).map_err(|err| {
+        build_join_refusal(
+            err,
+            "correct the configuration on the inviting node (see `understudy config check`)",
+        )
+    })?;
     let path = format!("{}.key", cluster.name);
     Ok(Welcome {
         name: format!("the witness at {address}"),

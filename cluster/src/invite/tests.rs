@@ -268,7 +268,7 @@ fn refused_join_can_be_retried() {
     };
     assert!(
         refusal_message(guest::join_cluster(&nowhere))
-            .contains("not an address at which alpha could reach another machine")
+            .contains("loopback or non-unicast address, or belongs to alpha")
     );
     assert!(!pair.path("b").exists());
     guest::join_cluster(&pair.join_options(host.invitation_code())).unwrap();

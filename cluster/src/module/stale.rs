@@ -200,7 +200,8 @@ impl Inspector {
             tracing::warn!(
                 module,
                 %err,
-                "failed to stop an application instance that was started before the current mount"
+                "the stop script failed to stop an application instance that was already running \
+                 before the replicated directories were mounted"
             );
         }
     }

@@ -330,7 +330,9 @@ impl ConnectionPool {
 
     fn connect(&self, deadline: Instant) -> Result<SecureConnection, CallError> {
         if self.addresses.is_empty() {
-            return Err(CallError::Unreachable("no remote address is known".into()));
+            return Err(CallError::Unreachable(
+                "no address is configured for the remote node".into(),
+            ));
         }
         let preferred = self
             .preferred

@@ -301,7 +301,7 @@ impl Preface {
                     _ => Err(PrefaceError::Malformed("invalid module name")),
                 }
             }
-            (2, _) => Err(PrefaceError::Malformed("invalid name length")),
+            (2, _) => Err(PrefaceError::Malformed("invalid length of the module name")),
             _ => Err(PrefaceError::Malformed(
                 "unknown kind of connection; upgrade the older node",
             )),

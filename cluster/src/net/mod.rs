@@ -130,8 +130,8 @@ impl NodeIdentity {
     fn find_refusal_reason(&self, other: &NodeIdentity, serials: &Serials) -> Option<String> {
         if self.cluster != other.cluster {
             return Some(format!(
-                "this is node {} of the cluster {:?}, but {} belongs to the cluster {:?}; \
-                 compare the name and addresses in cluster.toml",
+                "node {} belongs to cluster {:?}, but node {} belongs to cluster {:?}; compare \
+                 the cluster name and the node addresses in cluster.toml on both",
                 self.name, self.cluster, other.name, other.cluster
             ));
         }
@@ -193,11 +193,12 @@ pub fn format_server_replacement_date(serial: u32) -> String {
 /// nodes that refuse it.
 pub fn format_replaced_server_message(name: &str, serial: u32) -> String {
     format!(
-        "this server was replaced as node {name} on {}, and its data is not used. To rejoin it \
-         with a full initial sync: turn off its replacement, run `understudy node replace \
-         {name}` on another node, copy the configuration from that node, move .understudy out of \
-         the replicated directories (it contains the conflict copies), remove `replicas` from \
-         the state directory on this server, and start the daemon",
+        "this server was replaced as node {name} on {}, so the cluster no longer accepts it or \
+         its data. To rejoin it with a full initial sync: (1) turn off the new server; (2) on \
+         another node, run `understudy node replace {name}`; (3) copy the configuration from that \
+         node to the old server; (4) on the old server, move .understudy (which holds the \
+         conflict copies) out of each replicated directory, remove `replicas` from the state \
+         directory (default: /var/lib/understudy), and start the daemon",
         format_server_replacement_date(serial)
     )
 }

@@ -235,7 +235,13 @@ impl EtcdStore {
         }
         let path = &self.counter_path;
         fsrepl::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes()).map_err(
-            |err| CallError::Unreachable(format!("failed to write {}: {err}", path.display())),
+            |err| {
+                CallError::Unreachable(format!(
+                    "failed to write {}, which is used to detect a restore of etcd from a backup: \
+                     {err}",
+                    path.display()
+                ))
+            },
         )?;
         Ok(metadata.count)
     }
@@ -560,7 +566,8 @@ impl Gateway {
         }
         serde_json::from_slice(&bytes).map_err(|err| {
             CallError::Malformed(format!(
-                "invalid response from {address}: etcd 3.4 or later is required ({err})"
+                "cannot decode the JSON from {address} ({err}); make sure that etcd 3.4 or later \
+                 listens at that address"
             ))
         })
     }
@@ -609,7 +616,10 @@ struct AuthResponse {
 enum CredentialError {
     #[error("{}: {source}", .path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("{shown} is accessible to other users (chmod 600 {shown})", shown = .path.display())]
+    #[error(
+        "the etcd credential file {shown} is accessible to other users; run `chmod 600 {shown}`",
+        shown = .path.display()
+    )]
     NotPrivate { path: PathBuf },
     #[error("{}: {source}", .path.display())]
     NotUtf8 { path: PathBuf, source: Utf8Error },

@@ -139,7 +139,9 @@ impl WitnessClient {
         let response = pool.send_raw_request(&query.encode(), timeout)?;
         decode_reply(&response).ok_or_else(|| {
             CallError::Malformed(
-                "the witness uses another protocol version: upgrade the older program".into(),
+                "the witness uses another protocol version: upgrade understudy on the witness or \
+                 on this node, whichever is older"
+                    .into(),
             )
         })
     }

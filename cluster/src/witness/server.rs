@@ -66,7 +66,7 @@ impl WitnessServer {
             err => build_startup_failure(
                 FailureKind::Failed,
                 format!("{}: {err}", state.display()),
-                "make the state directory readable",
+                "make sure that this user can read and write that directory and its files",
             ),
         })?;
         store.reload_keys().map_err(|err| {
@@ -294,7 +294,8 @@ impl VoteHandler {
                 tracing::error!(
                     %error,
                     similar_messages_suppressed = suppressed,
-                    "failed to write {}; the request is not granted",
+                    "failed to write the witness state file {}, so a node's request was not \
+                     granted",
                     cluster.path().display()
                 );
             }
@@ -428,7 +429,7 @@ impl ClusterStore {
         let ring = KeyRing::load(path).map_err(|err| KeyFileError::Invalid(err.to_string()))?;
         if ring.iter().any(|key| taken.contains_key(&key.id)) {
             return Err(KeyFileError::Invalid(
-                "one of its keys is also in another key file".into(),
+                "one of its keys is also in another key file; remove the duplicate".into(),
             ));
         }
         let mut matching = self
@@ -470,8 +471,9 @@ fn quarantine_corrupt_record_file(path: &Path, reason: &str) -> io::Result<()> {
     let mut new_path = path.as_os_str().to_owned();
     new_path.push(".damaged");
     tracing::error!(
-        "{}: {reason}; the state file was renamed to *.damaged, and the nodes of its cluster must \
-         register with the witness again",
+        "{}: {reason}; the state file was renamed to *.damaged, and the witness allows no \
+         failover in its cluster until both nodes are in sync and have registered again, which is \
+         automatic",
         path.display()
     );
     std::fs::rename(path, new_path)

@@ -90,7 +90,7 @@ fn generation_id(number: u128) -> Uuid {
     Uuid::from_u128(number)
 }
 
-fn claim_request(by: u16, from: u128, next: u128) -> WitnessRequest {
+fn build_claim_request(by: u16, from: u128, next: u128) -> WitnessRequest {
     WitnessRequest::Claim {
         by: NodeId(by),
         lineage: vec![generation_id(from)],
@@ -98,7 +98,7 @@ fn claim_request(by: u16, from: u128, next: u128) -> WitnessRequest {
     }
 }
 
-fn granted_reply(number: u128) -> Reply {
+fn build_granted_reply(number: u128) -> Reply {
     Reply::Granted {
         generation: generation_id(number),
     }
@@ -116,7 +116,7 @@ fn query_witness_storage_id(client: &WitnessClient) -> Uuid {
 }
 
 /// Registers the pair at generation 1.
-fn register_pair(client: &WitnessClient) {
+fn register_both_nodes(client: &WitnessClient) {
     let (generation, primary, in_sync) = (generation_id(1), NodeId(1), vec![NodeId(1), NodeId(2)]);
     let request = WitnessRequest::Register {
         incarnation: query_witness_storage_id(client),
@@ -125,27 +125,33 @@ fn register_pair(client: &WitnessClient) {
         primary,
         in_sync,
     };
-    assert_eq!(send_witness_request(client, &request), granted_reply(1));
+    assert_eq!(
+        send_witness_request(client, &request),
+        build_granted_reply(1)
+    );
 }
 
 #[test]
 fn witness_remembers_its_decision_after_restart() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
-    register_pair(&dirs.create_client(&server, "one"));
+    register_both_nodes(&dirs.create_client(&server, "one"));
     assert_eq!(
-        send_witness_request(&dirs.create_client(&server, "one"), &claim_request(2, 1, 2)),
-        granted_reply(2)
+        send_witness_request(
+            &dirs.create_client(&server, "one"),
+            &build_claim_request(2, 1, 2)
+        ),
+        build_granted_reply(2)
     );
     drop(server);
     let server = dirs.start_witness();
     let client = dirs.create_client(&server, "one");
     assert!(
-        matches!(send_witness_request(&client, &claim_request(1, 1, 3)), Reply::Refused { record } if record.primary == NodeId(2))
+        matches!(send_witness_request(&client, &build_claim_request(1, 1, 3)), Reply::Refused { record } if record.primary == NodeId(2))
     );
     assert_eq!(
-        send_witness_request(&client, &claim_request(2, 1, 2)),
-        granted_reply(2),
+        send_witness_request(&client, &build_claim_request(2, 1, 2)),
+        build_granted_reply(2),
         "a repeated request must get the same reply"
     );
 }
@@ -154,7 +160,7 @@ fn witness_remembers_its_decision_after_restart() {
 fn witness_grants_only_one_of_concurrent_takeover_requests() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
-    register_pair(&dirs.create_client(&server, "one"));
+    register_both_nodes(&dirs.create_client(&server, "one"));
     let replies: Vec<Reply> = std::thread::scope(|scope| {
         let claims: Vec<_> = (0..8u16)
             .map(|number| {
@@ -162,7 +168,7 @@ fn witness_grants_only_one_of_concurrent_takeover_requests() {
                 scope.spawn(move || {
                     send_witness_request(
                         &client,
-                        &claim_request(1 + number % 2, 1, 10 + u128::from(number)),
+                        &build_claim_request(1 + number % 2, 1, 10 + u128::from(number)),
                     )
                 })
             })
@@ -191,7 +197,7 @@ fn lost_or_corrupt_record_resets_witness_storage() {
     ] {
         let server = dirs.start_witness();
         let client = dirs.create_client(&server, "one");
-        register_pair(&client);
+        register_both_nodes(&client);
         let before = query_witness_storage_id(&client);
         drop(server);
         let records = dirs.list_record_files();
@@ -201,7 +207,7 @@ fn lost_or_corrupt_record_resets_witness_storage() {
         let client = dirs.create_client(&server, "one");
         assert_ne!(query_witness_storage_id(&client), before);
         assert_eq!(
-            send_witness_request(&client, &claim_request(2, 1, 2)),
+            send_witness_request(&client, &build_claim_request(2, 1, 2)),
             Reply::Blank
         );
         drop(server);
@@ -213,7 +219,7 @@ fn lost_or_corrupt_record_resets_witness_storage() {
 fn any_record_corruption_is_detected() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
-    register_pair(&dirs.create_client(&server, "one"));
+    register_both_nodes(&dirs.create_client(&server, "one"));
     drop(server);
     let path = dirs.list_record_files().remove(0);
     let content = fs::read(&path).unwrap();
@@ -272,9 +278,9 @@ fn witness_key_gives_access_only_to_its_own_cluster() {
         dirs.create_client(&server, "one"),
         dirs.create_client(&server, "two"),
     );
-    register_pair(&one);
+    register_both_nodes(&one);
     assert_eq!(
-        send_witness_request(&two, &claim_request(2, 1, 2)),
+        send_witness_request(&two, &build_claim_request(2, 1, 2)),
         Reply::Blank,
         "a module with the same ID in another cluster must be unknown"
     );
@@ -298,7 +304,7 @@ fn keys_are_added_rotated_and_removed_without_restart() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
     let old = dirs.create_client(&server, "one");
-    register_pair(&old);
+    register_both_nodes(&old);
     let eventually = |description: &str, condition: &dyn Fn() -> bool| {
         let deadline = Instant::now() + LONG;
         while !condition() {
@@ -345,16 +351,16 @@ fn keys_are_added_rotated_and_removed_without_restart() {
             .is_err()
     });
     assert_eq!(
-        send_witness_request(&new, &claim_request(2, 1, 2)),
-        granted_reply(2)
+        send_witness_request(&new, &build_claim_request(2, 1, 2)),
+        build_granted_reply(2)
     );
     // The rotation survives a restart.
     drop((server, new));
     let server = dirs.start_witness();
     let new = WitnessClient::new(server.address().unwrap(), fresh);
     assert_eq!(
-        send_witness_request(&new, &claim_request(2, 1, 2)),
-        granted_reply(2)
+        send_witness_request(&new, &build_claim_request(2, 1, 2)),
+        build_granted_reply(2)
     );
     fs::remove_file(dirs.keys_dir().join("one")).unwrap();
     eventually("a removed cluster must be rejected", &|| {
@@ -368,7 +374,7 @@ fn witness_grants_nothing_if_it_cannot_write_its_state_file() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
     let client = dirs.create_client(&server, "one");
-    register_pair(&client);
+    register_both_nodes(&client);
     // Make the write fail by creating a directory at the path of the record's temporary file.
     let record = dirs.list_record_files().remove(0);
     let mut blocked = record.clone().into_os_string();
@@ -376,13 +382,13 @@ fn witness_grants_nothing_if_it_cannot_write_its_state_file() {
     fs::remove_file(&blocked).unwrap();
     fs::create_dir(&blocked).unwrap();
     assert!(matches!(
-        client.send_request(MODULE, &claim_request(2, 1, 2), LONG),
+        client.send_request(MODULE, &build_claim_request(2, 1, 2), LONG),
         Err(CallError::Interrupted(_))
     ));
     fs::remove_dir(&blocked).unwrap();
     assert_eq!(
-        send_witness_request(&client, &claim_request(1, 1, 3)),
-        granted_reply(3),
+        send_witness_request(&client, &build_claim_request(1, 1, 3)),
+        build_granted_reply(3),
         "the failed claim must not have been granted"
     );
 }
@@ -401,7 +407,7 @@ fn state_directory_is_locked_and_file_errors_are_reported() {
     drop(server);
     fs::write(dirs.keys_dir().join("bad"), "no key").unwrap();
     let server = dirs.start_witness();
-    register_pair(&dirs.create_client(&server, "one"));
+    register_both_nodes(&dirs.create_client(&server, "one"));
     drop(server);
     fs::remove_dir_all(dirs.keys_dir()).unwrap();
     assert!(

@@ -27,8 +27,8 @@ use std::{io, thread};
 #[derive(Debug, thiserror::Error)]
 enum LaunchError {
     #[error(
-        "unit {unit} needs systemd, which is not running on this node; use `run`, or start and \
-         stop scripts"
+        "unit {unit} needs systemd, which is not running on this node; in the module's \
+         configuration, replace `unit` with a `run` command or with start and stop scripts"
     )]
     SystemdNotRunning { unit: String },
     #[error("{name} ({program}) cannot be started: {}", describe_spawn_error(.source))]
@@ -204,12 +204,14 @@ impl Actor {
             ApplicationStage::Starting => return,
             ApplicationStage::Stopping | ApplicationStage::Killing => {
                 return (self.report)(AppEvent::Failed(
-                    "the application is still stopping".to_owned(),
+                    "cannot start the application while it is still stopping".to_owned(),
                 ));
             }
             ApplicationStage::Broken if self.has_running_processes() => {
                 return (self.report)(AppEvent::Failed(
-                    "processes from the previous start are still running".to_owned(),
+                    "cannot start the application: processes from its previous start are still \
+                     running"
+                        .to_owned(),
                 ));
             }
             ApplicationStage::Broken | ApplicationStage::Down => {}

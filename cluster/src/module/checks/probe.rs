@@ -79,7 +79,7 @@ pub enum PingError {
 pub enum InterfaceError {
     #[error("interface {name} does not exist")]
     Missing { name: String },
-    #[error("interface {name} is administratively down (ip link set {name} up)")]
+    #[error("interface {name} is administratively down: run `ip link set {name} up`")]
     AdministrativelyDown { name: String },
     #[error("interface {name} has no carrier: check the cable")]
     NoCarrier { name: String },

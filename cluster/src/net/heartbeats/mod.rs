@@ -335,7 +335,8 @@ impl HeartbeatSockets {
         let routes = self.routes.get(&to).map_or(&[][..], |routes| routes);
         let mut outcome = Err(io::Error::new(
             io::ErrorKind::NotFound,
-            "no heartbeat network leads to the destination node",
+            "cluster.toml configures no heartbeat network between this node and the destination \
+             node",
         ));
         for route in routes.iter().flatten() {
             match self.send(kind, to, *route, plain) {
@@ -373,7 +374,8 @@ fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
     let last = match std::fs::read_to_string(&path) {
         Ok(text) => text.trim().parse::<u64>().unwrap_or_else(|_| {
             tracing::warn!(
-                "{} does not contain a number; using the clock instead",
+                "the daemon start counter in {} is not a number; resetting it from the system \
+                 clock",
                 path.display()
             );
             0
@@ -393,7 +395,12 @@ fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
             ) =>
         {
-            tracing::warn!(%error, "failed to write {}", path.display());
+            tracing::warn!(
+                %error,
+                "cannot save the daemon start counter in {} because the disk is full; starting \
+                 anyway",
+                path.display()
+            );
         }
         written => written.map_err(with_context)?,
     }

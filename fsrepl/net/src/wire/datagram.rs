@@ -66,7 +66,10 @@ pub enum DatagramError {
     TooLong(usize),
     /// The datagram counter, which provides the nonces, is exhausted, or the system provided no
     /// random bytes.
-    #[error("cannot encrypt a datagram: nonces are exhausted or random bytes are unavailable")]
+    #[error(
+        "cannot encrypt a datagram: the nonce counter is exhausted, or the system's random number \
+         generator failed"
+    )]
     Exhausted,
 }
 

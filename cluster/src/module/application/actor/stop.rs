@@ -239,7 +239,8 @@ impl Actor {
             .spawn(work)
         {
             self.on_remaining_processes_killed(Some(format!(
-                "failed to start the kill thread: {error}"
+                "failed to start the thread that kills the application's remaining processes: \
+                 {error}"
             )));
         }
     }
