@@ -53,7 +53,10 @@ pub enum ApplyError {
     ProtocolError(#[from] InvalidOperation),
     /// The operation was refused because it would overwrite changes that were made while
     /// replication was stopped. They must be saved in a conflict copy first.
-    #[error("the affected directory was modified on this node while replication was stopped")]
+    #[error(
+        "the primary's operation would overwrite data that was modified on this node while \
+         replication was stopped"
+    )]
     ModifiedOutOfBand,
 }
 
@@ -72,7 +75,7 @@ pub enum InvalidOperation {
     UnknownKind { kind: u8 },
     #[error("frame kind {kind} is not a resync operation")]
     UnknownResyncKind { kind: u8 },
-    #[error("the primary completed the resync without sending object {id}")]
+    #[error("the primary completed the resync without sending the file or directory with ID {id}")]
     ObjectNotSent { id: ObjectId },
 }
 

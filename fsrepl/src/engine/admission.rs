@@ -154,16 +154,19 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
     match (relation, discard_local) {
         (Relation::Replaced, _) => refuse(
             EngineReason::Replaced,
-            "the secondary's disk was replaced: the primary now replicates to another disk",
-            "to rejoin with a full copy, move .understudy (which holds any conflict copies) out \
-             of the secondary's directory and remove its record from the state directory there; \
-             the directory's content is then saved as a conflict copy",
+            "the secondary's disk was replaced (`understudy node replace`), but the secondary is \
+             running with the old disk",
+            "use the replacement server. To reuse the old disk, move .understudy (which holds any \
+             conflict copies) out of its replicated directory, and delete that directory's \
+             registration file (by default in /var/lib/understudy/replicas). The old files are \
+             then saved as a conflict copy before a full resync",
         ),
         (Relation::SenderReplaced, _) => refuse(
             EngineReason::SenderReplaced,
             "the primary is using an old disk that has been replaced by another one",
-            "make that node the secondary: move .understudy out of its directory and remove its \
-             record from the state directory on that node",
+            "use the replacement server. To reuse the old disk as a secondary, move .understudy \
+             out of its replicated directory, and delete that directory's registration file (by \
+             default in /var/lib/understudy/replicas)",
         ),
         (Relation::SenderIncomplete, _) => refuse(
             EngineReason::SenderIncomplete,
@@ -204,11 +207,12 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         )),
         (Relation::Newer, _) => refuse(
             EngineReason::LocalNewer,
-            "the secondary's data is newer than the primary's, because it served alone after \
-             they were last in sync",
+            "the secondary's data is newer than the primary's, because the secondary ran as a \
+             standalone primary after the nodes were last in sync",
             "reverse the roles: run `understudy mount` on the current secondary and `understudy \
-             receive` on the current primary; to discard the changes that only the secondary \
-             has, move .understudy out of its directory and start it with --discard-local",
+             receive` on the current primary. To discard the newer data instead, move .understudy \
+             out of the secondary's directory and run `understudy receive` there with \
+             --discard-local",
         ),
         (Relation::Diverged, true) => {
             let reason = append_resync_scope_to_reason(
@@ -235,12 +239,14 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         (Relation::Foreign, false) => refuse(
             EngineReason::OtherSet,
             "the secondary's directory is a replica of a different data set",
-            "specify the correct directory, or discard its data with --discard-local",
+            "give `understudy receive` the correct directory, or add --discard-local to replace \
+             this directory's data with the primary's",
         ),
         (Relation::Unmarked, false) => refuse(
             EngineReason::UnrelatedData,
             "the secondary's directory contains data that is not a replica of the primary's",
-            "empty it, specify another directory, or discard its data with --discard-local",
+            "give `understudy receive` an empty directory, or add --discard-local to replace this \
+             directory's data with the primary's",
         ),
     }
 }

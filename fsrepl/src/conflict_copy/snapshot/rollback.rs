@@ -293,7 +293,8 @@ impl Rollback<'_> {
     fn open_required_object(&self, object: &ObjectRef, flags: libc::c_int) -> io::Result<OwnedFd> {
         let gone = || {
             io::Error::other(format!(
-                "an object of the pre-resync snapshot no longer exists (inode {})",
+                "a file or directory that the pre-resync snapshot needs no longer exists (inode \
+                 {})",
                 object.inode
             ))
         };

@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering::SeqCst;
 /// The reason why the previous state could not be saved.
 #[derive(Debug, thiserror::Error)]
 enum SaveError {
-    #[error("the snapshot would need more than {0} bytes")]
+    #[error("the snapshot would exceed its size limit of {0} bytes")]
     Budget(u64),
     #[error("the snapshot would need more than {SNAPSHOT_MAX_RECORDS} undo records")]
     Records,

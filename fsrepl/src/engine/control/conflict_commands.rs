@@ -32,7 +32,8 @@ pub(crate) fn access_failure(err: &io::Error) -> Failure {
     Failure::from_io(
         "cannot access the conflict copies",
         err,
-        "make sure that the directory is mounted and writable",
+        "make sure that the replicated directory's disk is mounted and writable, and run the \
+         command as root",
     )
 }
 
@@ -83,9 +84,10 @@ fn copy_not_found_failure(verb: &str, id: &str) -> Failure {
 fn unfinished_move_failure(id: &str) -> Failure {
     Failure::new(
         FailureKind::Refused,
-        format!("cannot remove {id}"),
-        "this node's files have not all been moved into it yet",
-        "connect the primary so that the move completes, then try again",
+        format!("cannot remove conflict copy {id}"),
+        "this node's old files are still being moved into it",
+        "the move resumes when the primary connects to this node, so start the primary and try \
+         again",
     )
 }
 
@@ -178,7 +180,7 @@ fn remove_part(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
                  unguard`, then try again";
             Err(Failure::new(
                 FailureKind::Refused,
-                format!("cannot remove {id}"),
+                format!("cannot remove conflict copy {id}"),
                 "the directory is protected by a read-only mount",
                 hint,
             ))
@@ -334,7 +336,7 @@ pub(crate) fn export_copy(
             "specify a directory that is empty or does not exist, outside the replicated directory";
         Failure::new(
             FailureKind::Refused,
-            format!("cannot copy {id} to {}", to.display()),
+            format!("cannot export conflict copy {id} to {}", to.display()),
             err,
             hint,
         )
@@ -357,7 +359,7 @@ pub(crate) fn export_copy(
         .map_err(|err| refused(err.to_string()))?;
     let existing = copy::list_names(target_dir.as_fd()).map_err(|err| refused(err.to_string()))?;
     if existing.iter().any(|name| name.as_c_str() != c"lost+found") {
-        return Err(refused("it is not empty".into()));
+        return Err(refused("the target directory is not empty".into()));
     }
     if has_several && is_created {
         // The application's user must be able to reach the subdirectories, which get the owners

@@ -107,7 +107,7 @@ impl ControlServer {
                 FailureKind::Refused,
                 format!("cannot start `{name}`"),
                 reason,
-                "stop it, or give this one another --name",
+                "stop the running one, or choose another --name",
             )
         })?;
         let listener = listen(run, &files, name).map_err(failed)?;
@@ -497,7 +497,8 @@ fn describe_call_error(run: &Path, name: &str, timeout: Duration, error: &io::Er
                 FailureKind::TimedOut,
                 operation,
                 reason,
-                "try again, or check whether the process is stopped",
+                "try again, or check with `ps` whether the engine process is suspended or blocked \
+                 on I/O",
             )
         }
         _ => Failure::new(

@@ -296,7 +296,7 @@ impl MountGuard {
             }
         }
         Err(io::Error::other(
-            "another process keeps changing its mounts",
+            "another process keeps mounting or unmounting file systems on it",
         ))
     }
 
@@ -375,8 +375,8 @@ impl MountGuard {
                 .unwrap_or(&self.relocation_path)
                 .display();
             io::Error::other(format!(
-                "another file system is mounted over it, and there is no free location to move \
-                 it to in {near}"
+                "another file system is mounted over the directory and cannot be moved aside, \
+                 because no mount point is available in {near}"
             ))
         })?;
         move_mount(
@@ -404,10 +404,11 @@ impl Replica {
     }
 
     fn remount_from_spare_clone(&mut self, dir: &Path) -> io::Result<()> {
-        let spare = self
-            .spares
-            .pop()
-            .ok_or_else(|| io::Error::other("it was unmounted too often in quick succession"))?;
+        let spare = self.spares.pop().ok_or_else(|| {
+            io::Error::other(
+                "another process unmounted it repeatedly, faster than it could be remounted",
+            )
+        })?;
         if let Err(err) = move_mount(
             &spare,
             "",
@@ -477,10 +478,12 @@ impl MountRepair {
 
 fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
     let operation = format!("cannot keep {} mounted", dir.display());
-    let hint = format!(
-        "inspect it with `findmnt {}`; Linux 5.12 or newer and CAP_SYS_ADMIN are required",
-        dir.display()
-    );
+    let hint = match err.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => {
+            "Linux 5.12 or newer and CAP_SYS_ADMIN are required".to_owned()
+        }
+        _ => format!("inspect its mounts with `findmnt {}`", dir.display()),
+    };
     Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
 }
 
@@ -552,9 +555,9 @@ impl ReadOnlyCover {
     /// their open files, and new lookups reach the directory itself.
     pub fn remove(self) -> Result<Vec<Holder>, Failure> {
         if mountinfo::mount_id_of(&self.dir).ok() != Some(self.id) {
-            return Err(
-                self.removal_failure("another file system is mounted over it, or it is gone")
-            );
+            return Err(self.removal_failure(
+                "it was already unmounted, or another file system is mounted over it",
+            ));
         }
         match unmount(&self.dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => Ok(Vec::new()),

@@ -248,8 +248,8 @@ pub(super) fn unmount(
         let description = holders::describe_processes(&users);
         if !users.is_empty() && description != reported {
             report(EngineEvent::Notice(format!(
-                "{} is still in use by {description}: stop these processes, or send the signal \
-                 again to force the unmount",
+                "{} is still in use by {description}: stop these processes, or send the \
+                 replication engine a second SIGTERM to force the unmount",
                 dir.display()
             )));
             reported = description;
@@ -327,7 +327,8 @@ fn disconnect_fuse_in_other_namespaces(
         }
         if !reported {
             let users = holders::describe_processes(&users);
-            let hint = "stop these processes, or send the signal again to force the unmount";
+            let hint = "stop these processes, or send the replication engine a second SIGTERM to \
+                 force the unmount";
             report(EngineEvent::Notice(format!(
                 "{} is still in use through a detached mount or another mount namespace by \
                  {users}: {hint}",
@@ -493,7 +494,7 @@ fn ensure_engine_is_dead(dir: &Path) -> Result<(), Failure> {
                 "another replication engine has it mounted and did not respond within {} s",
                 STALE_PROBE.as_secs()
             ),
-            "terminate that engine (kill -9 if it is stopped), then start again",
+            "terminate that engine's process (with `kill -9` if it is suspended), then try again",
         )),
     }
 }

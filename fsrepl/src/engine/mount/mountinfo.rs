@@ -124,7 +124,7 @@ pub fn mount_id_of(path: &Path) -> io::Result<u64> {
         true => Ok(found.stx_mnt_id),
         false => Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "the kernel is older than 5.8",
+            "the kernel does not report mount IDs, because it is older than Linux 5.8",
         )),
     }
 }

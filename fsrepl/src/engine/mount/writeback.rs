@@ -97,7 +97,8 @@ impl Writeback {
             return Err(failure(
                 FailureKind::Failed,
                 format!("modified pages of inode {} were not stored: {err}", id.0),
-                "correct the cause, then have the application write the data again",
+                "check the disk and its free space, then have the application write the data \
+                 again",
             ));
         }
         flushed.map_err(|err| {

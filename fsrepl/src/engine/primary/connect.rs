@@ -99,7 +99,7 @@ impl From<HandshakeError> for ConnectError {
             HandshakeError::UnknownProtocol => build_refusal(
                 EngineReason::UnknownProtocol,
                 message,
-                "check the address and port of the receiver",
+                "check the address and port of the secondary",
             ),
             HandshakeError::HelloTooLong(_) => build_refusal(
                 EngineReason::ProtocolError,
@@ -147,14 +147,16 @@ pub fn connect_to_secondary(
     let invalid_hello = |reason: &dyn Display| {
         build_refusal(
             EngineReason::ProtocolError,
-            format!("its handshake message is invalid: {reason}"),
+            format!("the secondary's handshake message is invalid: {reason}"),
             "see the secondary's log",
         )
     };
     let welcome: Welcome =
         op::decode(&established.peer_hello).map_err(|err| invalid_hello(&err))?;
     if welcome.directories.len() != options.directories.len() {
-        return Err(invalid_hello(&"it lists a different number of directories"));
+        return Err(invalid_hello(
+            &"it lists a different number of replicated directories than this node has",
+        ));
     }
     // Record the session number before anything else can fail. If only the secondary has recorded
     // it, this node's disk looks as if it had been restored from an old image.

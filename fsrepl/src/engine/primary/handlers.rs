@@ -220,8 +220,8 @@ fn record_identity_change(
         let hint = "stop the application and the replication engine first";
         return Err(Failure::new(
             FailureKind::Refused,
-            "cannot give up the current data generation",
-            "this node is serving it as the primary",
+            "cannot mark this node's data as superseded by the other node's",
+            "this node is still the primary",
             hint,
         ));
     }

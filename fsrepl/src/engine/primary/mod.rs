@@ -335,8 +335,8 @@ fn mark_out_of_band_changes_dirty(
                 tracing::error!(
                     %err,
                     object_id = %id,
-                    "a file was modified while the mount was missing, but marking it for resync \
-                     failed"
+                    "failed to mark a file for resync that was modified while the replicating \
+                     FUSE mount was unmounted; compare the nodes with `understudy verify`"
                 );
             }
         },
@@ -346,21 +346,23 @@ fn mark_out_of_band_changes_dirty(
             tracing::warn!(
                 files = found.changed,
                 examples = found.paths.join(", "),
-                "files were modified while the mount was missing; resynchronising the secondary"
+                "files were modified while the replicating FUSE mount was unmounted; \
+                 resynchronising the secondary"
             );
             shared.primary.disconnect_peer(
-                "the directory was modified while the mount was missing",
+                "the directory was modified while the replicating FUSE mount was unmounted",
                 EngineReason::ModifiedOutOfBand,
             );
         }
         Ok(found) => tracing::debug!(
             seen = found.scanned,
-            "no files were modified while the mount was missing"
+            "no files were modified while the replicating FUSE mount was unmounted"
         ),
         Err(err) => {
             tracing::warn!(
                 %err,
-                "failed to scan for files that were modified while the mount was missing"
+                "failed to scan for files that were modified while the replicating FUSE mount was \
+                 unmounted; compare the nodes with `understudy verify`"
             )
         }
     }
@@ -644,19 +646,24 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     let (highest_seq, _) = shared.primary.assigned_and_acked_seq();
     let directories = || shared.directories.iter().zip(highest_ids.iter().copied());
     // Commits the object table, and returns the sequence number up to which regions are clean.
-    let commit = |(directory, highest_id): (&PrimaryDirectory, ObjectId)| {
-        let table = &directory.objects().table;
-        let (stable, high_water) = if both_flushed {
-            (highest_seq, highest_id)
-        } else {
-            (0, table.id_high_water())
-        };
-        table.commit(high_water).map(|()| stable).unwrap_or_else(|error| {
+    let commit =
+        |(directory, highest_id): (&PrimaryDirectory, ObjectId)| {
+            let table = &directory.objects().table;
+            let (stable, high_water) = if both_flushed {
+                (highest_seq, highest_id)
+            } else {
+                (0, table.id_high_water())
+            };
+            table.commit(high_water).map(|()| stable).unwrap_or_else(|error| {
             // A full disk must not prevent shutdown. Keep the dirty regions instead.
-            tracing::warn!(%error, "failed to write the object table: some inode numbers will change");
+            tracing::warn!(
+                %error,
+                "failed to save the inode number table at shutdown: some files will have new \
+                 inode numbers after the next start"
+            );
             0
         })
-    };
+        };
     let stable_seqs: Vec<_> = directories().map(commit).collect();
     // With `ack = "async"`, flushed changes that the secondary has not confirmed may exist only on
     // this node. In that case, do not record a clean close, so that they are saved as a conflict
