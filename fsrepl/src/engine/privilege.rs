@@ -55,7 +55,7 @@ fn evaluate_prerequisites(
 ) -> Result<(), Failure> {
     let mut missing: Vec<MissingPrerequisite> = Vec::new();
     if !root {
-        missing.push(("it is not running as root", "run it as root"));
+        missing.push(("understudy is not running as root", "run it as root"));
     }
     missing.extend(
         CAPABILITIES

@@ -216,15 +216,16 @@ pub(super) fn check_restorable(
         .map_err(|cause| {
             build_restore_refusal(
                 cause.to_string(),
-                "complete the resync, or accept the data as it is",
+                "check the disk of the replicated directory, or start the primary so that the \
+                 resync completes",
             )
         })?;
-    let hint = "complete the resync by starting the node that has the data";
+    let hint = "start the node that was the source of the resync, so that the resync completes";
     let Some(identity) =
         identity.filter(|identity| identity.data_state() == DataState::Inconsistent)
     else {
         return Err(build_restore_refusal(
-            "this copy has no interrupted resync",
+            "no resync was interrupted on this node, so there is nothing to roll back",
             "run `understudy status` to see the state of the local data",
         ));
     };
@@ -260,7 +261,8 @@ pub(super) fn restore_snapshot(
     // complete, the resync must compare everything.
     store(&Identity::require_full_resync)?;
     let failed = |cause: io::Error| {
-        let hint = "correct the cause and repeat the command; it resumes where it stopped";
+        let hint = "check the disk and the free space of the replicated directory, then repeat the \
+             command to resume the restore";
         Failure::new(
             FailureKind::Failed,
             "cannot restore the pre-resync snapshot",
@@ -333,7 +335,7 @@ impl OfflineReplica {
             Failure::from_io(
                 "cannot restore the pre-resync snapshot",
                 &cause,
-                "make sure that the directory is mounted and writable",
+                "make sure that the disk of the replicated directory is mounted read-write",
             )
         };
         let trees = self.all_trees()?;

@@ -228,7 +228,8 @@ impl Bridge {
             tracing::error!(
                 object_id = %id,
                 %err,
-                "failed to store modified pages of a memory-mapped file"
+                "failed to write modified pages of a memory-mapped file to the backing file \
+                 system; check its disk and free space"
             );
         }
         Err(err)

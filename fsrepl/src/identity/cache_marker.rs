@@ -22,7 +22,8 @@ pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
     if let Err(err) = sys::set_write_hint(root, if is_present { PRESENT } else { ABSENT }) {
         tracing::debug!(
             %err,
-            "failed to update the marker that detects the loss of unflushed writes"
+            "failed to update the in-memory inode marker that shows whether the page cache was \
+             lost"
         );
     }
 }

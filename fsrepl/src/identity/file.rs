@@ -220,8 +220,8 @@ fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
             "cannot use the replica",
             format!("its {META_DIR}/{FILE} is damaged ({reason})"),
             format!(
-                "restore that file from a backup of the directory; or, if the other node has the \
-                 data, move {META_DIR} out of the directory on this node and start `understudy \
+                "restore that file from a backup, or copy all data from the other node: move \
+                 {META_DIR} out of the replicated directory on this node and run `understudy \
                  receive` with --discard-local"
             ),
         )
@@ -269,7 +269,7 @@ fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
             .any(|member| member.id == own.directory)
     };
     if header.placement.as_ref().is_some_and(|own| !is_listed(own)) {
-        return Err(damaged("its directory list lacks this directory"));
+        return Err(damaged("it does not list the directory that contains it"));
     }
     Ok((identity, header))
 }

@@ -213,7 +213,11 @@ impl IdentityStore {
         }
         identity.state = identity.state.mark_page_cache_lost();
         if let Err(err) = self.store_on_any_disk(identity) {
-            tracing::warn!(%err, "cannot record the failed flush on disk");
+            tracing::warn!(
+                %err,
+                "a disk flush failed, and that failure could not be recorded in the replica \
+                 metadata; check the disk"
+            );
         }
     }
 
@@ -242,7 +246,9 @@ impl IdentityStore {
 impl StoredDirectory {
     fn root(&self) -> Result<&OwnedFd, Failure> {
         (self.root.as_ref()).ok_or_else(|| {
-            self.write_failure(&std::io::Error::other("the directory is unavailable"))
+            self.write_failure(&std::io::Error::other(
+                "the replicated directory is unavailable; check that its disk is mounted",
+            ))
         })
     }
 
@@ -435,7 +441,8 @@ fn reject_swapped_disks(
             location.name
         ),
         format!("it holds the data of directory `{}`", member.name),
-        "mount each disk on its own directory",
+        "check whether the disks are swapped or one is a clone, and mount each at its configured \
+         path",
     ))
 }
 

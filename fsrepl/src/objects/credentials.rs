@@ -58,7 +58,11 @@ pub fn set_umask(mask: u32) {
         {
             // Without a private umask, this thread changes the umask of the whole process and files
             // get wrong modes.
-            tracing::error!(%err, "failed to unshare the umask of a worker thread");
+            tracing::error!(
+                %err,
+                "failed to give a worker thread its own umask with unshare(CLONE_FS); new files \
+                 may get wrong permissions"
+            );
         }
         sys::umask(mask);
         current.set(Some(mask));

@@ -454,7 +454,12 @@ impl Objects {
             && let Err(err) = self.unnamed.add_link(id, pin)
         {
             // A full disk must not prevent an unlink. An open descriptor pins the file instead.
-            tracing::debug!(%id, %err, "failed to create a hidden link for an unlinked file");
+            tracing::debug!(
+                %id,
+                %err,
+                "failed to hard-link a deleted but open file into .understudy; a file descriptor \
+                 keeps it open instead"
+            );
         }
     }
 

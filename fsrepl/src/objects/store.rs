@@ -118,7 +118,8 @@ fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
         }
         redb::Error::DatabaseAlreadyOpen => io::Error::new(
             io::ErrorKind::ResourceBusy,
-            "the object table is in use by another replication engine",
+            "another understudy process is already replicating this directory (its object table \
+             is locked)",
         ),
         err => io::Error::other(err.to_string()),
     }
@@ -166,9 +167,12 @@ impl Store {
         read: impl FnOnce(&redb::ReadTransaction) -> Result<T, redb::Error>,
     ) -> io::Result<T> {
         let open = self.open.read();
-        let open = open
-            .as_ref()
-            .ok_or_else(|| io::Error::other("the object table could not be reopened"))?;
+        let open = open.as_ref().ok_or_else(|| {
+            io::Error::other(
+                "the object table (the map from IDs to files) could not be reopened after a write \
+                 error; check the disk",
+            )
+        })?;
         catch_panic_as_corruption(|| {
             read(&open.database.begin_read().map_err(to_io_error)?).map_err(to_io_error)
         })
@@ -235,9 +239,12 @@ impl Store {
         // The file may grow or be reopened, and this thread may have a user's credentials.
         credentials::switch_to_root();
         let open = self.open.read();
-        let open = open
-            .as_ref()
-            .ok_or_else(|| io::Error::other("the object table could not be reopened"))?;
+        let open = open.as_ref().ok_or_else(|| {
+            io::Error::other(
+                "the object table (the map from IDs to files) could not be reopened after a write \
+                 error; check the disk",
+            )
+        })?;
         let outcome = catch_panic_as_corruption(|| {
             let mut write = open.database.begin_write().map_err(to_io_error)?;
             write
@@ -357,7 +364,7 @@ fn catch_panic_as_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Res
     catch_panic(work).unwrap_or_else(|| {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the database is corrupt",
+            "the object table is corrupt",
         ))
     })
 }
@@ -447,9 +454,9 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
     // A missing table also counts as corruption.
     let missing = |err: redb::TableError| match err {
-        redb::TableError::TableDoesNotExist(name) => {
-            damaged(&format!("the database lacks the `{name}` table"))
-        }
+        redb::TableError::TableDoesNotExist(name) => damaged(&format!(
+            "the object table's database lacks the `{name}` table"
+        )),
         err => to_io_error(err),
     };
     let read = database.begin_read().map_err(to_io_error)?;
@@ -461,25 +468,29 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
             .get(key)
             .map_err(to_io_error)?
             .map(|value| value.value().to_vec())
-            .ok_or_else(|| damaged("the database lacks a metadata field"))
+            .ok_or_else(|| damaged("the object table lacks a metadata field"))
     };
     let number = |key: &str| {
         Ok(u64::from_le_bytes(get(key)?.try_into().map_err(|_| {
-            damaged("the database has an invalid metadata field")
+            damaged("the object table has an invalid metadata field")
         })?)) as io::Result<u64>
     };
     if number("schema")? != SCHEMA {
-        return Err(damaged("the database has an unsupported schema version"));
+        return Err(damaged(
+            "the object table has an unsupported schema version",
+        ));
     }
     if get("root")? != encode_handle(root) {
-        return Err(damaged("the database was created for another directory"));
+        return Err(damaged(
+            "the object table was created for another directory",
+        ));
     }
     let id = |key: &str| {
         ObjectId::try_from_raw(number(key)?)
-            .ok_or_else(|| damaged("the database contains an object ID that is out of range"))
+            .ok_or_else(|| damaged("the object table contains an ID that is out of range"))
     };
     let incarnation = Uuid::from_slice(&get("incarnation")?)
-        .map_err(|_| damaged("the database has an invalid metadata field"))?;
+        .map_err(|_| damaged("the object table has an invalid metadata field"))?;
     Ok(Meta {
         floor: id("floor")?,
         next: id("next")?.max(ObjectId::FIRST),

@@ -124,8 +124,8 @@ impl Unnamed {
             tracing::warn!(
                 object_id = %id,
                 %err,
-                "failed to remove the hidden link to a deleted file; its space will be freed when \
-                 the replication engine next starts"
+                "failed to remove a deleted file's temporary hard link from .understudy; its \
+                 space will be freed when the replication engine next starts"
             );
         }
         true

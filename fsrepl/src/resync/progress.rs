@@ -27,7 +27,7 @@ impl ResyncActivity {
             ResyncActivity::ReadingDirtySet => "reading the secondary's dirty regions".into(),
             ResyncActivity::Names(id) => format!("comparing the entries of {}", path_of(id)),
             ResyncActivity::QueryingCreated => {
-                "querying the secondary for the files it needs in full".into()
+                "querying the secondary for the files that must be sent in full".into()
             }
             ResyncActivity::Content(id) => {
                 format!(

@@ -27,13 +27,16 @@ pub enum ResyncError {
     #[error("the connection to the secondary was closed")]
     Connection,
     /// An error from the local file system.
-    #[error("failed to read object {0} on this node: {1}")]
+    #[error("failed to read the file or directory with ID {0} on the primary: {1}")]
     Local(ObjectId, Errno),
     /// An error on the bulk connection.
     #[error("comparison with the secondary failed: {0}")]
     Bulk(#[source] BulkError),
     /// Resending the object does not make it match. The next resync compares everything.
-    #[error("object {0} still differs on the secondary after being resent repeatedly")]
+    #[error(
+        "the file or directory with ID {0} still differs on the secondary after being resent \
+         repeatedly; the next resync compares all files"
+    )]
     PersistentMismatch(ObjectId),
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn start_verify_job(
         );
         return Err(build_cannot_verify_error(
             cause,
-            "wait until the state is PRIM; the resync compares the differing data automatically",
+            "try again when `understudy status` shows that the nodes are in sync",
         ));
     }
     let mut slot = shared.verify.jobs.lock();

@@ -163,7 +163,8 @@ fn write_flush_record(meta_dir: &OwnedFd, identity: &Identity, consistency: Cons
     if let Err(err) = FlushRecord::new(identity, consistency).store(meta_dir) {
         tracing::warn!(
             %err,
-            "failed to record a clean stop; after a reboot this copy counts as crash-consistent"
+            "failed to record a clean stop; after a reboot, this node's data is treated as if the \
+             node had crashed"
         );
     }
 }
@@ -205,10 +206,11 @@ pub(crate) fn read_snapshot_status(
             return Some(missing(reason.into()));
         }
         Ok(_) => {
-            let reason = "snapshots are disabled, or the disk was full or failed (see the log)";
+            let reason = "either `keep_budget` is 0 or the snapshot could not be written (see the \
+                 secondary's log)";
             return Some(missing(reason.into()));
         }
-        Err(err) => return Some(missing(format!("it cannot be read: {err}"))),
+        Err(err) => return Some(missing(format!("the snapshot cannot be read: {err}"))),
     };
     let is_crash =
         header.consistency_given_boot_id(&boot_id().unwrap_or_default()) == Consistency::Crash;

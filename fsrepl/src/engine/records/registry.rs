@@ -176,7 +176,7 @@ impl Registry {
         Failure::from_io(
             operation,
             error,
-            "make the state directory writable, or specify another one with --state",
+            "check the permissions of that path, or specify another state directory with --state",
         )
     }
 }
@@ -194,7 +194,8 @@ fn build_unreadable_record_failure(path: &Path, reason: &str) -> Failure {
         FailureKind::Failed,
         format!("cannot use the replica record {}", path.display()),
         reason,
-        "make sure that the disk of the replica is mounted, then remove that file",
+        "this record only detects an unmounted or wrong disk: check that the right disk is \
+         mounted on the replicated directory, then remove the record",
     )
 }
 

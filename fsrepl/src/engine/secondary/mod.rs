@@ -28,7 +28,10 @@ use std::time::{Duration, Instant};
 
 pub(super) fn build_receive_failure(dir: &Path, err: impl Into<std::io::Error>) -> Failure {
     Failure::from_io(
-        format!("cannot receive into {}", dir.display()),
+        format!(
+            "cannot use {} as the secondary's replicated directory",
+            dir.display()
+        ),
         &err.into(),
         "",
     )
@@ -138,16 +141,18 @@ fn serve_until_stopped(
     report: &Reporter,
 ) -> EngineResult {
     let listening = start_listener(secondary.clone()).map_err(|err| {
-        let operation = match &options.listen {
-            Listen::Address(address) => format!("cannot listen on {address}"),
-            Listen::FromDaemon(_) => "cannot accept connections from the daemon".to_owned(),
+        let (operation, hint) = match &options.listen {
+            Listen::Address(address) => (
+                format!("cannot listen on {address}"),
+                "specify an address of this node and a free port with --listen",
+            ),
+            Listen::FromDaemon(_) => (
+                "cannot create the socket that receives replication connections from the daemon"
+                    .to_owned(),
+                "make sure that the daemon's run directory exists and is writable",
+            ),
         };
-        Failure::new(
-            FailureKind::Failed,
-            operation,
-            err.to_string(),
-            "specify an address of this node and a free port with --listen",
-        )
+        Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
     })?;
     report(EngineEvent::Ready);
     secondary.status.report_current_state();
@@ -242,7 +247,7 @@ fn handle_request(
                 .collect(),
             waived: secondary.waive_conflict_copy(dry_run).map_err(|err| {
                 err.into_failure(
-                    "cannot let the resync proceed without a conflict copy",
+                    "cannot record the decision to skip the conflict copy",
                     "check the file system of the directory",
                 )
             })?,
@@ -262,7 +267,7 @@ fn handle_request(
             "run the command on the primary, which sends the data",
         ),
         Request::Fence {} | Request::ConnectNow {} => primary_only(
-            "this operation applies only to a primary",
+            "cannot fence the primary or make it reconnect",
             "run the command on the primary",
         ),
     }

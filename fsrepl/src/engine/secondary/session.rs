@@ -577,7 +577,7 @@ impl Secondary {
             while let Some(frame) = reader.next_frame().map_err(io::Error::other)? {
                 if frame.header.kind != kind::QUERY {
                     return Err(io::Error::other(
-                        "unexpected frame on the bulk connection: expected a query",
+                        "the primary sent a message other than a query on the resync connection",
                     ));
                 }
                 let query: Query = op::decode(frame.body).map_err(io::Error::other)?;
@@ -586,7 +586,9 @@ impl Secondary {
                 };
                 let index = usize::from(frame.header.directory.get());
                 let Some(directory) = self.directories.get(index) else {
-                    return Err(io::Error::other(format!("there is no directory {index}")));
+                    return Err(io::Error::other(format!(
+                        "the directory index {index} in the primary's query is out of range"
+                    )));
                 };
                 let objects = &session.directories()[index].objects;
                 let result = match &query.request {

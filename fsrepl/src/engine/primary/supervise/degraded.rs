@@ -70,7 +70,7 @@ impl PrimaryShared {
             ArbiterDecision::Granted { .. } if self.fenced.load(SeqCst) => {
                 Err(build_degraded_mode_refusal(
                     Cause::Cancelled,
-                    "this node was instructed to stop serving",
+                    "this node was fenced and may no longer act as the primary",
                 ))
             }
             ArbiterDecision::Granted { superseded } => Ok(superseded),

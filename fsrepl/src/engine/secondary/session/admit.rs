@@ -70,7 +70,7 @@ impl Secondary {
                         build_refusal(
                             EngineReason::ProtocolError,
                             err.to_string(),
-                            "correct the exclude patterns",
+                            "correct the exclude patterns on the primary",
                         )
                     })?;
                 let welcome = self.admit_primary(&sender, lost_power)?;
@@ -146,7 +146,7 @@ impl Secondary {
             return Err(build_refusal(
                 EngineReason::Quiesced,
                 "the secondary is changing roles and no longer accepts data from this primary",
-                "let the secondary take over as the primary, or wait until it accepts data again",
+                "wait for the role change to finish; `understudy status` shows the current roles",
             ));
         }
         if self.restoring.load(SeqCst) {
@@ -160,7 +160,7 @@ impl Secondary {
             return Err(build_refusal(
                 EngineReason::Stopping,
                 "the secondary is being stopped",
-                "start `understudy receive` again",
+                "replication resumes when the secondary is started again",
             ));
         }
         let deadline = Instant::now() + Duration::from_secs(3);
@@ -233,7 +233,8 @@ impl Secondary {
             .ok_or_else(|| {
                 build_refusal(
                     EngineReason::ProtocolError,
-                    "the primary has no data for one of its directories",
+                    "the primary's handshake message lacks the metadata of one of the replicated \
+                     directories",
                     "",
                 )
             })?;

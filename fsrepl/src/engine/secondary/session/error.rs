@@ -42,8 +42,9 @@ pub(super) enum ResyncBlocked {
     )]
     ScanUnfinished,
     #[error(
-        "failed to move the directory's content into a conflict copy ({0}); no data was lost: \
-         correct the error, or empty the directory manually"
+        "failed to move the secondary's existing files into a conflict copy: {0}; no data was \
+         lost; check the secondary's file system, or move the files out of its replicated \
+         directory manually"
     )]
     MoveContent(#[source] io::Error),
     /// The error is shared, because it is reported again until the next attempt.
@@ -78,7 +79,7 @@ impl fmt::Display for ConflictCopyError {
         let ConflictCopyError { module, path, err } = self;
         let (cause, hint): (&dyn fmt::Display, _) = match err.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
-                &"not enough free space (a copy may use at most half of it)",
+                &"not enough free space (a conflict copy may use at most half of the free space)",
                 "free some space",
             ),
             _ => (err, "repair the file system"),
