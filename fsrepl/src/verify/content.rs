@@ -194,7 +194,7 @@ impl Verifier<'_> {
         };
         let direct = self.options.direct;
         let reader = Reader::new(file.as_fd(), direct).map_err(|err| match direct {
-            true => VerifyError::DirectIoUnsupported("this node's file system"),
+            true => VerifyError::DirectIoUnsupported("the primary's file system"),
             false => VerifyError::Local(
                 differences::resolve_object_path(self.replicated_dir, id),
                 err,

@@ -98,17 +98,17 @@ impl VerifyProgress {
 /// The reason why the secondary cannot be queried.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    #[error(transparent)]
+    #[error("a request to the secondary failed: {0}")]
     Bulk(#[from] BulkError),
     /// The session continues, but its bulk connection has failed earlier.
     #[error(
-        "the connection for resync and verify is closed; run `understudy resync NAME` to open a \
-         new one"
+        "the connection to the secondary for resync and verify is closed (`understudy resync \
+         NAME` reopens it)"
     )]
     NoBulkConnection,
     #[error("the nodes are no longer in sync")]
     NotInSync,
-    #[error("timed out waiting for the nodes to get in sync")]
+    #[error("timed out waiting for the secondary to finish its resync")]
     SyncTimeout,
 }
 
@@ -116,13 +116,13 @@ pub enum PeerError {
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// The secondary disconnected or sent an invalid response.
-    #[error("failed to query the secondary: {0}")]
+    #[error(transparent)]
     Peer(#[from] PeerError),
     /// Reading from the local file system failed.
-    #[error("failed to read {0} on this node: {1}")]
+    #[error("cannot read {0} on the primary: {1}")]
     Local(String, Errno),
     /// The file system does not support `O_DIRECT`.
-    #[error("{0} does not support direct I/O: run without --direct")]
+    #[error("{0} does not support direct I/O (omit --direct)")]
     DirectIoUnsupported(&'static str),
     /// A conflict copy could not be created, so the repair did not start.
     #[error("cannot save the {0}'s data as a conflict copy: {1}; nothing was overwritten")]

@@ -17,13 +17,16 @@ impl ResyncTarget {
         let meta: SyncMeta = decode_body(op.body)?;
         let _guard = objects.locks.lock_one(op.object);
         self.clear_immutable_and_append_flags(objects, op.object)?;
-        let object = with_context("resync", objects.get_or_open(op.object))?;
+        let object = with_context(
+            "opening a file or directory",
+            objects.get_or_open(op.object),
+        )?;
         with_context(
-            "pre-resync snapshot",
+            "updating the pre-resync snapshot",
             objects.snapshot_before_attribute_change(&*object),
         )?;
         let mut stat = with_context(
-            "resync",
+            "reading file attributes",
             rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
         )?;
         // Truncating changes the modification time, which must then be set again.
@@ -31,29 +34,29 @@ impl ResyncTarget {
         if let Some(size) = meta.size.filter(|size| *size != stat.st_size as u64) {
             let fd = with_context("truncate", object.writable_fd())?;
             with_context(
-                "pre-resync snapshot",
+                "updating the pre-resync snapshot",
                 objects.snapshot_before_resize(&*object, stat.st_size as u64, size),
             )?;
             with_context(
-                "resync",
+                "truncate",
                 crate::faults::inject_at_disk_step("apply-truncate"),
             )?;
             with_context("truncate", rustix::fs::ftruncate(fd, size))?;
             was_truncated = true;
         }
         let owner_changed = with_context(
-            "resync",
+            "setting the owner and mode",
             update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
         )?;
         if sync_xattrs(&object, &meta)? || owner_changed {
             // Setting an ACL changes the mode, and changing the owner may clear a set-ID bit, so
             // the primary's mode is applied last.
             stat = with_context(
-                "resync",
+                "reading file attributes",
                 rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
             )?;
             with_context(
-                "resync",
+                "setting the owner and mode",
                 update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
             )?;
         }
@@ -88,13 +91,13 @@ impl ResyncTarget {
         if !matches!(kind, Some(Kind::File | Kind::Directory)) {
             return Ok(());
         }
-        let object = with_context("resync", objects.get_or_open(id))?;
+        let object = with_context("opening a file or directory", objects.get_or_open(id))?;
         let current = flags::get_flags(&object).unwrap_or(0);
         if current & flags::LOCKING == 0 {
             return Ok(());
         }
         with_context(
-            "pre-resync snapshot",
+            "updating the pre-resync snapshot",
             objects.snapshot_before_attribute_change(&*object),
         )?;
         // Durably mark the object as dirty first, so that its attributes are resent after an
@@ -122,7 +125,10 @@ impl ResyncTarget {
             };
             // Write the pending modification time first, because the immutable and append-only
             // flags prevent setting it.
-            with_context("resync", objects.write_mtime_locked(id))?;
+            with_context(
+                "setting the modification time",
+                objects.write_mtime_locked(id),
+            )?;
             if flags::set_flags(&object, current) {
                 objects.close_cached_descriptor(id);
             }
@@ -134,20 +140,29 @@ impl ResyncTarget {
 /// Makes the extended attributes equal to the primary's. Returns true if any changed.
 fn sync_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError> {
     let mut changed = false;
-    for name in with_context("xattr", list_xattr_names(object.as_fd()))? {
+    for name in with_context(
+        "listing extended attributes",
+        list_xattr_names(object.as_fd()),
+    )? {
         if !meta
             .xattrs
             .iter()
             .any(|(expected, _)| expected[..] == *name.to_bytes())
         {
-            with_context("xattr", sys::remove_xattr(object.as_fd(), &name))?;
+            with_context(
+                "removing an extended attribute",
+                sys::remove_xattr(object.as_fd(), &name),
+            )?;
             changed = true;
         }
     }
     for (name, value) in &meta.xattrs {
         let name = CString::new(&name[..]).map_err(|_| InvalidOperation::XattrName)?;
         if !has_xattr_value(object, &name, value) {
-            with_context("xattr", sys::set_xattr(object.as_fd(), &name, value, 0))?;
+            with_context(
+                "setting an extended attribute",
+                sys::set_xattr(object.as_fd(), &name, value, 0),
+            )?;
             changed = true;
         }
     }

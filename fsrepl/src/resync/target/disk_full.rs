@@ -62,7 +62,7 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         credentials::switch_to_root();
         let part: SyncNames = decode_body(op.body)?;
-        let dir = with_context("resync", objects.get_or_open(op.object))?;
+        let dir = with_context("opening a directory", objects.get_or_open(op.object))?;
         if op.flags & op::FIRST != 0 {
             self.begin_directory_comparison(objects, op.object, &dir)?;
         }
@@ -83,14 +83,14 @@ impl ResyncTarget {
     /// object.
     pub fn reclaim_space(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         with_context(
-            "pre-resync snapshot",
+            "updating the pre-resync snapshot",
             objects
                 .snapshot_writer()
                 .map_or(Ok(()), |snapshot| snapshot.abandon_to_free_space()),
         )?;
         self.delete_set_aside_objects(objects)?;
         with_context(
-            "delete",
+            "deleting outdated files",
             std::mem::take(&mut self.purger).wait_for_removals(),
         )
     }

@@ -240,18 +240,22 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         for name in names {
             self.clear_immutable_and_append_flags(objects, name.parent)?;
-            let dir = with_context("clearing inode flags", objects.get_or_open(name.parent))?;
+            let dir = with_context(
+                "clearing the immutable and append-only flags",
+                objects.get_or_open(name.parent),
+            )?;
             let path = validate_name_in(dir.id, &name.name)?;
             let Some(stat) = stat_entry(&*dir, &path)? else {
                 continue;
             };
             if let Some(id) = id_of_entry(objects, dir.as_fd(), &path, stat.st_ino) {
                 self.clear_immutable_and_append_flags(objects, id)?;
-            } else if let Some(object) =
-                with_context("clearing inode flags", open_file_or_dir(dir.as_fd(), &path))?
-            {
+            } else if let Some(object) = with_context(
+                "clearing the immutable and append-only flags",
+                open_file_or_dir(dir.as_fd(), &path),
+            )? {
                 with_context(
-                    "pre-resync snapshot",
+                    "updating the pre-resync snapshot",
                     objects.snapshot_before_clearing_flags([object.as_fd()]),
                 )?;
                 flags::set_flags_by_fd(

@@ -95,7 +95,10 @@ impl Purger {
             work(&stop)
         };
         let thread = std::thread::Builder::new().name("purge".into()).spawn(task);
-        self.thread = Some(with_context("delete", thread.map_err(|_| Errno::AGAIN))?);
+        self.thread = Some(with_context(
+            "deleting outdated files",
+            thread.map_err(|_| Errno::AGAIN),
+        )?);
         Ok(())
     }
 
@@ -130,7 +133,7 @@ fn stat_entry(dir: impl AsFd, path: &CStr) -> Result<Option<Stat>, ApplyError> {
     match rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(stat)),
         Err(Errno::NOENT) => Ok(None),
-        Err(err) => with_context("resync", Err(err)),
+        Err(err) => with_context("reading file attributes", Err(err)),
     }
 }
 
@@ -276,7 +279,10 @@ impl ResyncTarget {
             // A pending object may itself be one that the primary no longer has, so wait until the
             // background removal has deleted it.
             self.purger.thread.take().map_or(Ok(()), |thread| {
-                with_context("delete", thread.join().unwrap_or(Err(Errno::IO)))
+                with_context(
+                    "deleting outdated files",
+                    thread.join().unwrap_or(Err(Errno::IO)),
+                )
             })?;
         }
         let exists = |id: &ObjectId| {
@@ -291,8 +297,8 @@ impl ResyncTarget {
         if self.mismatches > 0 {
             tracing::info!(
                 operations = self.mismatches,
-                "some operations did not match the local state; the affected objects were \
-                 compared instead"
+                "some replicated operations could not be applied during the resync; the affected \
+                 files were resynced from the primary instead"
             );
         }
         objects
@@ -308,7 +314,7 @@ impl ResyncTarget {
         op: &Incoming<'_>,
     ) -> Result<(), ApplyError> {
         let part: SyncNames = decode_body(op.body)?;
-        let dir = with_context("resync", objects.get_or_open(op.object))?;
+        let dir = with_context("opening a directory", objects.get_or_open(op.object))?;
         if op.flags & op::FIRST != 0 {
             self.begin_directory_comparison(objects, op.object, &dir)?;
         }
@@ -344,7 +350,7 @@ impl ResyncTarget {
             .filter_map(|name| validate_path_component(name).ok())
             .collect();
         with_context(
-            "pre-resync snapshot",
+            "updating the pre-resync snapshot",
             objects.snapshot_before_name_changes(dir, surplus.iter().map(CString::as_c_str)),
         )?;
         for (name, _) in std::mem::take(&mut self.unlisted) {
@@ -378,7 +384,7 @@ impl ResyncTarget {
             }
         }
         with_context(
-            "pre-resync snapshot",
+            "updating the pre-resync snapshot",
             objects.snapshot_before_name_changes(dir, changing.iter().map(CString::as_c_str)),
         )
     }
@@ -392,7 +398,7 @@ impl ResyncTarget {
         if flags::get_flags(dir).unwrap_or(0) & flags::LOCKING != 0 {
             self.clear_immutable_and_append_flags(objects, id)?;
         }
-        let present = with_context("resync", read_directory(dir))?;
+        let present = with_context("listing a directory", read_directory(dir))?;
         self.unlisted = present
             .into_iter()
             .filter(|entry| !(id == ObjectId::ROOT && entry.name == META_DIR))
@@ -416,7 +422,10 @@ impl ResyncTarget {
             Kind::Directory => Aspect::Entries,
             Kind::Symlink | Kind::Special => Aspect::Attrs,
         };
-        with_context("resync", crate::faults::inject_at_disk_step("resync-mark"))?;
+        with_context(
+            "writing the activity log",
+            crate::faults::inject_at_disk_step("resync-mark"),
+        )?;
         let op = activity_log.begin_op();
         op.mark_regions_dirty(objects.map(|(id, kind)| RegionKey::for_object(aspect(kind), id)))
             .map_err(|err| {
@@ -506,7 +515,7 @@ impl ResyncTarget {
                 return Ok(true);
             }
             Ok(_) | Err(Errno::STALE | Errno::NOENT) => {}
-            Err(err) => return with_context("resync", Err(err)),
+            Err(err) => return with_context("reading file attributes", Err(err)),
         }
         objects.record_removal(id, inode);
         Ok(false)
@@ -521,7 +530,10 @@ impl ResyncTarget {
         path: &CStr,
         misplaced_ancestor: u64,
     ) -> Result<(), ApplyError> {
-        with_context("resync", crate::faults::inject_at_disk_step("resync-place"))?;
+        with_context(
+            "moving or linking a file or directory",
+            crate::faults::inject_at_disk_step("resync-place"),
+        )?;
         let parked_as = name_for_set_aside_object(id);
         if kind == Kind::Directory {
             self.move_directory(objects, dir, id, path, misplaced_ancestor)?;
@@ -529,7 +541,7 @@ impl ResyncTarget {
             && objects.table.with_entry(id, |entry| entry.inode) == Some(stat.st_ino)
         {
             let parked_fd = with_context(
-                "moving a file",
+                "moving or linking a file or directory",
                 open_file_or_dir(self.parked.as_fd(), &parked_as),
             )?;
             let fds: Vec<_> = parked_fd
@@ -538,44 +550,53 @@ impl ResyncTarget {
                 .chain([dir.as_fd()])
                 .collect();
             with_context(
-                "pre-resync snapshot",
+                "updating the pre-resync snapshot",
                 objects.snapshot_before_name_change(dir, path),
             )?;
             with_context(
-                "pre-resync snapshot",
+                "updating the pre-resync snapshot",
                 objects.snapshot_before_clearing_flags(fds.iter().copied()),
             )?;
             with_context(
-                "moving a file",
+                "moving or linking a file or directory",
                 retry_with_immutable_and_append_cleared(&fds, || {
                     rustix::fs::renameat(&self.parked, &*parked_as, dir, path)
                 }),
             )?;
         } else {
             // The object's other name is removed when the directory that contains it is compared.
-            let object = with_context("moving a file", objects.open_for_metadata(id))?;
-            with_context("moving a file", objects.check_ctime(&*object))?;
+            let object = with_context(
+                "moving or linking a file or directory",
+                objects.open_for_metadata(id),
+            )?;
             with_context(
-                "pre-resync snapshot",
+                "moving or linking a file or directory",
+                objects.check_ctime(&*object),
+            )?;
+            with_context(
+                "updating the pre-resync snapshot",
                 objects.snapshot_before_name_change(dir, path),
             )?;
             let link = || rustix::fs::linkat(&*object, c"", dir, path, AtFlags::EMPTY_PATH);
             match link() {
                 Err(Errno::PERM) => {
-                    let opened = with_context("moving a file", objects.get_or_open(id))?;
+                    let opened = with_context(
+                        "moving or linking a file or directory",
+                        objects.get_or_open(id),
+                    )?;
                     with_context(
-                        "pre-resync snapshot",
+                        "updating the pre-resync snapshot",
                         objects.snapshot_before_clearing_flags([opened.as_fd(), dir.as_fd()]),
                     )?;
                     with_context(
-                        "moving a file",
+                        "moving or linking a file or directory",
                         retry_with_immutable_and_append_cleared(
                             &[opened.as_fd(), dir.as_fd()],
                             link,
                         ),
                     )?;
                 }
-                other => with_context("moving a file", other)?,
+                other => with_context("moving or linking a file or directory", other)?,
             }
         }
         objects.table.update(id, |entry| entry.parent = dir.id);
@@ -599,11 +620,11 @@ impl ResyncTarget {
             Err(Errno::INVAL) if misplaced_ancestor != 0 => {
                 self.move_directory_aside_by_id(objects, ObjectId(misplaced_ancestor))?;
                 with_context(
-                    "moving a file",
+                    "moving or linking a file or directory",
                     self.rename_directory(objects, id, dir.as_fd(), path),
                 )
             }
-            other => with_context("moving a file", other),
+            other => with_context("moving or linking a file or directory", other),
         }
     }
 
@@ -669,7 +690,7 @@ impl ResyncTarget {
         let is_symlink = Kind::from_mode(stat.st_mode) == Kind::Symlink;
         let target = if is_symlink {
             Some(with_context(
-                "resync",
+                "reading a symbolic link",
                 rustix::fs::readlinkat(dir, &**path, Vec::new()),
             )?)
         } else {
@@ -677,7 +698,10 @@ impl ResyncTarget {
         };
         let matches = has_same_symlink_target_or_device(create, stat, target.as_deref());
         if matches {
-            let handle = with_context("resync", sys::name_to_handle(dir.as_fd(), path))?;
+            let handle = with_context(
+                "getting a file handle",
+                sys::name_to_handle(dir.as_fd(), path),
+            )?;
             objects
                 .table
                 .insert(id, Entry::new(handle, stat, create.parent));
@@ -746,11 +770,11 @@ impl ResyncTarget {
         )?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
         with_context(
-            "pre-resync snapshot",
+            "updating the pre-resync snapshot",
             objects.snapshot_before_name_change(dir, path),
         )?;
         with_context(
-            "pre-resync snapshot",
+            "updating the pre-resync snapshot",
             objects.snapshot_before_clearing_flags(fds.iter().copied()),
         )?;
         let mut moved = retry_with_immutable_and_append_cleared(&fds, || {
@@ -808,8 +832,14 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         let create: Create = decode_body(op.body)?;
         self.run_tolerating_tree_mismatch(objects, &[create.parent], |target| {
-            let dir = with_context("moving a file", objects.get_or_open(create.parent))?;
-            with_context("moving a file", objects.check_ctime(&*dir))?;
+            let dir = with_context(
+                "moving or linking a file or directory",
+                objects.get_or_open(create.parent),
+            )?;
+            with_context(
+                "moving or linking a file or directory",
+                objects.check_ctime(&*dir),
+            )?;
             target.create_or_link_object_in_dir(objects, &dir, op.object, &create, op.offset)?;
             dir.discard_buffered_dir_entries();
             objects
@@ -822,7 +852,7 @@ impl ResyncTarget {
     /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
     /// are objects that the primary does not have.
     fn delete_set_aside_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
-        let mut names = with_context("delete", list_names(&self.parked))?;
+        let mut names = with_context("deleting outdated files", list_names(&self.parked))?;
         names.retain(|name| !self.purger.in_progress.contains(name));
         if names.is_empty() {
             return Ok(());
@@ -852,12 +882,15 @@ impl ResyncTarget {
             Err(Errno::NOSPC | Errno::DQUOT) => {
                 let never_cancelled = AtomicBool::new(false);
                 return names.iter().try_for_each(|name| {
-                    with_context("delete", remove_tree(&self.parked, name, &never_cancelled))
+                    with_context(
+                        "deleting outdated files",
+                        remove_tree(&self.parked, name, &never_cancelled),
+                    )
                 });
             }
-            other => with_context("delete", other)?,
+            other => with_context("deleting outdated files", other)?,
         }
-        let parked = with_context("delete", rustix::io::dup(&self.parked))?;
+        let parked = with_context("deleting outdated files", rustix::io::dup(&self.parked))?;
         self.purger.in_progress = vec![old_name.clone()];
         self.purger
             .enqueue(move |stop| remove_tree(&parked, &old_name, stop))
@@ -875,7 +908,10 @@ impl ResyncTarget {
         };
         let mut taken = Vec::new();
         while let Some(name) = names.pop() {
-            match with_context("delete", objects.move_tree_to_snapshot(&self.parked, &name))? {
+            match with_context(
+                "deleting outdated files",
+                objects.move_tree_to_snapshot(&self.parked, &name),
+            )? {
                 Some(parked_as) => taken.push(parked_as),
                 None => {
                     names.push(name);

@@ -50,15 +50,13 @@ pub enum IdentityChange {
 impl std::fmt::Display for IdentityChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            IdentityChange::MoveLease { .. } => {
-                "the node that may continue if the nodes lose contact has changed"
-            }
+            IdentityChange::MoveLease { .. } => "the failover lease has a new holder",
             IdentityChange::YieldTo { .. } => "the peer continues without this node",
             IdentityChange::Superseded => "another node has newer data",
             IdentityChange::RecordIntent(_) => "this node requests permission to be primary",
             IdentityChange::AbandonIntent => "this node has withdrawn its request to be primary",
             IdentityChange::SupersedeGenerations(_) => "an operator chose this node's data",
-            IdentityChange::ReplacePeer => "the peer has been replaced",
+            IdentityChange::ReplacePeer => "the peer's disk has been replaced",
         })
     }
 }
