@@ -89,8 +89,8 @@ impl Address {
         }
         tracing::warn!(
             interface = self.interface,
-            "the kernel has not added the local route for {ip} after {LOCAL_ROUTE_TIMEOUT:?}; \
-             continuing without it"
+            "added the virtual IP {ip}, but the kernel has not created its local route within \
+             {LOCAL_ROUTE_TIMEOUT:?}; continuing, but the address may be unreachable at first"
         );
     }
 

@@ -59,15 +59,19 @@ pub struct Snapshot {
 pub enum FindError {
     /// No interface is in the address's network.
     #[error(
-        "no interface of this node has an address in the same subnet; give an interface such an \
-         address, or specify the interface"
+        "no interface of this node has an address in the same subnet; correct the virtual IP, or \
+         specify the interface with `interface` in module.toml"
     )]
     NoMatch,
     /// The only matching interfaces are down.
-    #[error("the matching interface {0} is down; bring it up")]
+    #[error("interface {0} is in the same subnet, but is down; bring it up")]
     Down(String),
     /// Several interfaces match equally well.
-    #[error("several interfaces have addresses in the same subnet ({}); specify the interface", .0.join(", "))]
+    #[error(
+        "several interfaces ({}) have addresses in the same subnet; choose one with `interface` \
+         in module.toml",
+        .0.join(", ")
+    )]
     Ambiguous(Vec<String>),
     /// The specified interface does not exist.
     #[error("interface {name} does not exist; this node has {}", .available.join(", "))]

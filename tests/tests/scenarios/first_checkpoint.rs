@@ -34,7 +34,9 @@ fn first_checkpoint_clears_dirty_regions_of_initial_sync() {
             false,
         );
         pair.wait_in_sync();
-        let cleared = poll_until_some(DEFAULT_TIMEOUT, || (!is_fully_dirty(&pair)).then_some(()));
+        let cleared = poll_until_some(DEFAULT_TIMEOUT, || {
+            (!would_resync_compare_all_files(&pair)).then_some(())
+        });
         assert!(
             cleared.is_some(),
             "the whole tree is still dirty: {}",
@@ -46,7 +48,7 @@ fn first_checkpoint_clears_dirty_regions_of_initial_sync() {
 }
 
 /// Returns true if a resync would compare all files.
-fn is_fully_dirty(pair: &Pair) -> bool {
+fn would_resync_compare_all_files(pair: &Pair) -> bool {
     let output = understudy_command(&pair.a)
         .args(["resync", "pair", "--estimate", "--json"])
         .output()

@@ -277,7 +277,7 @@ fn write_test_file_as_application(root: &Path) {
     overwrite(root.join("base/one"), 100, b"application");
 }
 
-fn add_entry(root: &Path) {
+fn create_one_file_and_remove_another(root: &Path) {
     write_files_with_unique_content(root, "edited", &["base/new"]);
     // Only the directory's ctime reveals a removal.
     fs::remove_file(root.join("base/two")).expect("remove");
@@ -316,7 +316,7 @@ const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
     ("move-dir", edit_test_file_out_of_band, |root| {
         rename(root, "base", "moved")
     }),
-    ("create", add_entry, |root| {
+    ("create", create_one_file_and_remove_another, |root| {
         write_files_with_unique_content(root, "application", &["base/other"]);
     }),
 ];

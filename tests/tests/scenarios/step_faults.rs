@@ -158,7 +158,7 @@ fn modify_tree(root: &Path) {
 }
 
 /// An outdated secondary catches up.
-fn resync(pair: &mut Pair, faults: &PerHost) -> PerHost {
+fn run_resync_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
     let mut primary = pair.primary_engine_command().args(["--alone"]).spawn();
     primary.wait_ready();
@@ -171,7 +171,7 @@ fn resync(pair: &mut Pair, faults: &PerHost) -> PerHost {
 }
 
 /// The primary was modified out of band, so the secondary's versions must survive too.
-fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
+fn run_resync_after_out_of_band_edit_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
     wait_for_fs_clock_tick(&pair.a.dir);
     modify_tree(&pair.dir_a);
@@ -193,7 +193,7 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
 }
 
 /// Both nodes continued degraded, and the secondary's history is discarded.
-fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
+fn run_split_brain_recovery_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
     let mut winner = pair.primary_engine_command().args(["--alone"]).spawn();
     winner.wait_ready();
@@ -223,7 +223,7 @@ fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
 }
 
 /// The secondary has unrelated data, some of it excluded and in a directory that the primary lacks.
-fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
+fn run_initial_sync_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let exclude = ["--exclude", "/**/*.log"];
     write_files_with_unique_content(&pair.dir_a, "primary", &["same", "dir/file"]);
     write_files_with_unique_content(
@@ -244,7 +244,7 @@ fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
 }
 
 /// The secondary's disk is replaced by one with unrelated data. The old disk then returns.
-fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
+fn run_node_replacement_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
     let primary = Versions::read_from_tree(&pair.dir_a);
     let new_disk = pair.dir_b.with_extension("new");
@@ -296,7 +296,7 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
 }
 
 /// Runs `understudy release` on a secondary that has a conflict copy.
-fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
+fn run_release_command_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
     write_files_with_unique_content(&pair.dir_a, "base", BASE);
     write_files_with_unique_content(&pair.dir_b, "local", &["one", "dir/two"]);
     let (primary, local) = (
@@ -413,17 +413,17 @@ fn run_fault_cases(name: &'static str, procedure: Procedure, sample: Option<usiz
 }
 
 macro_rules! sweeps {
-    ($($procedure:ident),*) => {$(
-        mod $procedure {
+    ($($name:ident => $procedure:ident),*) => {$(
+        mod $name {
             #[test]
             fn survives_faults_at_randomly_chosen_steps() {
-                super::run_fault_cases(stringify!($procedure), super::$procedure, Some(super::SAMPLE));
+                super::run_fault_cases(stringify!($name), super::$procedure, Some(super::SAMPLE));
             }
 
             #[test]
             fn survives_faults_at_every_step() {
                 if super::FULL_SWEEP.should_run() {
-                    super::run_fault_cases(stringify!($procedure), super::$procedure, None);
+                    super::run_fault_cases(stringify!($name), super::$procedure, None);
                 }
             }
         }
@@ -431,10 +431,10 @@ macro_rules! sweeps {
 }
 
 sweeps!(
-    resync,
-    resync_out_of_band,
-    split_brain,
-    first_start,
-    node_replacement,
-    release
+    resync => run_resync_with_faults,
+    resync_out_of_band => run_resync_after_out_of_band_edit_with_faults,
+    split_brain => run_split_brain_recovery_with_faults,
+    first_start => run_initial_sync_with_faults,
+    node_replacement => run_node_replacement_with_faults,
+    release => run_release_command_with_faults
 );

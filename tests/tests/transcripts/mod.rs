@@ -47,7 +47,7 @@ fn network_cut_fault(length: Ms) -> Fault {
 }
 
 #[test]
-fn first_start() {
+fn transcript_of_first_start() {
     let mut transcript = Transcript::from_first_start(QuorumKind::Witness);
     transcript.advance_time(1_000);
     assert_transcript(
@@ -58,7 +58,7 @@ fn first_start() {
 }
 
 #[test]
-fn secondary_lost() {
+fn transcript_of_secondary_loss() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(power_off_fault(1, 8_000))
@@ -71,7 +71,7 @@ fn secondary_lost() {
 }
 
 #[test]
-fn primary_lost() {
+fn transcript_of_primary_loss() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(power_off_fault(0, 10_000))
@@ -84,7 +84,7 @@ fn primary_lost() {
 }
 
 #[test]
-fn primary_paused() {
+fn transcript_of_paused_primary() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(Fault::Pause {
@@ -101,7 +101,7 @@ fn primary_paused() {
 }
 
 #[test]
-fn engine_killed() {
+fn transcript_of_killed_engine() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(Fault::Kill {
@@ -134,7 +134,7 @@ fn network_partition_with_each_quorum_kind() {
 }
 
 #[test]
-fn primary_isolated_from_all() {
+fn transcript_of_fully_isolated_primary() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(network_cut_fault(15_000))
@@ -152,7 +152,7 @@ fn primary_isolated_from_all() {
 }
 
 #[test]
-fn double_power_cut() {
+fn transcript_of_power_cut_on_both_nodes() {
     let title = "Both nodes lose power";
     for (name, first, second, how) in [
         ("together", 5_000, 5_000, "they return together."),
@@ -253,7 +253,7 @@ fn swap_is_handed_back_when_the_application_fails() {
 }
 
 #[test]
-fn both_stopped_cleanly() {
+fn transcript_of_clean_stop_of_both_nodes() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript.inject_fault(Fault::StopAll).advance_time(3_000);
     transcript
@@ -269,7 +269,7 @@ fn both_stopped_cleanly() {
 }
 
 #[test]
-fn secondary_stopped() {
+fn transcript_of_stopped_secondary() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .run_command(1, Command::Stop)
@@ -314,7 +314,7 @@ fn flapping_networks_cause_no_failover() {
 }
 
 #[test]
-fn one_way_network_failure() {
+fn transcript_of_one_way_network_failure() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(Fault::Cut {
@@ -331,7 +331,7 @@ fn one_way_network_failure() {
 }
 
 #[test]
-fn witness_lost() {
+fn transcript_of_witness_loss() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(Fault::QuorumHostOff {
@@ -365,7 +365,7 @@ fn witness_lost() {
 }
 
 #[test]
-fn witness_loses_its_disk() {
+fn transcript_of_witness_disk_loss() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .inject_fault(Fault::QuorumHostOff {

@@ -102,7 +102,11 @@ impl Announcer {
         on_conflict: ConflictHandler,
     ) -> io::Result<Announcer> {
         let mac = interface.mac.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::Unsupported, "not an Ethernet interface")
+            io::Error::new(
+                io::ErrorKind::Unsupported,
+                "the interface has no MAC address; set `interface` in module.toml to an Ethernet \
+                 interface",
+            )
         })?;
         let shared = Arc::new(Shared {
             name: interface.name.clone(),
@@ -288,7 +292,10 @@ impl Shared {
                 Err(err) => {
                     // The interface is down or was removed. The socket works again once the
                     // interface is up.
-                    tracing::debug!(interface = self.name, "failed to receive a frame: {err}");
+                    tracing::debug!(
+                        interface = self.name,
+                        "failed to receive ARP or neighbour discovery packets (will retry): {err}"
+                    );
                     std::thread::sleep(ERROR_BACKOFF);
                     return;
                 }
@@ -365,7 +372,10 @@ impl Shared {
         if let Err(err) = &outcome
             && !state.failing
         {
-            tracing::warn!(interface = self.name, "failed to announce {ip}: {err}");
+            tracing::warn!(
+                interface = self.name,
+                "failed to announce the virtual IP {ip} to the network (will retry): {err}"
+            );
         }
         state.failing = outcome.is_err();
     }
@@ -449,7 +459,10 @@ fn bind_packet_socket(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Re
     };
     match pnet_datalink::channel(&target, config)? {
         Channel::Ethernet(..) => Ok(()),
-        _ => Err(io::Error::other("the socket does not use Ethernet")),
+        _ => Err(io::Error::other(
+            "ARP and IPv6 neighbour discovery need an Ethernet interface; set `interface` in \
+             module.toml to one",
+        )),
     }
 }
 

@@ -42,13 +42,13 @@ pub enum FilterError {
         stderr: String,
     },
     #[error(
-        "the kernel rejected the farm's rules: they require root privileges and nf_tables with \
-         netdev, jhash, dup and fwd (nft_hash, nft_fwd_netdev, nft_dup_netdev). nft reported: \
-         {0}"
+        "the kernel rejected the farm's nftables rules; check that the daemon runs as root and \
+         that the kernel modules nf_tables, nft_hash, nft_fwd_netdev and nft_dup_netdev are \
+         available. nft reported: {0}"
     )]
     Kernel(String),
     /// The program timed out.
-    #[error("nft timed out after {0:?} and was killed; the rules are unchanged")]
+    #[error("`nft` timed out after {0:?} and was killed; the farm's nftables rules are unchanged")]
     Timeout(Duration),
 }
 

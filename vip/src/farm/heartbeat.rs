@@ -117,12 +117,12 @@ pub enum HeartbeatError {
     },
     /// The sender uses a different format version.
     #[error(
-        "received a heartbeat of version {0}, but this server uses version {VERSION}: run the \
-         same version on all servers"
+        "received a farm heartbeat with protocol version {0}, but this server uses version \
+         {VERSION}; install the same understudy release on all servers"
     )]
     Version(u8),
     /// The content is inconsistent, or does not match this farm.
-    #[error("invalid heartbeat from farm server number {0}: {1}")]
+    #[error("invalid heartbeat from farm server {0} (numbered from 0 in name order): {1}")]
     Rejected(Member, &'static str),
 }
 
@@ -182,10 +182,16 @@ impl FarmHeartbeat {
             || !within(self.hears)
             || self.lowest.is_some_and(|member| !is_known(member))
         {
-            return reject("it refers to a server that is not configured in this farm");
+            return reject(
+                "it refers to a server that is not configured in this farm; use the same \
+                 configuration on all servers",
+            );
         }
         if self.macs.len() != addresses {
-            return reject("it lists a different number of virtual addresses than this farm has");
+            return reject(
+                "the sender has a different number of virtual IPs; use the same module.toml on \
+                 all servers",
+            );
         }
         if self.macs.iter().any(|mac| mac[0] & 1 == 1) {
             return reject("it contains a multicast MAC address");
@@ -194,7 +200,9 @@ impl FarmHeartbeat {
             return reject("it contains a drain command for an unknown server");
         }
         match &self.map {
-            Some(map) if !map.is_valid(servers) => reject("its membership map is inconsistent"),
+            Some(map) if !map.is_valid(servers) => {
+                reject("its list of farm members is inconsistent")
+            }
             _ => Ok(()),
         }
     }

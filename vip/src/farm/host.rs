@@ -59,13 +59,13 @@ pub enum HostError {
         err: AddressError,
     },
     /// The async runtime for an rtnetlink request could not be started.
-    #[error("failed to run the netlink request: {0}")]
+    #[error("cannot add or remove a virtual IP: failed to start the async runtime: {0}")]
     Runtime(#[source] io::Error),
     /// The thread that runs an rtnetlink request panicked.
-    #[error("failed to run the netlink request: the worker thread panicked")]
+    #[error("cannot add or remove a virtual IP: the netlink thread panicked; report this as a bug")]
     WorkerPanicked,
     /// Sending an announcement failed.
-    #[error("failed to announce {ip} on {interface}: {err}")]
+    #[error("failed to announce the virtual IP {ip} to the network on {interface}: {err}")]
     Announce {
         /// The virtual address.
         ip: IpAddr,
@@ -78,15 +78,18 @@ pub enum HostError {
 /// The reason why no interface of this host can carry a farm's virtual address.
 #[derive(Debug, thiserror::Error)]
 pub enum InterfaceError {
-    #[error("interface {name} does not exist")]
+    #[error(
+        "interface {name} does not exist; set `interface` in module.toml to a name that `ip link` \
+         shows"
+    )]
     NotFound { name: String },
-    #[error("no interface has an address in its subnet; set `interface` in module.toml")]
+    #[error("no interface has an address in the same subnet; set `interface` in module.toml")]
     NoMatch,
-    #[error("{name} has no MAC address")]
+    #[error("{name} has no MAC address; set `interface` in module.toml to an Ethernet interface")]
     NoMac { name: String },
     #[error(
-        "{name} has no address of its own in the same family (IPv4 or IPv6); the node needs one to \
-         resolve the MAC addresses of clients"
+        "{name} has no permanent address of the same IP version, which the node needs to look up \
+         the MAC addresses of clients; assign one to {name}"
     )]
     NoHostAddress { name: String },
 }

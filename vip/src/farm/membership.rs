@@ -174,11 +174,12 @@ impl Membership {
         let Some(peer) = self.peers.get_mut(&heartbeat.from) else {
             return Err(HeartbeatError::Rejected(
                 heartbeat.from,
-                "the sender has the same name as this server",
+                "the sender has the same name as this server; give each server a unique name",
             ));
         };
         if heartbeat.digest != self.settings.compute_digest() {
-            let reason = "its farm configuration differs from the local one";
+            let reason = "its farm configuration differs from this server's; use the same \
+                          module.toml on all servers";
             peer.reject_reason = Some(reason.to_owned());
             return Err(HeartbeatError::Rejected(heartbeat.from, reason));
         }

@@ -138,7 +138,8 @@ impl Farm {
             if let Err(err) = farm.remove_addresses_and_rules() {
                 warn!(
                     module = farm.settings.module,
-                    "failed to clean up after an unsuccessful start of the farm: {err}"
+                    "failed to remove the farm's virtual IPs and nftables rules after a failed \
+                     start: {err}"
                 );
             }
             farm.stopped = true;
@@ -196,7 +197,8 @@ impl Farm {
         if heartbeat.from != from {
             return Err(HeartbeatError::Rejected(
                 from,
-                "it names a different server as its sender",
+                "the sender named in the heartbeat is not the server that sent it; use the same \
+                 configuration on all servers",
             )
             .into());
         }
@@ -265,8 +267,8 @@ impl Farm {
                 }
                 JobResult::Repaired(Err(err)) => {
                     let message = format!(
-                        "the farm's rules or addresses were removed from this server and cannot \
-                         be restored yet: {err}"
+                        "the farm's nftables rules or virtual IPs were removed from this server \
+                         and cannot be restored yet: {err}"
                     );
                     self.notices.push(message.clone());
                     self.last_error = Some(message);

@@ -153,8 +153,8 @@ impl Settings {
         {
             if member_name.is_empty() || member_name.len() > limits::MAX_NAME_LEN {
                 return Err(self.make_settings_error(format!(
-                    "the name \"{member_name}\" has {} bytes, but names in a farm must have 1 to \
-                     60",
+                    "the name \"{member_name}\" is {} bytes long, but the module and server names \
+                     of a farm must be 1 to 60 bytes long",
                     member_name.len()
                 )));
             }
@@ -174,7 +174,7 @@ impl Settings {
             .find(|server| server.weight > limits::MAX_WEIGHT)
         {
             Some(server) => Err(self.make_settings_error(format!(
-                "the weight {} of {} is not between 0 and 100",
+                "the weight {} of server {} must be between 0 and 100",
                 server.weight, server.name
             ))),
             None => Ok(()),

@@ -108,15 +108,20 @@ pub enum InvalidAddressReason {
          network that clients use"
     )]
     SpecialPurpose,
-    #[error("it is the broadcast address")]
+    #[error("it is the broadcast address: choose an unused host address")]
     Broadcast,
-    #[error("it is the address of the network itself")]
+    #[error(
+        "it is the address of the network itself: choose an unused host address in that network"
+    )]
     NetworkAddress,
-    #[error("it is the network's broadcast address")]
+    #[error("it is the network's broadcast address: choose an unused host address in that network")]
     NetworkBroadcast,
-    #[error("it is IPv4-mapped: use IPv4 notation")]
+    #[error("it is an IPv4-mapped IPv6 address: write it as a plain IPv4 address")]
     Ipv4Mapped,
-    #[error("a link-local address does not identify a network: specify the interface")]
+    #[error(
+        "a link-local address could belong to any interface: specify the interface with \
+         `interface` in module.toml"
+    )]
     LinkLocalWithoutInterface,
     #[error("module {module} lists it twice")]
     Duplicate { module: String },
@@ -267,13 +272,13 @@ pub enum RecordError {
 
 /// Returns the addresses recorded since this node booted.
 pub fn read_held_addresses_file(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
-    read_record(path).map_err(|err| VipError::ReadRecord {
+    parse_held_addresses_file(path).map_err(|err| VipError::ReadRecord {
         path: path.to_owned(),
         err,
     })
 }
 
-fn read_record(path: &Path) -> Result<Vec<RecordedAddress>, RecordError> {
+fn parse_held_addresses_file(path: &Path) -> Result<Vec<RecordedAddress>, RecordError> {
     let text = match fs::metadata(path).and_then(|metadata| {
         if metadata.len() > MAX_RECORD_BYTES {
             Err(io::ErrorKind::FileTooLarge.into())

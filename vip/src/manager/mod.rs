@@ -79,7 +79,10 @@ pub enum Event {
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The packet socket could not be opened.
-    #[error("failed to announce it: {0}{hint}", hint = packet_socket_hint(.0))]
+    #[error(
+        "cannot open a packet socket to announce the address: {0}{hint}",
+        hint = packet_socket_hint(.0)
+    )]
     Announce(#[source] io::Error),
     /// The address could not be added to its interface.
     #[error(transparent)]
@@ -107,7 +110,8 @@ pub enum VipError {
     },
     /// Another module on this node holds the address.
     #[error(
-        "{ip} belongs to module {module} on this node; release it there, or choose another address"
+        "{ip} already belongs to module {module} on this node; stop that module, or choose \
+         another address"
     )]
     InUse {
         /// The virtual address.
@@ -116,7 +120,10 @@ pub enum VipError {
         module: String,
     },
     /// The packet socket could not be opened.
-    #[error("failed to announce the virtual IP on {interface}: {err}{}", packet_socket_hint(.err))]
+    #[error(
+        "cannot open a packet socket on {interface} to announce the virtual IP: {err}{}",
+        packet_socket_hint(.err)
+    )]
     Announce {
         /// The name of the interface.
         interface: String,
@@ -125,8 +132,10 @@ pub enum VipError {
         err: io::Error,
     },
     /// Adding or removing the address failed.
-    #[error("failed to add or remove {ip} on {interface}: {err}")]
+    #[error("cannot {operation} {ip} on {interface}: {err}")]
     Address {
+        /// The operation that failed: `add` or `remove`.
+        operation: &'static str,
         /// The virtual address.
         ip: IpAddr,
         /// The name of the interface.
@@ -141,8 +150,8 @@ pub enum VipError {
     /// The file that records the held addresses could not be read.
     #[error(
         "failed to read {path}, which lists this node's virtual addresses: {err}; if the file is \
-         damaged, manually remove any addresses left by a dead daemon (ip address del), then \
-         delete the file"
+         damaged, remove any leftover virtual addresses with `ip address del`, then delete the \
+         file"
     )]
     ReadRecord {
         /// The path of the file.
@@ -172,7 +181,7 @@ pub enum VipError {
 /// permission was denied (`EPERM` or `EACCES`).
 fn packet_socket_hint(err: &io::Error) -> &'static str {
     match err.kind() {
-        io::ErrorKind::PermissionDenied => " (CAP_NET_RAW is required)",
+        io::ErrorKind::PermissionDenied => "; run the daemon as root or with CAP_NET_RAW",
         _ => "",
     }
 }
@@ -355,6 +364,7 @@ async fn remove_stale_addresses(
                 Ok(()) => removed.push(entry.to_address()),
                 Err(err) => {
                     failure = Some(VipError::Address {
+                        operation: "remove",
                         ip: entry.ip,
                         interface: entry.interface.clone(),
                         err,

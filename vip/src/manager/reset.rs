@@ -41,15 +41,18 @@ type SocketId = [u8; ID_LEN];
 /// The reason why the connections of an address were not all reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResetError {
-    #[error("failed to open the sock_diag socket: {0}")]
+    #[error("cannot open the kernel's socket diagnostics interface (sock_diag): {0}")]
     Open(#[source] Errno),
     #[error("failed to list connections: {0}")]
     List(#[source] Errno),
     #[error("timed out after resetting {reset_count} connections")]
     Timeout { reset_count: usize },
-    #[error("the kernel cannot reset connections, because it was built without INET_DIAG_DESTROY")]
+    #[error(
+        "the kernel was built without CONFIG_INET_DIAG_DESTROY, which is needed to reset \
+         connections"
+    )]
     Unsupported,
-    #[error("failed to reset a connection: {0}")]
+    #[error("the kernel refused to close a socket: {0}")]
     Destroy(#[source] Errno),
 }
 

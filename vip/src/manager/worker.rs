@@ -325,6 +325,7 @@ impl Worker {
                 .add_to_interface(&self.netlink, placement.interface.index)
                 .await;
             added.map_err(|err| VipError::Address {
+                operation: "add",
                 ip: placement.desired.ip,
                 interface: placement.interface.name.clone(),
                 err,
@@ -396,6 +397,7 @@ impl Worker {
             .values()
             .for_each(|announcer| announcer.withdraw_address(ip));
         let failed = |err| VipError::Address {
+            operation: "remove",
             ip,
             interface: name.clone(),
             err,
@@ -588,7 +590,10 @@ impl Worker {
 /// Sends an event without blocking, because a hung listener must not delay a takeover.
 fn send_event(events: &SyncSender<Event>, event: Event) {
     if let Err(err) = events.try_send(event) {
-        tracing::warn!("failed to report a virtual address event to the daemon: {err}");
+        tracing::warn!(
+            "dropped a virtual address event (such as a conflict or a lost address), because it \
+             could not be queued for the daemon: {err}"
+        );
     }
 }
 
