@@ -93,7 +93,7 @@ fn run_in_sandbox(data: &Path, mut options: Options) -> Result<u8> {
     needed.extend(options.json.as_deref());
     let base = sandbox::init_sandboxed_process(data, &needed)?;
     let machine = report::Machine::new(); // Count the CPUs before the affinity is restricted.
-    let _regime_guard = sandbox::apply_cpu_setting(options.regime)?;
+    let _regime_guard = sandbox::apply_cpu_tuning_mode(options.regime)?;
     run_selected_benchmarks(
         &machine,
         &RunSettings {

@@ -79,7 +79,7 @@ impl BenchConfig {
     }
 
     /// Returns the equivalent configuration that runs the earlier binary given by `--before`.
-    pub fn with_earlier_binary(self) -> Option<BenchConfig> {
+    pub fn equivalent_config_for_baseline_binary(self) -> Option<BenchConfig> {
         match self {
             BenchConfig::Ours | BenchConfig::Sockets => Some(BenchConfig::Before),
             BenchConfig::Fsync | BenchConfig::FsyncSockets => Some(BenchConfig::FsyncBefore),

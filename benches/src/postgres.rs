@@ -234,10 +234,12 @@ impl Database {
     fn add_standby(&mut self, rig: &mut Rig) -> Result<()> {
         let primary = rig.hosts().a.socket_addr(PORT);
         rig.add_latency_relay(PORT, primary)?;
-        let from = if rig.relayed_or_direct_port(PORT) == PORT {
+        let from = if rig.port_via_latency_relay_if_enabled(PORT) == PORT {
             primary
         } else {
-            rig.hosts().b.socket_addr(rig.relayed_or_direct_port(PORT))
+            rig.hosts()
+                .b
+                .socket_addr(rig.port_via_latency_relay_if_enabled(PORT))
         };
         let source = format!(
             "host={} port={} application_name=standby",

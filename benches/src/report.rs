@@ -57,7 +57,7 @@ impl Machine {
             self.kernel,
             self.cpus,
             if self.cpus == 1 { "" } else { "s" },
-            cpu_setting_name(settings),
+            cpu_tuning_mode_name(settings),
         )
     }
 
@@ -71,7 +71,7 @@ impl Machine {
     }
 }
 
-fn cpu_setting_name(settings: &RunSettings) -> String {
+fn cpu_tuning_mode_name(settings: &RunSettings) -> String {
     json!(settings.options.regime)
         .as_str()
         .unwrap_or_default()
@@ -97,7 +97,7 @@ pub fn format_table(
     for target in load
         .performance_targets()
         .iter()
-        .filter(|target| target.applies_to_cpu_setting(settings.options.regime))
+        .filter(|target| target.applies_in_cpu_tuning_mode(settings.options.regime))
     {
         let _ = writeln!(out, "  {}", format_performance_target(target, series));
     }
@@ -134,10 +134,13 @@ fn format_metric_rows(metric: &Metric, series: &Series) -> String {
                 other.name()
             ))
         };
-        let ratios: Vec<String> = [Some(BenchConfig::Plain), config.with_earlier_binary()]
-            .into_iter()
-            .filter_map(ratio_to)
-            .collect();
+        let ratios: Vec<String> = [
+            Some(BenchConfig::Plain),
+            config.equivalent_config_for_baseline_binary(),
+        ]
+        .into_iter()
+        .filter_map(ratio_to)
+        .collect();
         let line = format!(
             "    {:<13} {:<28} {}",
             config.name(),
@@ -229,7 +232,7 @@ pub fn benchmark_to_json(
     let targets: Vec<Value> = load
         .performance_targets()
         .iter()
-        .filter(|target| target.applies_to_cpu_setting(settings.options.regime))
+        .filter(|target| target.applies_in_cpu_tuning_mode(settings.options.regime))
         .map(|target| target_to_json(target, series))
         .collect();
     json!({ "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics, "aims": targets })
@@ -272,7 +275,7 @@ pub fn select_configs(load: &dyn Load, settings: &RunSettings) -> Vec<BenchConfi
     if settings.options.before.is_some() && !load.required_resources().no_engines {
         let earlier: BTreeSet<BenchConfig> = configs
             .iter()
-            .filter_map(|config| config.with_earlier_binary())
+            .filter_map(|config| config.equivalent_config_for_baseline_binary())
             .collect();
         configs.extend(earlier);
     }

@@ -153,7 +153,7 @@ impl Rig {
             self.settings
                 .options
                 .pages_seconds
-                .unwrap_or(self.value_for_full_or_quick_run(40, 10)),
+                .unwrap_or(self.choose_value_for_full_or_quick_run(40, 10)),
         )
     }
 
@@ -163,12 +163,12 @@ impl Rig {
     }
 
     /// Returns `quick` if `--quick` was given, and `full` otherwise.
-    pub fn value_for_full_or_quick_run<T>(&self, full: T, quick: T) -> T {
+    pub fn choose_value_for_full_or_quick_run<T>(&self, full: T, quick: T) -> T {
         if self.is_quick() { quick } else { full }
     }
 
     /// Returns the CPU setting of the run: unchanged, low latency, or pinned to one CPU.
-    pub fn cpu_setting(&self) -> Regime {
+    pub fn cpu_tuning_mode(&self) -> Regime {
         self.settings.options.regime
     }
 
@@ -202,13 +202,13 @@ impl Rig {
             &self.hosts.a,
             self.hosts
                 .b
-                .socket_addr(self.relayed_or_direct_port(echo::PORT)),
+                .socket_addr(self.port_via_latency_relay_if_enabled(echo::PORT)),
         )
     }
 
     /// Returns the port to connect to on host B in order to reach `port`: the latency relay's port
     /// if this benchmark uses relays, and otherwise `port` itself.
-    pub fn relayed_or_direct_port(&self, port: u16) -> u16 {
+    pub fn port_via_latency_relay_if_enabled(&self, port: u16) -> u16 {
         if self.needs.relay {
             port + RELAY_PORT_OFFSET
         } else {
@@ -509,7 +509,7 @@ impl Pair {
         command.arg("mount").arg(&dir).arg("--to").arg(
             rig.hosts()
                 .b
-                .socket_addr(rig.relayed_or_direct_port(config.port))
+                .socket_addr(rig.port_via_latency_relay_if_enabled(config.port))
                 .to_string(),
         );
         command
@@ -517,7 +517,7 @@ impl Pair {
             .arg(rig.path_in_benchmark_dir("key"))
             .args(["--name", "bench", "--ack", config.ack, "--json"])
             .args(config.transport_args());
-        if rig.cpu_setting() == Regime::LowLatency {
+        if rig.cpu_tuning_mode() == Regime::LowLatency {
             command.arg("--low-latency");
         }
         MountedEngine::start(rig, "the primary", command, config.nodes[0], dir)

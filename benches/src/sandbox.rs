@@ -164,7 +164,7 @@ pub struct RegimeGuard {
 
 /// Applies the CPU setting of the run: unchanged, low latency, or pinned to one CPU. Call this
 /// before starting any thread or process that must inherit it.
-pub fn apply_cpu_setting(regime: Regime) -> Result<RegimeGuard> {
+pub fn apply_cpu_tuning_mode(regime: Regime) -> Result<RegimeGuard> {
     match regime {
         Regime::AsIs => Ok(RegimeGuard { _latency: None }),
         Regime::LowLatency => {

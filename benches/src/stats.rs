@@ -76,7 +76,7 @@ pub struct Target {
 impl Target {
     /// Returns a target for the default replicated configuration that applies under every CPU
     /// setting.
-    pub const fn for_default_configuration(
+    pub const fn for_default_ack_mode(
         metric: &'static str,
         reference: Reference,
         bound: Bound,
@@ -93,21 +93,21 @@ impl Target {
 
     /// Returns a target for the configuration with `ack = "fsync"` that applies under every CPU
     /// setting.
-    pub const fn for_fsync_configuration(
+    pub const fn for_fsync_ack_mode(
         metric: &'static str,
         reference: Reference,
         bound: Bound,
     ) -> Target {
         Target {
             configuration: BenchConfig::Fsync,
-            ..Target::for_default_configuration(metric, reference, bound)
+            ..Target::for_default_ack_mode(metric, reference, bound)
         }
     }
 
     /// Returns the target that the given configuration, which uses io_uring, is at most 5 % slower
     /// than the same configuration with plain sockets. `bound` is [`SOCKET_RATE`] or
     /// [`SOCKET_LATENCY`].
-    pub const fn for_io_uring_against_sockets(
+    pub const fn for_io_uring_relative_to_plain_sockets(
         metric: &'static str,
         configuration: BenchConfig,
         bound: Bound,
@@ -118,7 +118,7 @@ impl Target {
         };
         Target {
             configuration,
-            ..Target::for_default_configuration(metric, Reference::To(sockets), bound)
+            ..Target::for_default_ack_mode(metric, Reference::To(sockets), bound)
         }
     }
 
@@ -127,7 +127,7 @@ impl Target {
     pub const fn for_95th_percentile(metric: &'static str, bound: Bound) -> Target {
         Target {
             uses_p95: true,
-            ..Target::for_default_configuration(metric, Reference::Itself, bound)
+            ..Target::for_default_ack_mode(metric, Reference::Itself, bound)
         }
     }
 
@@ -142,7 +142,7 @@ impl Target {
     }
 
     /// Returns true if the target applies under the CPU setting `regime`.
-    pub fn applies_to_cpu_setting(&self, regime: Regime) -> bool {
+    pub fn applies_in_cpu_tuning_mode(&self, regime: Regime) -> bool {
         self.regimes.is_empty() || self.regimes.contains(&regime)
     }
 }
@@ -242,7 +242,7 @@ fn find_measured_value(round: &Round, configuration: BenchConfig, metric: &str) 
 mod tests {
     use super::*;
 
-    fn build_round(plain: f64, ours: f64) -> Round {
+    fn build_sample_benchmark_round(plain: f64, ours: f64) -> Round {
         Round::from([
             (BenchConfig::Plain, Readings::from([("rate", plain)])),
             (BenchConfig::Ours, Readings::from([("rate", ours)])),
@@ -253,7 +253,7 @@ mod tests {
     fn ratios_are_computed_per_round_before_median() {
         let mut series = Series::default();
         for (plain, ours) in [(100.0, 50.0), (10.0, 6.0), (1000.0, 400.0)] {
-            series.push(build_round(plain, ours));
+            series.push(build_sample_benchmark_round(plain, ours));
         }
         let ratios =
             series.compute_ratios("rate", BenchConfig::Ours, Reference::To(BenchConfig::Plain));
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn no_ratio_is_computed_for_round_without_baseline() {
         let mut series = Series::default();
-        series.push(build_round(0.0, 5.0));
+        series.push(build_sample_benchmark_round(0.0, 5.0));
         assert!(
             series
                 .compute_ratios("rate", BenchConfig::Ours, Reference::To(BenchConfig::Plain))

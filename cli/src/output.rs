@@ -103,11 +103,11 @@ pub fn print_help_or_return_usage_error(error: &clap::Error) -> EngineResult {
             print_text(&error.render().to_string());
             Ok(())
         }
-        _ => Err(usage_failure(error)),
+        _ => Err(convert_clap_error_to_failure(error)),
     }
 }
 
-fn usage_failure(error: &clap::Error) -> Failure {
+fn convert_clap_error_to_failure(error: &clap::Error) -> Failure {
     let rendered = error.render().to_string();
     let cause = match error.kind() {
         ErrorKind::MissingSubcommand | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {

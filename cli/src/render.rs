@@ -96,7 +96,7 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
         status
             .verify
             .as_ref()
-            .map(|verify| format_row("verify", &format_verify_line(verify))),
+            .map(|verify| format_row("verify", &format_verify_status_summary(verify))),
     );
     let is_unrepaired = |verify: &VerifyStatus| {
         !verify.running && verify.left_count.unwrap_or(verify.difference_count) > 0
@@ -197,7 +197,7 @@ fn format_verify_phase(verify_status: &VerifyStatus) -> String {
     verify_status.phase.to_string()
 }
 
-fn format_verify_line(verify: &VerifyStatus) -> String {
+fn format_verify_status_summary(verify: &VerifyStatus) -> String {
     let done = verify.objects_done;
     match verify.running {
         true => format!(
@@ -295,7 +295,7 @@ pub fn render_conflict_copy(parts: &[&ConflictCopyInfo], directory_names: &[Stri
         format_row("reason", &first.reason),
     ];
     for part in parts {
-        lines.extend(render_conflict_copy_part(part, &node));
+        lines.extend(render_one_directory_of_conflict_copy(part, &node));
     }
     let missing: Vec<String> = (directory_names.iter())
         .filter(|&name| {
@@ -324,7 +324,7 @@ pub fn render_conflict_copy(parts: &[&ConflictCopyInfo], directory_names: &[Stri
 }
 
 /// Renders the rows for one directory of a conflict copy. `node` is appended to the location.
-fn render_conflict_copy_part(tree: &ConflictCopyInfo, node: &str) -> Vec<String> {
+fn render_one_directory_of_conflict_copy(tree: &ConflictCopyInfo, node: &str) -> Vec<String> {
     let (description, dirs_label) = match (tree.moving, tree.whole) {
         (None, true) => ("the entire directory", "directory"),
         (None, false) => ("only the changed files", "new directory"),
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_fields_and_control_characters_are_handled() {
+    fn replica_status_renders_despite_missing_fields_and_control_characters() {
         let block = render_replica(
             &parse_response(
                 &json!({"name": "a\nb", "state": "WAIT", "peer": null, "resync": null}),

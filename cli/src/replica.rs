@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_name_is_the_canonical_directory() {
+    fn replica_name_defaults_to_canonical_directory_path() {
         let tmp = tempfile::tempdir().expect("a directory");
         let real = tmp.path().canonicalize().expect("it exists");
         std::fs::create_dir(real.join("data")).expect("made");

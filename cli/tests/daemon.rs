@@ -30,7 +30,7 @@ fn make_node_states(all: &[(&str, &str, &str)]) -> Vec<(String, String, String)>
 }
 
 fn make_fake_daemon(before: &[(&str, &str, &str)], states_after: &[(&str, &str, &str)]) -> Shared {
-    let response = Ok(make_accepted_response(&["a", "b"]));
+    let response = Ok(make_command_accepted_response(&["a", "b"]));
     Arc::new(Mutex::new(FakeDaemon {
         states: make_node_states(before),
         states_after: make_node_states(states_after),
@@ -42,7 +42,7 @@ fn make_fake_daemon(before: &[(&str, &str, &str)], states_after: &[(&str, &str, 
 }
 
 /// Returns a response in which `nodes` accepted the command.
-fn make_accepted_response(nodes: &[&str]) -> Value {
+fn make_command_accepted_response(nodes: &[&str]) -> Value {
     let nodes: Vec<Value> = nodes
         .iter()
         .map(|node| json!({ "node": node, "follows": "it stops" }))
@@ -193,7 +193,7 @@ fn start_waits_until_all_nodes_are_ready() {
 #[test]
 fn json_output_has_one_object_per_line() {
     let daemon = make_fake_daemon(&IN_SYNC, &SWAPPED);
-    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(make_command_accepted_response(&["a"]));
     let stdout = run_and_assert_output(&daemon, &["--json", "swap", "db"], 0, "");
     let lines: Vec<Value> = stdout
         .lines()
@@ -285,7 +285,7 @@ fn no_wait_and_dry_run_return_immediately() {
         0,
         "db: stop requested on a, b",
     );
-    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(make_command_accepted_response(&["a"]));
     run_and_assert_output(
         &daemon,
         &["stop", "db", "--dry-run"],
@@ -323,7 +323,7 @@ fn promotion_reports_the_accepted_data_loss() {
         ],
         &serves,
     );
-    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(make_command_accepted_response(&["a"]));
     let stdout = run_and_assert_output(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
     assert!(
         stdout.starts_with("accepted as lost: everything that b wrote"),
@@ -336,7 +336,7 @@ fn promotion_reports_the_accepted_data_loss() {
 }
 
 #[test]
-fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
+fn accepted_data_loss_is_printed_only_after_promotion_succeeds() {
     let waits = [
         ("WAIT", "not_ready", "outdated"),
         ("STOP", "not_ready", "stopped"),
@@ -348,7 +348,7 @@ fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
         assert!(!stdout.contains("accepted as lost"), "{stdout}");
     };
     let pending = "lost if the promotion succeeds: everything that b wrote";
-    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(make_command_accepted_response(&["a"]));
     promote(&["--dry-run"], 0, pending);
     promote(&["--no-wait"], 0, pending);
     promote(&["--timeout", "1s"], 4, pending);
@@ -443,7 +443,7 @@ fn wait_command_defaults_to_the_local_node() {
 }
 
 #[test]
-fn engine_requests_go_to_the_primary() {
+fn sync_command_sends_a_replication_engine_request() {
     let daemon = make_fake_daemon(&SWAPPED, &SWAPPED);
     run_and_assert_output(
         &daemon,

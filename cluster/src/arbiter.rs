@@ -200,7 +200,7 @@ impl ClusterArbiter {
             profile,
         } = settings;
         let client = |address| {
-            Arc::new(Client::with_replaced_server_check(
+            Arc::new(Client::new_rejecting_replaced_machines(
                 local.clone(),
                 Some(peer),
                 vec![address],
@@ -268,7 +268,7 @@ impl ClusterArbiter {
             if now.saturating_sub(last_iteration) > stall_threshold {
                 // A long gap between two iterations means that this process was paused, so it
                 // cannot tell how long the peer has been silent. Start measuring again.
-                request = request.restart_after_pause(now);
+                request = request.restart_after_process_stall(now);
             }
             last_iteration = now;
             let (sends, decision) = request.handle_event(now, event);
@@ -355,7 +355,7 @@ impl<'a> Round<'a> {
             }
             (ArbitrationMessage::Fence(query), _) => {
                 let fencer = self.arbiter.fencer.as_ref();
-                if fencer.is_some_and(|fencer| fencer.poll_peer_fenced(query)) {
+                if fencer.is_some_and(|fencer| fencer.check_fenced_or_start_fence_agent(query)) {
                     // Sending cannot fail, because the channel's receiver lives as long as this
                     // arbitration round.
                     let _ = self.event_sender.send(ArbitrationEvent::Fenced);

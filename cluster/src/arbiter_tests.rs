@@ -35,7 +35,7 @@ fn primary_that_lost_its_secondary() -> Candidate {
     identity.begin_generation(numbered_generation(1), &[], "boot".into());
     identity.begin_mirroring(Side::Primary, "boot".into());
     identity.lease_holder = LeaseHolder::Quorum;
-    identity.record_generation_intent(numbered_generation(2));
+    identity.record_pending_generation_request(numbered_generation(2));
     let replica = Replica::from_identity(&identity, "boot", false);
     Candidate {
         node: NodeId(1),

@@ -110,7 +110,7 @@ impl Fencer {
 
     /// Returns true if the peer is fenced. Otherwise starts the agent in the background if it is
     /// due. Never waits for the agent or for another process.
-    pub fn poll_peer_fenced(self: &Arc<Self>, query: FenceQuery) -> bool {
+    pub fn check_fenced_or_start_fence_agent(self: &Arc<Self>, query: FenceQuery) -> bool {
         // Read the clock first: `query.since_contact` is relative to this moment, however long the
         // state files take to read.
         let now = monotonic_now();

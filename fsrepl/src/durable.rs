@@ -38,13 +38,13 @@ pub fn replace_file_at(
     let temp = temp_path(Path::new(OsStr::from_bytes(name.to_bytes())));
     let flags =
         OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    faults::inject_at_disk_step("replace-write")?;
+    faults::inject_disk_fault_at("replace-write")?;
     let mut file = File::from(openat(&dir, &temp, flags, Mode::from_raw_mode(mode))?);
     file.write_all(content)?;
     file.sync_all()?;
-    faults::inject_at_disk_step("replace-rename")?;
+    faults::inject_disk_fault_at("replace-rename")?;
     renameat(&dir, &temp, &dir, &*name)?;
-    faults::inject_at_disk_step("replace-flush")?;
+    faults::inject_disk_fault_at("replace-flush")?;
     Ok(fsync(&dir)?)
 }
 

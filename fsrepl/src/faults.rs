@@ -16,7 +16,7 @@ use std::time::Duration;
 /// - `UNDERSTUDY_TEST_FAIL=NAME:COUNT` aborts the process, like `kill -9`.
 /// - `UNDERSTUDY_TEST_PANIC=NAME:COUNT` panics the thread.
 /// - `UNDERSTUDY_TEST_HANG=NAME:COUNT` blocks the thread, like a call to an unresponsive disk.
-pub fn inject_at(name: &str) {
+pub fn inject_fault_at(name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
@@ -66,7 +66,7 @@ pub fn inject_at(name: &str) {
 /// # Errors
 /// The injected error. Release builds never fail.
 #[inline]
-pub fn inject_at_disk_step(name: &str) -> Result<(), Errno> {
+pub fn inject_disk_fault_at(name: &str) -> Result<(), Errno> {
     if !cfg!(debug_assertions) {
         return Ok(());
     }

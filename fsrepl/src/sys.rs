@@ -181,7 +181,7 @@ fn open_by_handle_once(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_in
 /// The child becomes a session leader, so it has no terminal and its descendants can be found by
 /// session ID. It gets default limits and priorities, and inherits no descriptors except the three
 /// standard streams. An attribute that the kernel refuses to change keeps its inherited value.
-pub fn configure_clean_child_process(
+pub fn detach_child_and_reset_inherited_state(
     command: &mut std::process::Command,
 ) -> &mut std::process::Command {
     use std::os::unix::process::CommandExt;
@@ -481,7 +481,7 @@ pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys
 
 /// Flushes the entire file system that contains `fd`.
 pub fn syncfs(fd: impl AsFd) -> Sys<()> {
-    crate::faults::inject_at_disk_step("syncfs")?;
+    crate::faults::inject_disk_fault_at("syncfs")?;
     // SAFETY: touches no memory.
     int_result_or_errno(unsafe { libc::syncfs(fd.as_fd().as_raw_fd()) }).map(drop)
 }
@@ -636,7 +636,7 @@ pub fn run_in_private_mount_namespace<T: Send>(test: impl FnOnce() -> T + Send) 
 /// Mounts a FUSE file system that looks like an engine's but never replies. Closing the returned
 /// file disconnects the mount.
 #[cfg(test)]
-pub fn mount_unresponsive_engine(mount_point: &std::path::Path) -> std::fs::File {
+pub fn mount_unresponsive_fuse_file_system(mount_point: &std::path::Path) -> std::fs::File {
     let device = std::fs::File::options()
         .read(true)
         .write(true)

@@ -85,7 +85,7 @@ pub struct Engine {
 }
 
 /// Returns a log destination that behaves like a full disk.
-pub fn open_always_full_output() -> Stdio {
+pub fn open_dev_full() -> Stdio {
     File::options()
         .write(true)
         .open("/dev/full")

@@ -97,7 +97,7 @@ fn run_checked(program: &str, args: impl IntoIterator<Item = std::ffi::OsString>
 
 /// Inverts three bytes at `offset` and restores the modification time, as a failing disk would.
 /// Returns the resulting content.
-pub fn corrupt_silently(path: &Path, offset: usize) -> Vec<u8> {
+pub fn corrupt_file_preserving_mtime(path: &Path, offset: usize) -> Vec<u8> {
     let file = fs::File::options().write(true).open(path).expect("open");
     let time = file.metadata().and_then(|meta| meta.modified());
     let mut content = fs::read(path).expect("read");

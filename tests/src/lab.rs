@@ -246,7 +246,7 @@ pub fn understudy_binary() -> &'static Path {
         if !cfg!(debug_assertions) {
             build.arg("--release");
         }
-        let target = profile_dir();
+        let target = cargo_profile_dir();
         build.arg("--target-dir").arg(
             target
                 .parent()
@@ -263,7 +263,8 @@ pub fn understudy_binary() -> &'static Path {
 /// Returns the path of the helper that runs inside hosts (`hand.rs`): `UNDERSTUDY_HAND`, or else
 /// the one in the build directory.
 pub fn helper_binary() -> PathBuf {
-    std::env::var_os("UNDERSTUDY_HAND").map_or_else(|| profile_dir().join("hand"), PathBuf::from)
+    std::env::var_os("UNDERSTUDY_HAND")
+        .map_or_else(|| cargo_profile_dir().join("hand"), PathBuf::from)
 }
 
 /// Returns the path of a tool that `tests/setup` has built.
@@ -276,7 +277,7 @@ pub fn tool_path(name: &str) -> PathBuf {
 }
 
 /// Returns `target/PROFILE`, which contains this test's executable or its `deps` directory.
-fn profile_dir() -> PathBuf {
+fn cargo_profile_dir() -> PathBuf {
     let exe = std::env::current_exe().expect("find the current executable");
     let dir = exe.parent().expect("the executable has a parent directory");
     if dir.ends_with("deps") {

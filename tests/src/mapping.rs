@@ -10,7 +10,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Number of records that [`MappedWriter::fill_records`] writes. Writing them back takes several
+/// Number of records that [`MappedWriter::fill_mapped_records_with_byte`] writes. Writing them back takes several
 /// times as many FUSE requests as the kernel sends at once.
 pub const RECORDS: usize = FILES * RECORDS_PER_FILE;
 const FILES: usize = 3;
@@ -57,7 +57,7 @@ impl MappedWriter {
     }
 
     /// Fills every record with `value`, which must not be 0.
-    pub fn fill_records(&mut self, value: u8) {
+    pub fn fill_mapped_records_with_byte(&mut self, value: u8) {
         let mut script = String::new();
         for file in 0..FILES {
             script += &format!("mmap {file}\n");
@@ -87,7 +87,7 @@ fn mapped_file_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Counts the records in `dir` that are filled with `value`.
-pub fn count_records(dir: &Path, value: u8) -> usize {
+pub fn count_records_filled_with_byte(dir: &Path, value: u8) -> usize {
     let count = |path| {
         let content = fs::read(path).unwrap_or_default();
         let records = content.chunks(STRIDE);

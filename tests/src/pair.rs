@@ -214,7 +214,7 @@ impl Pair {
 
     /// Exchanges the two hosts, so that the next start reverses the roles. No engine may be
     /// running.
-    pub fn exchange_hosts(&mut self) {
+    pub fn swap_primary_and_secondary_hosts(&mut self) {
         std::mem::swap(&mut self.a, &mut self.b);
         std::mem::swap(&mut self.dir_a, &mut self.dir_b);
         std::mem::swap(&mut self.link.first, &mut self.link.second);

@@ -8,7 +8,7 @@ mod act;
 mod generate;
 
 pub use act::{Actor, is_broken_mount_error};
-pub use generate::{generate_divergent_tree, generate_tree};
+pub use generate::{generate_tree, generate_tree_with_same_names_but_other_data};
 
 use crate::rng::Rng;
 use std::path::{Path, PathBuf};
@@ -34,21 +34,21 @@ pub struct Shape {
 }
 
 impl Shape {
-    fn random_outer_dir_name(&self, rng: &mut Rng) -> String {
+    fn random_top_level_dir_name(&self, rng: &mut Rng) -> String {
         format!("d{}", rng.random_below(self.outer))
     }
 
-    fn random_inner_dir_name(&self, rng: &mut Rng) -> String {
+    fn random_subdirectory_name(&self, rng: &mut Rng) -> String {
         format!("d{}", rng.random_below(self.inner))
     }
 
     /// Returns the path of a random directory that probably exists.
     fn random_directory(&self, rng: &mut Rng) -> PathBuf {
-        let mut path = PathBuf::from(self.random_outer_dir_name(rng));
+        let mut path = PathBuf::from(self.random_top_level_dir_name(rng));
         if !rng.one_in(4) {
-            path.push(self.random_inner_dir_name(rng));
+            path.push(self.random_subdirectory_name(rng));
             if rng.one_in(4) {
-                path.push(self.random_inner_dir_name(rng));
+                path.push(self.random_subdirectory_name(rng));
             }
         }
         path
@@ -104,7 +104,7 @@ impl Storm {
     }
 
     /// Waits until `n` changes have been attempted.
-    pub fn wait_for_attempts(&self, n: u64, limit: Duration) {
+    pub fn wait_for_attempted_changes(&self, n: u64, limit: Duration) {
         let deadline = Instant::now() + limit;
         while self.attempts() < n {
             assert!(

@@ -166,7 +166,7 @@ fn host_exits_when_test_is_killed() {
 }
 
 #[test]
-fn small_disks_fill_up() {
+fn size_limited_test_disks_run_out_of_space() {
     run_scenario("disk", LIMIT, |lab| {
         let a = lab.start_host("a");
         for kind in ["ext4", "xfs"] {

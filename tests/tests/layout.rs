@@ -304,7 +304,7 @@ fn sibling_modules_have_no_dependency_cycles() {
 }
 
 #[test]
-fn decision_core_performs_no_io() {
+fn failover_decision_code_performs_no_io() {
     let mut sources = read_sources();
     sources.retain(|source| PURE_CRATES.contains(&source.crate_name.as_str()));
     assert_eq!(sources.len(), PURE_CRATES.len());

@@ -52,7 +52,7 @@ impl DirPair {
     }
 
     /// Asserts that the script behaves identically in both directories, and returns its output.
-    fn assert_same_in_both_dirs(&self, script: &str) -> String {
+    fn assert_same_output_in_plain_and_mounted_dirs(&self, script: &str) -> String {
         let plain = self.run_script_in(&self.plain, script);
         let mounted = self.run_script_in(&self.mounted, script);
         assert_eq!(
@@ -64,7 +64,7 @@ impl DirPair {
 }
 
 /// Runs `body` as a scenario with a plain and a mounted directory.
-fn with_dir_pair(name: &str, body: fn(&DirPair)) {
+fn run_with_plain_and_mounted_dirs(name: &str, body: fn(&DirPair)) {
     run_scenario(name, LIMIT, move |lab| {
         let mut dirs = DirPair::new(lab);
         body(&dirs);
@@ -74,7 +74,7 @@ fn with_dir_pair(name: &str, body: fn(&DirPair)) {
 
 #[test]
 fn pjdfstest_passes() {
-    with_dir_pair("pjdfstest", |dirs| {
+    run_with_plain_and_mounted_dirs("pjdfstest", |dirs| {
         let config = dirs.host.dir.join("pjdfstest.toml");
         let text = "[features]\n\
              posix_fallocate = {}\n\
@@ -113,7 +113,7 @@ fn pjdfstest_passes() {
 
 #[test]
 fn fsx_passes() {
-    with_dir_pair("fsx", |dirs| {
+    run_with_plain_and_mounted_dirs("fsx", |dirs| {
         let config = dirs.host.dir.join("fsx.toml");
         let weights = "close_open = 1\n\
              invalidate = 1\n\
@@ -159,8 +159,8 @@ fn fsx_passes() {
 
 #[test]
 fn owners_groups_and_acls_match_plain_directory() {
-    with_dir_pair("owners", |dirs| {
-        dirs.assert_same_in_both_dirs(&format!(
+    run_with_plain_and_mounted_dirs("owners", |dirs| {
+        dirs.assert_same_output_in_plain_and_mounted_dirs(&format!(
             "mkdir d g; chown 0:77 g; chmod 2775 g; chmod 777 d; umask 027\n\
              {AS_USER} touch d/f g/f; {AS_USER} mkdir g/s; {AS_USER} mkfifo d/p; {AS_USER} ln -s \
              t d/l\n\
@@ -174,7 +174,7 @@ fn owners_groups_and_acls_match_plain_directory() {
 
 #[test]
 fn set_id_bit_clearing_matches_plain_directory() {
-    with_dir_pair("set-id", |dirs| {
+    run_with_plain_and_mounted_dirs("set-id", |dirs| {
         for change in [
             "echo x >> f",
             "echo x > f",
@@ -189,14 +189,14 @@ fn set_id_bit_clearing_matches_plain_directory() {
                     "setpriv --reuid 1234 --regid 1235 --clear-groups",
                     "",
                 ] {
-                    dirs.assert_same_in_both_dirs(&format!(
+                    dirs.assert_same_output_in_plain_and_mounted_dirs(&format!(
                         "rm -f f; echo data > f; chown 1234:77 f; chmod {mode} f; {user} bash -c \
                          '{change}'; stat -c '%a %u %g' f"
                     ));
                 }
             }
         }
-        dirs.assert_same_in_both_dirs(
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "chmod 6755 f; perl -e 'chown -1, -1, \"f\" or die'; stat -c %a f",
         );
     });
@@ -204,8 +204,8 @@ fn set_id_bit_clearing_matches_plain_directory() {
 
 #[test]
 fn xattrs_and_their_permissions_match_plain_directory() {
-    with_dir_pair("xattr", |dirs| {
-        dirs.assert_same_in_both_dirs(&format!(
+    run_with_plain_and_mounted_dirs("xattr", |dirs| {
+        dirs.assert_same_output_in_plain_and_mounted_dirs(&format!(
             "echo > f; chmod 666 f; for n in user.a trusted.b security.c system.d bad; do \
              setfattr -n $n -v 1 f; done\n\
              getfattr -d -m - f; {AS_USER} getfattr -d -m - f; {AS_USER} setfattr -n trusted.x \
@@ -218,10 +218,10 @@ fn xattrs_and_their_permissions_match_plain_directory() {
 
 #[test]
 fn inode_flags_are_enforced() {
-    with_dir_pair("flags", |dirs| {
+    run_with_plain_and_mounted_dirs("flags", |dirs| {
         // Normalise the messages, because a plain directory rejects opening a protected file for
         // writing, whereas the mount rejects only the first modification.
-        dirs.assert_same_in_both_dirs(
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "{ echo data > f; chattr +i f; rm -f f; mv f g; ln f g; chmod 600 f; touch f; \
              truncate -s 0 f; cat f; chattr -i f\n\
              chattr +a f; echo more >> f; truncate -s 0 f; rm -f f; cat f; chattr -a f; lsattr f \
@@ -229,7 +229,7 @@ fn inode_flags_are_enforced() {
              mkdir d; touch d/x; chattr +i d; touch d/y; rm -f d/x; chattr -i d; rm -r d; } 2>&1 \
              | sed 's/:.*: Operation/: Operation/'",
         );
-        dirs.assert_same_in_both_dirs(
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "echo data > f; chattr +a f; perl -e 'open F, \"+<\", \"f\"; syswrite F, \"X\"'; cat \
              f; chattr -a f",
         );
@@ -238,8 +238,8 @@ fn inode_flags_are_enforced() {
 
 #[test]
 fn unlinked_open_files_stay_usable() {
-    with_dir_pair("orphans", |dirs| {
-        dirs.assert_same_in_both_dirs(
+    run_with_plain_and_mounted_dirs("orphans", |dirs| {
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "echo old > f; exec 3<>f; rm f; echo new >&3; cat /proc/self/fd/3; stat -L -c '%h %s \
              %a' /proc/self/fd/3; chmod 640 /proc/self/fd/3\n\
              stat -L -c %a /proc/self/fd/3; echo 1 > a; echo 2 > b; exec 4<b; mv a b; cat b - \
@@ -248,14 +248,16 @@ fn unlinked_open_files_stay_usable() {
              through >&5; read line <&5; echo $line",
         );
         // Removing a FIFO that no process has open must not block on its other end.
-        dirs.assert_same_in_both_dirs("mkfifo p q; rm p; mv q r; rm r; mknod z b 7 200; rm z; ls");
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
+            "mkfifo p q; rm p; mv q r; rm r; mknod z b 7 200; rm z; ls",
+        );
     });
 }
 
 #[test]
 fn engine_closes_removed_files() {
-    with_dir_pair("closed", |dirs| {
-        dirs.assert_same_in_both_dirs(
+    run_with_plain_and_mounted_dirs("closed", |dirs| {
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "mkdir d; for i in $(seq 2000); do echo x > d/$i; done; rm -r d",
         );
         let fds = format!("/proc/{}/fd", dirs.engine.pid());
@@ -276,8 +278,8 @@ fn engine_closes_removed_files() {
 
 #[test]
 fn times_are_exact_and_never_run_backwards() {
-    with_dir_pair("times", |dirs| {
-        dirs.assert_same_in_both_dirs(
+    run_with_plain_and_mounted_dirs("times", |dirs| {
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "for t in 0 0.999999999 -1 -0.000000001 -1000000000.5 2147483648.5 10000000000; do \
              touch -d @$t f; stat -c '%.9X %.9Y' f; done\n\
              perl -e 'use Time::HiRes \"stat\"; open F, \"+>\", \"m\"; my $last = 0; for \
@@ -289,14 +291,14 @@ fn times_are_exact_and_never_run_backwards() {
 
 #[test]
 fn unusual_file_names_behave_as_in_plain_directory() {
-    with_dir_pair("names", |dirs| {
-        dirs.assert_same_in_both_dirs(
+    run_with_plain_and_mounted_dirs("names", |dirs| {
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "for n in $(printf %0255d 0) $(printf %0256d 0) $(printf %05000d 0) $'a b' $'a\\nb' \
              $'\\xff\\xfe' ... -; do touch -- \"./$n\"; done; ls -b\n\
              for i in $(seq 60); do mkdir $(printf %0250d 0); cd $(printf %0250d 0); done; echo \
              deep > file; mv file file2; cat file2; cd /",
         );
-        dirs.assert_same_in_both_dirs(
+        dirs.assert_same_output_in_plain_and_mounted_dirs(
             "mkdir r; touch r/x r/y; perl -e 'use Fcntl; print syscall(316, -100, \"r/x\", -100, \
              \"r/y\", $_), \" \", $!+0, \"\\n\" for 1, 2, 3, 8, 4'; stat -c '%F %t %T %a' r/x",
         );

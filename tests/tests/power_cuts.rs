@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 use tests::lab::run_scenario;
-use tests::machines::{GUESTS, PowerCutPair, shuffle_power_cut_kinds};
+use tests::machines::{GUESTS, PowerCutPair, random_power_cut_sequence};
 use tests::rng::{Rng, choose_and_print_seed};
 
 /// The default number of cuts, which covers every kind. `UNDERSTUDY_POWER_CUTS=20` takes seven
@@ -14,7 +14,7 @@ const DEFAULT_CUTS: usize = 10;
 const SETUP_TIMEOUT: Duration = Duration::from_secs(300);
 const TIMEOUT_PER_CUT: Duration = Duration::from_secs(90);
 
-fn power_cut_count() -> usize {
+fn configured_power_cut_count() -> usize {
     let number = |text: String| text.parse().expect("UNDERSTUDY_POWER_CUTS is a number");
     std::env::var("UNDERSTUDY_POWER_CUTS").map_or(DEFAULT_CUTS, number)
 }
@@ -24,13 +24,13 @@ fn flushed_data_and_dirty_regions_survive_power_cuts() {
     if !GUESTS.should_run() {
         return;
     }
-    let cuts = power_cut_count();
+    let cuts = configured_power_cut_count();
     run_scenario(
         "power",
         SETUP_TIMEOUT + TIMEOUT_PER_CUT * cuts as u32,
         move |lab| {
             let seed = choose_and_print_seed("power cuts");
-            let kinds = shuffle_power_cut_kinds(cuts, &mut Rng::new(seed));
+            let kinds = random_power_cut_sequence(cuts, &mut Rng::new(seed));
             let mut pair = PowerCutPair::start(lab, seed);
             for (n, kind) in kinds.into_iter().enumerate() {
                 eprintln!("cut {} of {cuts}", n + 1);

@@ -57,7 +57,7 @@ fn fencing_without_a_quorum_loses_no_acknowledged_write() {
 }
 
 #[test]
-fn faulty_fencing_is_caught() {
+fn simulator_detects_faulty_fencing() {
     let variants = [
         Defects {
             fence_agent_lies: true,
@@ -141,7 +141,7 @@ fn simulator_detects_exit_without_draining_writes() {
 }
 
 #[test]
-fn simulator_detects_unpersisted_consent_to_degrade() {
+fn simulator_detects_unpersisted_permission_to_run_degraded() {
     assert_defect_caught(
         "consent is not recorded",
         Defects {
@@ -153,7 +153,7 @@ fn simulator_detects_unpersisted_consent_to_degrade() {
 }
 
 #[test]
-fn unpersisted_sync_state_changes_are_caught() {
+fn simulator_detects_unpersisted_sync_state_changes() {
     assert_defect_caught(
         "start of mirroring is not recorded",
         Defects {
@@ -173,7 +173,7 @@ fn unpersisted_sync_state_changes_are_caught() {
 }
 
 #[test]
-fn secondary_forgetting_the_failover_lease_is_caught() {
+fn simulator_detects_secondary_that_forgets_failover_lease() {
     assert_defect_caught(
         "secondary forgets the lease",
         Defects {
@@ -185,7 +185,7 @@ fn secondary_forgetting_the_failover_lease_is_caught() {
 }
 
 #[test]
-fn witness_that_loses_records_is_caught() {
+fn simulator_detects_witness_that_loses_records() {
     assert_defect_caught(
         "witness forgets its records",
         Defects {
@@ -197,7 +197,7 @@ fn witness_that_loses_records_is_caught() {
 }
 
 #[test]
-fn faulty_failover_decisions_are_caught() {
+fn simulator_detects_faulty_failover_decisions() {
     let with = |table| Defects {
         table: Some(table),
         ..Defects::default()

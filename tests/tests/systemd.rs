@@ -48,7 +48,7 @@ const SLOW: SlowSuite = SlowSuite {
 };
 
 #[test]
-fn quick_start_survives_upgrade_and_reboots() {
+fn readme_quick_start_cluster_survives_upgrade_and_reboots() {
     run_with_image("systemd-reboots", "base", run_quick_start);
 }
 
@@ -60,7 +60,7 @@ fn console_setup_converts_running_postgresql_to_module() {
 }
 
 #[test]
-fn migrates_from_a_unit_keepalived_and_pacemaker() {
+fn migrates_from_systemd_unit_keepalived_and_pacemaker() {
     if SLOW.should_run() {
         run_with_image(
             "systemd-coming-from",
@@ -84,7 +84,11 @@ fn redis_started_on_the_secondary_never_serves_stale_data() {
 #[test]
 fn test_dependency_installer_does_not_enable_or_restart_services() {
     if SLOW.should_run() {
-        run_with_image("systemd-apt", "base", apt::check_installation);
+        run_with_image(
+            "systemd-apt",
+            "base",
+            apt::check_test_dependency_installation,
+        );
     }
 }
 
@@ -96,7 +100,7 @@ fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
     match prepare_image(variant) {
         Ok(image) => run_scenario(
             name,
-            SCENARIO_TIMEOUT + REACTION_TIMEOUT * reboot_count(),
+            SCENARIO_TIMEOUT + REACTION_TIMEOUT * configured_reboot_count(),
             move |lab| body(lab, &image),
         ),
         Err(reason) => testbed::skip(&reason),
@@ -147,7 +151,7 @@ fn prepare_image(variant: &str) -> Result<PathBuf, String> {
     Ok(image)
 }
 
-fn reboot_count() -> u32 {
+fn configured_reboot_count() -> u32 {
     std::env::var("UNDERSTUDY_REBOOTS").map_or(3, |text| {
         text.parse().expect("UNDERSTUDY_REBOOTS is a number")
     })
@@ -184,7 +188,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
 
     let mut primary = 1;
     let mut outages = Vec::new();
-    for _ in 0..reboot_count() {
+    for _ in 0..configured_reboot_count() {
         client.take_longest_gap();
         pair.nodes[primary].reboot();
         primary = 1 - primary;

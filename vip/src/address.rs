@@ -106,7 +106,7 @@ impl Address {
             Errno::ADDRNOTAVAIL,
             netlink.handle.address().del(message).execute().await,
         )?;
-        for lost in self.find_dependent_secondary_addresses(&before, index) {
+        for lost in self.find_addresses_removed_along_with_this_one(&before, index) {
             restore_address(netlink, lost).await?;
         }
         Ok(())
@@ -117,7 +117,7 @@ impl Address {
     /// Removing the primary IPv4 address of a subnet also removes its secondaries, unless
     /// `promote_secondaries` is set. A virtual address becomes the primary one if the host's own
     /// address is removed and added again.
-    fn find_dependent_secondary_addresses<'a>(
+    fn find_addresses_removed_along_with_this_one<'a>(
         &self,
         before: &'a Snapshot,
         index: u32,
@@ -258,7 +258,7 @@ mod tests {
             );
         }
         check_address_is_tentative_without_nodad(&netlink).await;
-        check_secondary_addresses_survive(&netlink).await;
+        check_vip_removal_keeps_host_address(&netlink).await;
         let nowhere = Address {
             ip: "10.0.0.100".parse().unwrap(),
             prefix: 24,
@@ -297,7 +297,7 @@ mod tests {
 
     /// Checks that removing the virtual address keeps the host's address, which was added later. A
     /// negative control first shows that the kernel would remove it.
-    async fn check_secondary_addresses_survive(netlink: &Netlink) {
+    async fn check_vip_removal_keeps_host_address(netlink: &Netlink) {
         let virtual_ip = Address {
             ip: "10.0.0.100".parse().unwrap(),
             prefix: 24,

@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn in_network_checks_prefix_and_family() {
+    fn subnet_match_compares_prefix_and_address_family() {
         assert!(is_in_network(
             parse_ip("10.0.0.9"),
             parse_ip("10.0.0.1"),

@@ -8,7 +8,9 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
-use support::{Host, Net, Node, TIMEOUT, in_private_network, parse_desired_address, wait_until};
+use support::{
+    Host, Net, Node, TIMEOUT, parse_desired_address, run_test_in_network_namespace, wait_until,
+};
 use vip::announce::announcer::{Kind, PacketSocket};
 use vip::announce::build_announcement_frames;
 use vip::manager::{DesiredAddress, Event, LossPolicy, LossReason, Manager, VipError};
@@ -58,7 +60,7 @@ fn expect_address_restored_event(node: &mut Node, ip: &str) {
 /// The other node's daemon has died, but its kernel still responds for the addresses.
 #[test]
 fn conflict_before_takeover_is_reported() {
-    in_private_network("conflict_before_takeover_is_reported", || {
+    run_test_in_network_namespace("conflict_before_takeover_is_reported", || {
         for ip in [V4, V6] {
             let net = Net::new(2);
             let [dead, node] = &net.nodes[..] else {
@@ -95,7 +97,7 @@ fn conflict_before_takeover_is_reported() {
 /// if truncated frames arrive too.
 #[test]
 fn conflict_while_held_is_reported_and_defended() {
-    in_private_network("conflict_while_held_is_reported_and_defended", || {
+    run_test_in_network_namespace("conflict_while_held_is_reported_and_defended", || {
         let net = Net::new(2);
         let [node, other] = &net.nodes[..] else {
             unreachable!()
@@ -133,7 +135,7 @@ fn conflict_while_held_is_reported_and_defended() {
 /// When two nodes hold the same address, each detects the other.
 #[test]
 fn two_hosts_with_same_address_detect_each_other() {
-    in_private_network("two_hosts_with_same_address_detect_each_other", || {
+    run_test_in_network_namespace("two_hosts_with_same_address_detect_each_other", || {
         let net = Net::new(2);
         let mut managers: Vec<Node> = net.nodes.iter().map(Host::start_manager).collect();
         for node in &managers {
@@ -168,7 +170,7 @@ fn two_hosts_with_same_address_detect_each_other() {
 
 #[test]
 fn deleted_address_is_restored_or_reported() {
-    in_private_network("deleted_address_is_restored_or_reported", || {
+    run_test_in_network_namespace("deleted_address_is_restored_or_reported", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let mut manager = node.start_manager();
@@ -210,7 +212,7 @@ fn deleted_address_is_restored_or_reported() {
 
 #[test]
 fn address_is_restored_when_interface_returns() {
-    in_private_network("address_is_restored_when_interface_returns", || {
+    run_test_in_network_namespace("address_is_restored_when_interface_returns", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let _responders = node.start_udp_responder();
@@ -264,7 +266,7 @@ fn address_is_restored_when_interface_returns() {
 /// no longer exists.
 #[test]
 fn address_is_restored_on_recreated_interface() {
-    in_private_network("address_is_restored_on_recreated_interface", || {
+    run_test_in_network_namespace("address_is_restored_on_recreated_interface", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let create_interface = || {
@@ -311,7 +313,7 @@ fn addresses_of_dead_daemon_are_removed() {
         std::thread::sleep(TIMEOUT);
         return;
     }
-    in_private_network("addresses_of_dead_daemon_are_removed", || {
+    run_test_in_network_namespace("addresses_of_dead_daemon_are_removed", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         node.run_ip("address add 10.0.0.200/24 dev eth0");
@@ -381,7 +383,7 @@ fn addresses_of_dead_daemon_are_removed() {
 /// Releasing an address resets its connections, so that waiting clients notice immediately.
 #[test]
 fn connections_to_released_address_are_reset() {
-    in_private_network("connections_to_released_address_are_reset", || {
+    run_test_in_network_namespace("connections_to_released_address_are_reset", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let mut manager = node.start_manager();
@@ -434,7 +436,7 @@ fn connections_to_released_address_are_reset() {
 /// An invalid request is rejected with its reason and leaves nothing behind.
 #[test]
 fn rejected_acquire_leaves_nothing_behind() {
-    in_private_network("rejected_acquire_leaves_nothing_behind", || {
+    run_test_in_network_namespace("rejected_acquire_leaves_nothing_behind", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         node.run_ip("link add twin type veth peer name twin-end");
@@ -538,7 +540,7 @@ fn rejected_acquire_leaves_nothing_behind() {
 /// no node served. Holding the address takes priority over recording it.
 #[test]
 fn address_is_acquired_despite_unwritable_record() {
-    in_private_network("address_is_acquired_despite_unwritable_record", || {
+    run_test_in_network_namespace("address_is_acquired_despite_unwritable_record", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let manager = node.start_manager();
@@ -557,7 +559,7 @@ fn address_is_acquired_despite_unwritable_record() {
 #[test]
 fn event_listener_may_call_the_manager() {
     fn assert_send_sync<T: Send + Sync>(_: &T) {}
-    in_private_network("event_listener_may_call_the_manager", || {
+    run_test_in_network_namespace("event_listener_may_call_the_manager", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let manager_cell: Arc<OnceLock<Manager>> = Arc::default();

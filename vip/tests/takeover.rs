@@ -7,7 +7,7 @@ mod support;
 use pnet_base::MacAddr;
 use std::net::IpAddr;
 use std::time::Instant;
-use support::{Host, Net, in_private_network, parse_desired_address, wait_until};
+use support::{Host, Net, parse_desired_address, run_test_in_network_namespace, wait_until};
 use vip::announce::announcer::{Kind, PacketSocket};
 use vip::announce::{self, build_announcement_frames};
 
@@ -35,7 +35,7 @@ fn capture_frames(
 
 #[test]
 fn takeover_sends_probes_and_announcements() {
-    in_private_network("takeover_sends_probes_and_announcements", || {
+    run_test_in_network_namespace("takeover_sends_probes_and_announcements", || {
         let net = Net::new(1);
         let mac = net.nodes[0].mac();
         let [arps, neighbors] = [Kind::Arp, Kind::Neighbor].map(|kind| {
@@ -114,7 +114,7 @@ fn takeover_sends_probes_and_announcements() {
 /// neighbour entry.
 #[test]
 fn clients_switch_to_new_holder() {
-    in_private_network("clients_switch_to_new_holder", || {
+    run_test_in_network_namespace("clients_switch_to_new_holder", || {
         let net = Net::new(2);
         let _responders: Vec<_> = net.nodes.iter().map(Host::start_udp_responder).collect();
         let managers = [net.nodes[0].start_manager(), net.nodes[1].start_manager()];
@@ -157,7 +157,7 @@ fn clients_switch_to_new_holder() {
 /// The previous holder is disconnected while it still has the address.
 #[test]
 fn address_is_taken_over_from_disconnected_host() {
-    in_private_network("address_is_taken_over_from_disconnected_host", || {
+    run_test_in_network_namespace("address_is_taken_over_from_disconnected_host", || {
         let net = Net::new(2);
         let _responders: Vec<_> = net.nodes.iter().map(Host::start_udp_responder).collect();
         let both = [
@@ -191,7 +191,7 @@ fn address_is_taken_over_from_disconnected_host() {
 /// override flag is set.
 #[test]
 fn announcements_override_recent_neighbour_entries() {
-    in_private_network("announcements_override_recent_neighbour_entries", || {
+    run_test_in_network_namespace("announcements_override_recent_neighbour_entries", || {
         let net = Net::new(2);
         let (old, new) = (net.nodes[0].mac(), net.nodes[1].mac());
         net.client.set_sysctl("ipv4/neigh/eth0/locktime", "1000000"); // Makes every entry count as recent.
@@ -273,7 +273,7 @@ fn announcements_override_recent_neighbour_entries() {
 /// A change of the interface's MAC address, as in a bond failover, is announced immediately.
 #[test]
 fn mac_address_change_is_announced() {
-    in_private_network("mac_address_change_is_announced", || {
+    run_test_in_network_namespace("mac_address_change_is_announced", || {
         let net = Net::new(1);
         let _responders = net.nodes[0].start_udp_responder();
         let node = net.nodes[0].start_manager();

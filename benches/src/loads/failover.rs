@@ -63,12 +63,12 @@ pub struct Failover {
     fast: Option<TestCluster>,
 }
 
-const fn metric_in_seconds(name: &'static str) -> Metric {
+const fn define_metric_in_seconds(name: &'static str) -> Metric {
     Metric { name, unit: "s" }
 }
 
 const fn max_interruption_target(event: usize, max_seconds: f64) -> Target {
-    Target::for_default_configuration(
+    Target::for_default_ack_mode(
         EVENTS[event].0,
         Reference::Itself,
         Bound::AtMost(max_seconds),
@@ -84,17 +84,17 @@ impl Load for Failover {
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                metric_in_seconds(EVENTS[0].0),
-                metric_in_seconds(EVENTS[1].0),
-                metric_in_seconds(EVENTS[2].0),
-                metric_in_seconds(EVENTS[3].0),
-                metric_in_seconds(SWAP_REARM),
-                metric_in_seconds(EVENTS[4].0),
-                metric_in_seconds(EVENTS[5].0),
-                metric_in_seconds(EVENTS[6].0),
-                metric_in_seconds(EVENTS[7].0),
-                metric_in_seconds(EVENTS[8].0),
-                metric_in_seconds(HOST_GONE_FAST),
+                define_metric_in_seconds(EVENTS[0].0),
+                define_metric_in_seconds(EVENTS[1].0),
+                define_metric_in_seconds(EVENTS[2].0),
+                define_metric_in_seconds(EVENTS[3].0),
+                define_metric_in_seconds(SWAP_REARM),
+                define_metric_in_seconds(EVENTS[4].0),
+                define_metric_in_seconds(EVENTS[5].0),
+                define_metric_in_seconds(EVENTS[6].0),
+                define_metric_in_seconds(EVENTS[7].0),
+                define_metric_in_seconds(EVENTS[8].0),
+                define_metric_in_seconds(HOST_GONE_FAST),
             ]
         }
     }
@@ -112,11 +112,7 @@ impl Load for Failover {
                 max_interruption_target(7, 2.0),
                 max_interruption_target(8, 2.0),
                 Target::for_95th_percentile(HOST_GONE, Bound::AtMost(2.5)),
-                Target::for_default_configuration(
-                    HOST_GONE_FAST,
-                    Reference::Itself,
-                    Bound::AtMost(0.5),
-                ),
+                Target::for_default_ack_mode(HOST_GONE_FAST, Reference::Itself, Bound::AtMost(0.5)),
             ]
         }
     }
@@ -142,7 +138,7 @@ impl Load for Failover {
     fn run_workload(&mut self, _: &mut Rig, _: BenchConfig) -> Result<Readings> {
         let mut readings = Readings::new();
         let lan = self.lan.as_mut().context("prepare was not called")?;
-        lan.run_round_and_check_writes(|cluster, clients| {
+        lan.run_under_load_and_check_no_writes_lost(|cluster, clients| {
             for (name, event) in EVENTS {
                 readings.insert(
                     name,
@@ -156,7 +152,7 @@ impl Load for Failover {
             }
         })?;
         let fast = self.fast.as_mut().context("prepare was not called")?;
-        fast.run_round_and_check_writes(|cluster, clients| {
+        fast.run_under_load_and_check_no_writes_lost(|cluster, clients| {
             readings.insert(
                 HOST_GONE_FAST,
                 cluster
@@ -220,7 +216,7 @@ impl TestCluster {
     }
 
     /// Runs one round under load, and then checks the ledger.
-    pub fn run_round_and_check_writes(
+    pub fn run_under_load_and_check_no_writes_lost(
         &mut self,
         work: impl FnOnce(&mut TestCluster, &Clients),
     ) -> Result<()> {
@@ -243,7 +239,7 @@ impl TestCluster {
             let mut observed =
                 read_all_registers(&self.site.nodes[self.primary].mounted_dir(), self.threads);
             // The ledger records (registers) written in earlier rounds have already been checked.
-            observed.retain(|(register, _)| client_thread_that_wrote_record(*register) >= before);
+            observed.retain(|(register, _)| writer_thread_index(*register) >= before);
             let result = check_final_state(&history, &observed);
             assert!(result.acknowledged > 0, "nothing was acknowledged");
             result.assert_no_problems();
@@ -258,7 +254,7 @@ impl TestCluster {
     }
 }
 
-fn client_thread_that_wrote_record(register: Register) -> usize {
+fn writer_thread_index(register: Register) -> usize {
     match register {
         Register::Slot(thread, _) | Register::Log(thread) | Register::Name(thread, _) => thread,
     }
@@ -544,7 +540,7 @@ impl Load for Together {
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
-        let modules = rig.value_for_full_or_quick_run(MODULES, QUICK_MODULES);
+        let modules = rig.choose_value_for_full_or_quick_run(MODULES, QUICK_MODULES);
         let (lab, site) = start_cluster_with_many_modules("together", modules, TOGETHER_LIMIT)?;
         self.cluster = Some((lab, site, modules));
         Ok(())

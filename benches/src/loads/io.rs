@@ -56,18 +56,26 @@ impl Load for Write4k {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     P50,
                     Reference::To(BenchConfig::Floor),
                     Bound::AtMost(1.25),
                 ),
-                Target::for_fsync_configuration(
+                Target::for_fsync_ack_mode(
                     P50,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtMost(1.2),
                 ),
-                Target::for_io_uring_against_sockets(P50, BenchConfig::Ours, SOCKET_LATENCY),
-                Target::for_io_uring_against_sockets(P50, BenchConfig::Fsync, SOCKET_LATENCY),
+                Target::for_io_uring_relative_to_plain_sockets(
+                    P50,
+                    BenchConfig::Ours,
+                    SOCKET_LATENCY,
+                ),
+                Target::for_io_uring_relative_to_plain_sockets(
+                    P50,
+                    BenchConfig::Fsync,
+                    SOCKET_LATENCY,
+                ),
             ]
         }
     }
@@ -102,7 +110,7 @@ impl Load for Write4k {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.value_for_full_or_quick_run(20_000, 2_000);
+        let count = rig.choose_value_for_full_or_quick_run(20_000, 2_000);
         let mut rng = XorShift::new(self.round);
         let latencies = match config {
             BenchConfig::Raw => write_blocks_to_echo_server(rig, SIZE, count, &mut rng)?,
@@ -150,18 +158,26 @@ impl Load for Writers4 {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     RATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.45),
                 ),
-                Target::for_fsync_configuration(
+                Target::for_fsync_ack_mode(
                     RATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.7),
                 ),
-                Target::for_io_uring_against_sockets(RATE, BenchConfig::Ours, SOCKET_RATE),
-                Target::for_io_uring_against_sockets(RATE, BenchConfig::Fsync, SOCKET_RATE),
+                Target::for_io_uring_relative_to_plain_sockets(
+                    RATE,
+                    BenchConfig::Ours,
+                    SOCKET_RATE,
+                ),
+                Target::for_io_uring_relative_to_plain_sockets(
+                    RATE,
+                    BenchConfig::Fsync,
+                    SOCKET_RATE,
+                ),
             ]
         }
     }
@@ -189,7 +205,7 @@ impl Load for Writers4 {
     }
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
-        let ops_per_job = rig.value_for_full_or_quick_run(20_000, 2_000);
+        let ops_per_job = rig.choose_value_for_full_or_quick_run(20_000, 2_000);
         let dir = rig.working_dir(config);
         let per_second = measure_parallel_ops_per_second(JOBS, ops_per_job, |job| {
             let file = open_read_write(&dir.join(job.to_string()))?;
@@ -226,18 +242,26 @@ impl Load for SeqWrite {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     SEQ_RATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.5),
                 ),
-                Target::for_fsync_configuration(
+                Target::for_fsync_ack_mode(
                     SEQ_RATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.7),
                 ),
-                Target::for_io_uring_against_sockets(SEQ_RATE, BenchConfig::Ours, SOCKET_RATE),
-                Target::for_io_uring_against_sockets(SEQ_RATE, BenchConfig::Fsync, SOCKET_RATE),
+                Target::for_io_uring_relative_to_plain_sockets(
+                    SEQ_RATE,
+                    BenchConfig::Ours,
+                    SOCKET_RATE,
+                ),
+                Target::for_io_uring_relative_to_plain_sockets(
+                    SEQ_RATE,
+                    BenchConfig::Fsync,
+                    SOCKET_RATE,
+                ),
             ]
         }
     }
@@ -260,7 +284,7 @@ impl Load for SeqWrite {
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let file = open_read_write(&rig.working_dir(config).join("file"))?;
         let data = XorShift::new(7).generate_bytes(LARGE);
-        let passes = rig.value_for_full_or_quick_run(2, 1);
+        let passes = rig.choose_value_for_full_or_quick_run(2, 1);
         let start = Instant::now();
         for _ in 0..passes {
             for offset in (0..SEQ_SIZE).step_by(LARGE) {
@@ -309,12 +333,12 @@ impl Load for Fdatasync {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     ONE_JOB,
                     Reference::To(BenchConfig::Raw),
                     Bound::AtMost(1.4),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     FOUR_JOBS,
                     Reference::To(BenchConfig::Raw),
                     Bound::AtLeast(0.5),
@@ -351,7 +375,7 @@ impl Load for Fdatasync {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.value_for_full_or_quick_run(2_000, 200);
+        let count = rig.choose_value_for_full_or_quick_run(2_000, 200);
         let mut rng = XorShift::new(self.round);
         let write = match config {
             BenchConfig::Raw => write_blocks_to_echo_server(rig, SYNC_SIZE, count, &mut rng)?,
@@ -533,7 +557,7 @@ impl Load for Rtt {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.value_for_full_or_quick_run(500, 50);
+        let count = rig.choose_value_for_full_or_quick_run(500, 50);
         let mut readings = Readings::new();
         for (round_trip, metric) in RTT_METRICS {
             rig.set_round_trip(Duration::from_millis(round_trip));
@@ -562,7 +586,7 @@ const fn metric_for_network_delay_case(index: usize) -> Metric {
 }
 
 const fn target_for_network_delay_case(index: usize) -> Target {
-    Target::for_default_configuration(
+    Target::for_default_ack_mode(
         RTT_METRICS[index].1,
         Reference::To(BenchConfig::Raw),
         Bound::AtMost(1.1),
@@ -597,12 +621,12 @@ impl Load for Read {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     SMALL_RATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.95),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     LARGE_RATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.95),
@@ -630,8 +654,8 @@ impl Load for Read {
             Ok((passes * READ_SIZE) as f64 / start.elapsed().as_secs_f64() / 1e6)
         };
         read_sequentially(1)?; // Warm the cache.
-        let large = read_sequentially(rig.value_for_full_or_quick_run(8, 2))?;
-        let count = rig.value_for_full_or_quick_run(400_000, 40_000);
+        let large = read_sequentially(rig.choose_value_for_full_or_quick_run(8, 2))?;
+        let count = rig.choose_value_for_full_or_quick_run(400_000, 40_000);
         let mut rng = XorShift::new(3);
         let mut block = vec![0; BLOCK];
         let start = Instant::now();

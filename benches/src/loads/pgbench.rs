@@ -116,7 +116,7 @@ impl Load for Pgbench {
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let mut database = Database::start(rig, config)?;
-        database.run_pgbench(rig.value_for_full_or_quick_run(5, 1))?; // Warm the caches.
+        database.run_pgbench(rig.choose_value_for_full_or_quick_run(5, 1))?; // Warm the caches.
         self.databases.insert(config, database);
         Ok(())
     }
@@ -132,7 +132,7 @@ impl Load for Pgbench {
             return Ok(Readings::from([(
                 TPS,
                 database
-                    .run_pgbench(rig.value_for_full_or_quick_run(15, 3))?
+                    .run_pgbench(rig.choose_value_for_full_or_quick_run(15, 3))?
                     .tps,
             )]));
         }
@@ -142,7 +142,10 @@ impl Load for Pgbench {
             readings.insert(
                 metric,
                 database
-                    .run_pgbench_with_clients(clients, rig.value_for_full_or_quick_run(8, 2))?
+                    .run_pgbench_with_clients(
+                        clients,
+                        rig.choose_value_for_full_or_quick_run(8, 2),
+                    )?
                     .latency_ms,
             );
         }
@@ -170,27 +173,19 @@ impl Load for Pgbench {
 }
 
 const LAN_TARGETS: [Target; 7] = [
-    Target::for_default_configuration(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.1)),
+    Target::for_default_ack_mode(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.1)),
     Target {
         regimes: &[Regime::AsIs],
-        ..Target::for_default_configuration(
-            TPS,
-            Reference::To(BenchConfig::Plain),
-            Bound::AtLeast(0.6),
-        )
+        ..Target::for_default_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.6))
     },
     Target {
         regimes: &[Regime::LowLatency],
-        ..Target::for_default_configuration(
-            TPS,
-            Reference::To(BenchConfig::Plain),
-            Bound::AtLeast(0.7),
-        )
+        ..Target::for_default_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.7))
     },
-    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.3)),
-    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.75)),
-    Target::for_io_uring_against_sockets(TPS, BenchConfig::Ours, SOCKET_RATE),
-    Target::for_io_uring_against_sockets(TPS, BenchConfig::Fsync, SOCKET_RATE),
+    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.3)),
+    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.75)),
+    Target::for_io_uring_relative_to_plain_sockets(TPS, BenchConfig::Ours, SOCKET_RATE),
+    Target::for_io_uring_relative_to_plain_sockets(TPS, BenchConfig::Fsync, SOCKET_RATE),
 ];
 
 const fn metric_for_network_delay_case(index: usize) -> Metric {
@@ -201,7 +196,7 @@ const fn metric_for_network_delay_case(index: usize) -> Metric {
 }
 
 const fn target_for_network_delay_case(index: usize) -> Target {
-    Target::for_fsync_configuration(
+    Target::for_fsync_ack_mode(
         RTT_CASES[index].1,
         Reference::To(BenchConfig::Floor),
         Bound::AtMost(1.15),
@@ -228,7 +223,7 @@ impl Load for Recovery {
 
     fn performance_targets(&self) -> &'static [Target] {
         &const {
-            [Target::for_fsync_configuration(
+            [Target::for_fsync_ack_mode(
                 RECOVERY_TIME,
                 Reference::To(BenchConfig::Plain),
                 Bound::AtMost(2.0),
@@ -253,7 +248,7 @@ impl Load for Recovery {
                 .measure_recovery(
                     rig,
                     config,
-                    rig.value_for_full_or_quick_run(1_000_000, 100_000),
+                    rig.choose_value_for_full_or_quick_run(1_000_000, 100_000),
                 )?
                 .as_secs_f64(),
         )]))

@@ -12,7 +12,9 @@ use super::files::{
     BLOCK, LARGE, XorShift, create_file, measure_parallel_ops_per_second, open_read_write,
     write_random_blocks,
 };
-use super::resync::{create_tree, drop_caches, restart_pair_with_new_files, tree_file_path};
+use super::resync::{
+    create_tree, drop_caches, path_of_nth_generated_file, restart_both_nodes_with_new_files,
+};
 use super::tree::stat_all_entries;
 use crate::options::BenchConfig;
 use crate::process;
@@ -89,7 +91,7 @@ impl Load for Resources {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (primary, secondary) = engine_pids(rig, config)?;
-        let count: u64 = rig.value_for_full_or_quick_run(50_000, 5_000);
+        let count: u64 = rig.choose_value_for_full_or_quick_run(50_000, 5_000);
         let file = open_read_write(&rig.working_dir(config).join("file"))?;
         let before = read_engine_usage(rig, primary, secondary)?;
         write_random_blocks(&file, SIZE, count, &mut XorShift::new(5))?;
@@ -141,12 +143,12 @@ impl Load for Memory {
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                megabyte_metric(WRITES),
-                megabyte_metric(WRITES_SECONDARY),
-                megabyte_metric(FIND),
-                megabyte_metric(FIND_SECONDARY),
-                megabyte_metric(PEAK),
-                megabyte_metric(PEAK_SECONDARY),
+                define_metric_in_megabytes(WRITES),
+                define_metric_in_megabytes(WRITES_SECONDARY),
+                define_metric_in_megabytes(FIND),
+                define_metric_in_megabytes(FIND_SECONDARY),
+                define_metric_in_megabytes(PEAK),
+                define_metric_in_megabytes(PEAK_SECONDARY),
             ]
         }
     }
@@ -180,7 +182,7 @@ impl Load for Memory {
         if let Some(pid) = secondary {
             readings.insert(WRITES_SECONDARY, process::read_memory_usage(pid)?.current);
         }
-        let count = rig.value_for_full_or_quick_run(500_000, 5_000);
+        let count = rig.choose_value_for_full_or_quick_run(500_000, 5_000);
         create_files(&dir.join("many"), count)?;
         let found = stat_all_entries(&dir.join("many"))?;
         ensure!(
@@ -221,8 +223,8 @@ pub fn engine_pids(rig: &Rig, config: BenchConfig) -> Result<(u32, Option<u32>)>
 }
 
 fn run_write_workload(rig: &Rig, dir: &Path) -> Result<()> {
-    let count = rig.value_for_full_or_quick_run(50_000, 1_000);
-    let size = rig.value_for_full_or_quick_run(1 << 30, 64 << 20);
+    let count = rig.choose_value_for_full_or_quick_run(50_000, 1_000);
+    let size = rig.choose_value_for_full_or_quick_run(1 << 30, 64 << 20);
     create_file(&dir.join("large"), size, LARGE)?;
     measure_parallel_ops_per_second(JOBS, count, |job| {
         let file = create_file(&dir.join(job.to_string()), 16 << 20, BLOCK)?;
@@ -242,12 +244,12 @@ fn create_files(root: &Path, count: u64) -> Result<()> {
     Ok(())
 }
 
-const fn megabyte_metric(name: &'static str) -> Metric {
+const fn define_metric_in_megabytes(name: &'static str) -> Metric {
     Metric { name, unit: "MB" }
 }
 
 const fn memory_limit_target(metric: &'static str) -> Target {
-    Target::for_default_configuration(metric, Reference::Itself, MEMORY_BOUND)
+    Target::for_default_ack_mode(metric, Reference::Itself, MEMORY_BOUND)
 }
 
 const HOT: &str = "log writes per 10,000 hot writes";
@@ -300,10 +302,10 @@ impl Load for Tracking {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(HOT, Reference::Itself, Bound::AtMost(0.0)),
-                Target::for_default_configuration(CREATIONS, Reference::Itself, Bound::AtMost(0.0)),
-                Target::for_default_configuration(CHMOD, Reference::Itself, Bound::AtMost(1.3)),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(HOT, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_ack_mode(CREATIONS, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_ack_mode(CHMOD, Reference::Itself, Bound::AtMost(1.3)),
+                Target::for_default_ack_mode(
                     TRACKING_WRITES,
                     Reference::Itself,
                     Bound::AtMost(1.3),
@@ -322,12 +324,12 @@ impl Load for Tracking {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (files, count) = (
-            rig.value_for_full_or_quick_run(FILES, FILES / 100),
-            rig.value_for_full_or_quick_run(COUNT, COUNT / 10),
+            rig.choose_value_for_full_or_quick_run(FILES, FILES / 100),
+            rig.choose_value_for_full_or_quick_run(COUNT, COUNT / 10),
         );
         // Use two directory trees, so that neither workload finds its files already marked dirty in
         // the activity log by the other.
-        restart_pair_with_new_files(rig, |root| {
+        restart_both_nodes_with_new_files(rig, |root| {
             for name in ["modes", "data"] {
                 fs::create_dir(root.join(name))?;
                 create_tree(&root.join(name), files)?;
@@ -411,7 +413,7 @@ fn chmod_files(root: &Path, files: u64, pass: u8) -> Result<()> {
     let mode = if pass == 0 { 0o600 } else { 0o640 };
     (0..files).try_for_each(|n| {
         Ok(fs::set_permissions(
-            tree_file_path(root, n),
+            path_of_nth_generated_file(root, n),
             Permissions::from_mode(mode),
         )?)
     })
@@ -422,7 +424,7 @@ fn write_files(root: &Path, files: u64, pass: u8) -> Result<()> {
     (0..files).try_for_each(|n| {
         Ok(OpenOptions::new()
             .write(true)
-            .open(tree_file_path(root, n))?
+            .open(path_of_nth_generated_file(root, n))?
             .write_all_at(&data, 512)?)
     })
 }
@@ -497,8 +499,8 @@ impl Load for Idle {
                     name: PAGES,
                     unit: "%",
                 },
-                megabyte_metric(PAGES_MEMORY[0]),
-                megabyte_metric(PAGES_MEMORY[1]),
+                define_metric_in_megabytes(PAGES_MEMORY[0]),
+                define_metric_in_megabytes(PAGES_MEMORY[1]),
                 Metric {
                     name: IDLE_SWITCHES[0],
                     unit: "/s",
@@ -522,10 +524,10 @@ impl Load for Idle {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(SERVE, Reference::Itself, Bound::AtMost(10.0)),
-                Target::for_default_configuration(PAGES, Reference::Itself, Bound::AtMost(2.0)),
-                Target::for_default_configuration(BUSY[0], Reference::Itself, Bound::AtMost(5.0)),
-                Target::for_default_configuration(BUSY[1], Reference::Itself, Bound::AtMost(5.0)),
+                Target::for_default_ack_mode(SERVE, Reference::Itself, Bound::AtMost(10.0)),
+                Target::for_default_ack_mode(PAGES, Reference::Itself, Bound::AtMost(2.0)),
+                Target::for_default_ack_mode(BUSY[0], Reference::Itself, Bound::AtMost(5.0)),
+                Target::for_default_ack_mode(BUSY[1], Reference::Itself, Bound::AtMost(5.0)),
             ]
         }
     }
@@ -545,7 +547,7 @@ impl Load for Idle {
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
         let (_, site) = super::failover::start_cluster_with_many_modules(
             "idle",
-            rig.value_for_full_or_quick_run(MODULES, QUICK_MODULES),
+            rig.choose_value_for_full_or_quick_run(MODULES, QUICK_MODULES),
             START_TIMEOUT,
         )?;
         self.site = Some(site);
@@ -572,7 +574,7 @@ impl Load for Idle {
             status["can_fail_over"]["now"] == true
         });
         readings.insert(READY, started.elapsed().as_secs_f64());
-        std::thread::sleep(rig.value_for_full_or_quick_run(SETTLE_TIME, SETTLE_TIME / 8));
+        std::thread::sleep(rig.choose_value_for_full_or_quick_run(SETTLE_TIME, SETTLE_TIME / 8));
         let pids = [0, 1].map(|index| list_understudy_pids(&site.nodes[index]));
         let before = [
             read_cpu_time_and_context_switches(&pids[0])?,
@@ -582,7 +584,7 @@ impl Load for Idle {
             .daemon_pid()
             .context("the daemon has exited")? as u32;
         let (cpu_before, sample_start) = (process::read_cpu_seconds(daemon)?, Instant::now());
-        std::thread::sleep(rig.value_for_full_or_quick_run(SAMPLE_TIME, SAMPLE_TIME / 2));
+        std::thread::sleep(rig.choose_value_for_full_or_quick_run(SAMPLE_TIME, SAMPLE_TIME / 2));
         let time = sample_start.elapsed().as_secs_f64();
         readings.insert(
             NO_PAGES,
@@ -600,7 +602,7 @@ impl Load for Idle {
                     .sum::<Result<f64>>()?,
             );
         }
-        readings.extend(measure_console_load(
+        readings.extend(measure_daemon_usage_under_web_console_polling(
             &site.nodes[0],
             daemon,
             rig.console_polling_duration(),
@@ -614,7 +616,11 @@ impl Load for Idle {
 }
 
 /// Measures the daemon's CPU and memory use while 20 clients poll it like console pages for `time`.
-fn measure_console_load(node: &Node, daemon: u32, time: Duration) -> Result<Readings> {
+fn measure_daemon_usage_under_web_console_polling(
+    node: &Node,
+    daemon: u32,
+    time: Duration,
+) -> Result<Readings> {
     use serde_json::{Value, from_str, json};
     let link: Value = from_str(&node.run_cli(["--json", "console"]))?;
     let (base, link_token) = link["url"]

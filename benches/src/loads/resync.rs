@@ -105,23 +105,15 @@ impl Load for Resync {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
-                    TREES[2].1,
-                    Reference::Itself,
-                    Bound::AtMost(4.0),
-                ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(TREES[2].1, Reference::Itself, Bound::AtMost(4.0)),
+                Target::for_default_ack_mode(
                     TREES[2].2,
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
-                Target::for_default_configuration(
-                    SCALING_RATIO,
-                    Reference::Itself,
-                    Bound::AtMost(1.2),
-                ),
-                Target::for_default_configuration(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(SCALING_RATIO, Reference::Itself, Bound::AtMost(1.2)),
+                Target::for_default_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_default_ack_mode(
                     PEAK_SECONDARY,
                     Reference::Itself,
                     Bound::AtMost(250.0),
@@ -142,13 +134,13 @@ impl Load for Resync {
         let mut readings = Readings::new();
         let mut times = Vec::new();
         let (trees, changed) = (
-            rig.value_for_full_or_quick_run(&TREES[..], &TREES[..2]),
-            rig.value_for_full_or_quick_run(CHANGED, CHANGED / 10),
+            rig.choose_value_for_full_or_quick_run(&TREES[..], &TREES[..2]),
+            rig.choose_value_for_full_or_quick_run(CHANGED, CHANGED / 10),
         );
         let mut peaks = [0.0_f64; 2];
         for (files, time, wire) in trees {
-            let files = rig.value_for_full_or_quick_run(*files, files / 100);
-            restart_pair_with_new_files(rig, |root| create_tree(root, files).map(drop))?;
+            let files = rig.choose_value_for_full_or_quick_run(*files, files / 100);
+            restart_both_nodes_with_new_files(rig, |root| create_tree(root, files).map(drop))?;
             let root = rig.working_dir(config).join("tree");
             let mut results = Vec::new();
             for iteration in 0..REPETITIONS {
@@ -187,7 +179,7 @@ pub struct ResyncCost {
 }
 
 /// Restarts the pair from scratch, with a tree that `populate` creates before anything is mounted.
-pub fn restart_pair_with_new_files(
+pub fn restart_both_nodes_with_new_files(
     rig: &mut Rig,
     populate: impl Fn(&Path) -> Result<()>,
 ) -> Result<()> {
@@ -239,7 +231,7 @@ pub fn drop_caches(rig: &Rig) -> Result<()> {
 }
 
 /// Returns the path of file `n` in a tree made by [`create_tree`].
-pub fn tree_file_path(root: &Path, n: u64) -> PathBuf {
+pub fn path_of_nth_generated_file(root: &Path, n: u64) -> PathBuf {
     root.join(format!("{:05}/{n:07}", n / PER_DIRECTORY))
 }
 
@@ -248,7 +240,7 @@ pub fn create_tree(root: &Path, count: u64) -> Result<u64> {
     let mut rng = XorShift::new(3);
     let block = rng.generate_bytes(BLOCK);
     for n in 0..count {
-        let path = tree_file_path(root, n);
+        let path = path_of_nth_generated_file(root, n);
         if n % PER_DIRECTORY == 0 {
             fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
         }
@@ -265,7 +257,7 @@ pub fn overwrite_random_files(root: &Path, count: u64, changed: u64, seed: u64) 
     for _ in 0..changed {
         let file = OpenOptions::new()
             .write(true)
-            .open(tree_file_path(root, rng.next_below(count)))?;
+            .open(path_of_nth_generated_file(root, rng.next_below(count)))?;
         let block = rng.generate_bytes(BLOCK);
         file.write_all_at(&block, 0)?;
     }
@@ -311,14 +303,14 @@ impl Load for Rename {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(DIRECTORY, Reference::Itself, Bound::AtMost(1.0)),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(DIRECTORY, Reference::Itself, Bound::AtMost(1.0)),
+                Target::for_default_ack_mode(
                     DIRECTORY_WIRE,
                     Reference::Itself,
                     Bound::AtMost((1 << 20) as f64),
                 ),
-                Target::for_default_configuration(FILE, Reference::Itself, Bound::AtMost(1.0)),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(FILE, Reference::Itself, Bound::AtMost(1.0)),
+                Target::for_default_ack_mode(
                     FILE_WIRE,
                     Reference::Itself,
                     Bound::AtMost((1 << 20) as f64),
@@ -337,10 +329,10 @@ impl Load for Rename {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (files, size) = (
-            rig.value_for_full_or_quick_run(FILES, FILES / 100),
-            rig.value_for_full_or_quick_run(10 << 30, 64 << 20),
+            rig.choose_value_for_full_or_quick_run(FILES, FILES / 100),
+            rig.choose_value_for_full_or_quick_run(10 << 30, 64 << 20),
         );
-        restart_pair_with_new_files(rig, |root| {
+        restart_both_nodes_with_new_files(rig, |root| {
             fs::create_dir_all(root.join("here/many"))?;
             fs::create_dir(root.join("there"))?;
             create_tree(&root.join("here/many"), files)?;
@@ -407,14 +399,14 @@ impl Load for Returns {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(STOPPED, Reference::Itself, Bound::AtMost(2.0)),
-                Target::for_default_configuration(REBOOTED, Reference::Itself, Bound::AtMost(4.0)),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(STOPPED, Reference::Itself, Bound::AtMost(2.0)),
+                Target::for_default_ack_mode(REBOOTED, Reference::Itself, Bound::AtMost(4.0)),
+                Target::for_default_ack_mode(
                     PRIMARY_CRASHED,
                     Reference::Itself,
                     Bound::AtMost(4.0),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     WIRE,
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
@@ -428,15 +420,15 @@ impl Load for Returns {
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
-        let files = rig.value_for_full_or_quick_run(RETURN_FILES, RETURN_FILES / 100);
-        restart_pair_with_new_files(rig, |root| create_tree(root, files).map(drop))
+        let files = rig.choose_value_for_full_or_quick_run(RETURN_FILES, RETURN_FILES / 100);
+        restart_both_nodes_with_new_files(rig, |root| create_tree(root, files).map(drop))
     }
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let root = rig.working_dir(config).join("tree");
         let (files, changed) = (
-            rig.value_for_full_or_quick_run(RETURN_FILES, RETURN_FILES / 100),
-            rig.value_for_full_or_quick_run(CHANGED, CHANGED / 10),
+            rig.choose_value_for_full_or_quick_run(RETURN_FILES, RETURN_FILES / 100),
+            rig.choose_value_for_full_or_quick_run(CHANGED, CHANGED / 10),
         );
         let mut readings = Readings::new();
         let mut max_wire_bytes = 0.0_f64;
@@ -546,28 +538,24 @@ impl Load for Sparse {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(TIME, Reference::Itself, Bound::AtMost(4.0)),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(TIME, Reference::Itself, Bound::AtMost(4.0)),
+                Target::for_default_ack_mode(
                     SPARSE_WIRE,
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
-                Target::for_default_configuration(
-                    SPARSE_PEAK,
-                    Reference::Itself,
-                    Bound::AtMost(250.0),
-                ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(SPARSE_PEAK, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_default_ack_mode(
                     SPARSE_PEAK_SECONDARY,
                     Reference::Itself,
                     Bound::AtMost(250.0),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     HOURS_AT_1_GBIT,
                     Reference::Itself,
                     Bound::AtMost(3.0),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     HOURS_AT_10_GBIT,
                     Reference::Itself,
                     Bound::AtMost(1.0),
@@ -586,11 +574,11 @@ impl Load for Sparse {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (size, changed, dense) = (
-            rig.value_for_full_or_quick_run(4 << 40, 4 << 30),
-            rig.value_for_full_or_quick_run(CHANGED, CHANGED / 10),
-            rig.value_for_full_or_quick_run(2 << 30, 64 << 20),
+            rig.choose_value_for_full_or_quick_run(4 << 40, 4 << 30),
+            rig.choose_value_for_full_or_quick_run(CHANGED, CHANGED / 10),
+            rig.choose_value_for_full_or_quick_run(2 << 30, 64 << 20),
         );
-        restart_pair_with_new_files(rig, |root| {
+        restart_both_nodes_with_new_files(rig, |root| {
             File::create_new(root.join("sparse"))?.set_len(size)?;
             write_scattered_blocks(&root.join("sparse"), size, changed, 1)?;
             create_file(&root.join("dense"), dense, LARGE).map(drop)
@@ -689,7 +677,7 @@ impl Load for Busy {
 
     fn performance_targets(&self) -> &'static [Target] {
         &const {
-            [Target::for_default_configuration(
+            [Target::for_default_ack_mode(
                 TPS_RATIO,
                 Reference::Itself,
                 Bound::AtLeast(0.6),
@@ -712,7 +700,7 @@ impl Load for Busy {
             LARGE,
         )?;
         let mut database = Database::start(rig, config)?;
-        database.run_pgbench(rig.value_for_full_or_quick_run(5, 1))?; // Warm up the caches.
+        database.run_pgbench(rig.choose_value_for_full_or_quick_run(5, 1))?; // Warm up the caches.
         self.database = Some(database);
         Ok(())
     }
@@ -722,7 +710,7 @@ impl Load for Busy {
             .database
             .as_mut()
             .context("the database was not prepared")?;
-        let seconds = rig.value_for_full_or_quick_run(8, 1);
+        let seconds = rig.choose_value_for_full_or_quick_run(8, 1);
         database.checkpoint()?;
         rig.flush_file_system()?;
         let tps_in_sync = database.run_pgbench(seconds)?.tps;
@@ -765,5 +753,5 @@ impl Load for Busy {
 }
 
 fn file_size_for_resync_under_load(rig: &Rig) -> u64 {
-    rig.value_for_full_or_quick_run(5 << 30, 1 << 30)
+    rig.choose_value_for_full_or_quick_run(5 << 30, 1 << 30)
 }

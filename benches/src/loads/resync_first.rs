@@ -3,7 +3,7 @@
 
 use super::Load;
 use super::files::{LARGE, XorShift, create_file};
-use super::resync::{create_tree, restart_pair_with_new_files};
+use super::resync::{create_tree, restart_both_nodes_with_new_files};
 use crate::hosts::run_and_capture_stdout;
 use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
@@ -58,18 +58,18 @@ impl Load for FirstCopy {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     SMALL,
                     Reference::To(BenchConfig::Peer),
                     Bound::AtLeast(3.0),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     LARGE_FILE,
                     Reference::To(BenchConfig::Raw),
                     Bound::AtLeast(0.8),
                 ),
-                Target::for_default_configuration(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_default_ack_mode(
                     PEAK_SECONDARY,
                     Reference::Itself,
                     Bound::AtMost(250.0),
@@ -105,11 +105,11 @@ impl Load for FirstCopy {
 }
 
 fn file_count(rig: &Rig) -> u64 {
-    rig.value_for_full_or_quick_run(FILES, FILES / 100)
+    rig.choose_value_for_full_or_quick_run(FILES, FILES / 100)
 }
 
 fn file_size(rig: &Rig) -> u64 {
-    rig.value_for_full_or_quick_run(4 << 30, 64 << 20)
+    rig.choose_value_for_full_or_quick_run(4 << 30, 64 << 20)
 }
 
 fn mb_per_second(bytes: u64, elapsed: Duration) -> f64 {
@@ -123,7 +123,7 @@ fn measure_initial_sync(rig: &mut Rig, files: u64, size: u64) -> Result<Readings
     let mut peaks = [0.0_f64; 2];
     for small in [true, false] {
         let started = std::cell::Cell::new(Instant::now());
-        restart_pair_with_new_files(rig, |root| {
+        restart_both_nodes_with_new_files(rig, |root| {
             if small {
                 create_tree(root, files)?;
             } else {

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 const TPS: &str = "transactions";
 const TARGETS: [Target; 2] = [
-    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.0)),
-    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.5)),
+    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.0)),
+    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.5)),
 ];
 
 /// The `sysbench` benchmark, with one running database for each configuration.
@@ -57,7 +57,7 @@ impl Load for Sysbench {
             .context("the database of this configuration was not prepared")?;
         Ok(Readings::from([(
             TPS,
-            database.measure_tps(rig.value_for_full_or_quick_run(4, 1))?,
+            database.measure_tps(rig.choose_value_for_full_or_quick_run(4, 1))?,
         )]))
     }
 

@@ -53,17 +53,17 @@ impl Load for Tree {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     UNTAR,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.5),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     FIND,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.9),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     REMOVE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.45),
@@ -113,9 +113,10 @@ impl Load for Tree {
         let remove = start.elapsed();
         // After a removal, the file system spends some seconds processing the freed inodes and
         // blocks. Wait, or that would slow down file creation in the next benchmark configuration.
-        std::thread::sleep(
-            rig.value_for_full_or_quick_run(Duration::from_secs(5), Duration::from_millis(200)),
-        );
+        std::thread::sleep(rig.choose_value_for_full_or_quick_run(
+            Duration::from_secs(5),
+            Duration::from_millis(200),
+        ));
         let rate = |elapsed: Duration| found as f64 / elapsed.as_secs_f64();
         Ok(Readings::from([
             (UNTAR, rate(untar)),
@@ -132,7 +133,7 @@ fn create_archive(rig: &Rig) -> Result<PathBuf> {
         rig.path_in_benchmark_dir("tree.tar"),
     );
     let mut rng = XorShift::new(11);
-    for n in 0..rig.value_for_full_or_quick_run(10_000, 1_000) {
+    for n in 0..rig.choose_value_for_full_or_quick_run(10_000, 1_000) {
         let dir = root.join(format!(
             "d{:03}/e{:02}",
             n / PER_DIRECTORY / 10,
@@ -204,17 +205,17 @@ impl Load for Create {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     CREATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtMost(2.0),
                 ),
-                Target::for_fsync_configuration(
+                Target::for_fsync_ack_mode(
                     CREATE,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtMost(1.3),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     UNLINK,
                     Reference::To(BenchConfig::Fuse),
                     Bound::AtMost(2.2),
@@ -242,7 +243,7 @@ impl Load for Create {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.value_for_full_or_quick_run(2_000, 200);
+        let count = rig.choose_value_for_full_or_quick_run(2_000, 200);
         if config == BenchConfig::Raw {
             let round_trip =
                 write_blocks_to_echo_server(rig, 1 << 20, count, &mut XorShift::new(self.round))?
@@ -270,9 +271,10 @@ impl Load for Create {
         fs::remove_dir(&dir)?;
         // After a removal, the file system spends some seconds processing the freed inodes and
         // blocks. Wait, or that would slow down file creation in the next benchmark configuration.
-        std::thread::sleep(
-            rig.value_for_full_or_quick_run(Duration::from_secs(5), Duration::from_millis(200)),
-        );
+        std::thread::sleep(rig.choose_value_for_full_or_quick_run(
+            Duration::from_secs(5),
+            Duration::from_millis(200),
+        ));
         Ok(Readings::from([
             (CREATE, created.percentile_us(50.0)),
             (UNLINK, unlinked.percentile_us(50.0)),

@@ -35,7 +35,7 @@ impl Load for Verify {
 
     fn performance_targets(&self) -> &'static [Target] {
         &const {
-            [Target::for_default_configuration(
+            [Target::for_default_ack_mode(
                 RATE,
                 Reference::To(BenchConfig::Peer),
                 Bound::AtLeast(0.8),
@@ -82,11 +82,11 @@ impl Load for Verify {
 }
 
 fn file_count(rig: &Rig) -> u64 {
-    rig.value_for_full_or_quick_run(FILES, FILES / 100)
+    rig.choose_value_for_full_or_quick_run(FILES, FILES / 100)
 }
 
 fn file_size(rig: &Rig) -> u64 {
-    rig.value_for_full_or_quick_run(2 << 30, 64 << 20)
+    rig.choose_value_for_full_or_quick_run(2 << 30, 64 << 20)
 }
 
 fn create_benchmark_tree(rig: &Rig, root: &Path) -> Result<()> {

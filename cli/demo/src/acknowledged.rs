@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn serving_host_changes_and_outages_are_measured() {
+    fn recorder_counts_failovers_and_measures_outage_duration() {
         let (mut state, begin) = (RecorderState::default(), Instant::now());
         let at = |ms| begin + Duration::from_millis(ms);
         for (line, ms) in [

@@ -46,7 +46,7 @@ impl App {
 
     /// Returns the plural noun that the output uses for this application's acknowledged writes,
     /// such as "transactions".
-    pub fn work_unit_name(self) -> &'static str {
+    pub fn plural_noun_for_writes(self) -> &'static str {
         if self == App::Ledger {
             "operations"
         } else {
@@ -87,7 +87,7 @@ impl App {
         let workers = WORKERS.to_string();
         match self {
             App::Ledger => {
-                let mut command = env.build_helper_command(&env.outside, "client");
+                let mut command = env.build_demo_subprocess_command(&env.outside, "client");
                 command.args([
                     &format!("{}:{LEDGER_PORT}", hosts::VIRTUAL_IP),
                     "--workers",
@@ -96,7 +96,7 @@ impl App {
                 command
             }
             App::Sql(database) => {
-                let mut command = env.build_helper_command(&env.outside, "sql-client");
+                let mut command = env.build_demo_subprocess_command(&env.outside, "sql-client");
                 command.args([
                     database.name(),
                     &format!("{}:{}", hosts::VIRTUAL_IP, database.port()),
@@ -121,7 +121,8 @@ impl App {
         .map_err(cannot)?;
         match self {
             App::Ledger => {
-                let mut command = env.build_helper_command(&env.nodes[index].host, "check");
+                let mut command =
+                    env.build_demo_subprocess_command(&env.nodes[index].host, "check");
                 command
                     .arg(env.paths.data.join("ledger"))
                     .arg("--acknowledged")

@@ -74,14 +74,14 @@ struct Worker {
 }
 
 /// Compares the ledger files in `dir` with the record of acknowledgements.
-pub fn check_ledger_against_acks(
+pub fn check_files_contain_acked_writes(
     dir: &Path,
     acknowledged: &Path,
     findings: &mut Findings,
 ) -> io::Result<()> {
     for (id, worker) in &parse_acknowledgement_record(BufReader::new(File::open(acknowledged)?))? {
         for ((file, position), operations) in &worker.by_position {
-            check_acked_writes_at_file_position(
+            check_last_acked_write_at_offset_is_present(
                 &dir.join(file),
                 *position,
                 operations,
@@ -91,7 +91,7 @@ pub fn check_ledger_against_acks(
         }
         if let Some(pending) = &worker.pending {
             let outcome = describe_outcome_of_unacked_operation(
-                &dir.join(target_file_name(*id, pending)),
+                &dir.join(file_name_written_by_operation(*id, pending)),
                 pending,
             );
             findings.in_flight.push(format!(
@@ -171,7 +171,7 @@ fn parse_acknowledgement_record(lines: impl BufRead) -> io::Result<BTreeMap<u32,
                     .ok_or_else(invalid)?;
                 worker
                     .by_position
-                    .entry((target_file_name(id, &done), done.position))
+                    .entry((file_name_written_by_operation(id, &done), done.position))
                     .or_default()
                     .push(done);
             }
@@ -213,7 +213,7 @@ fn parse_operation(
 
 /// Returns the name of the file that an operation writes. Each `publish` operation writes a
 /// separate document, whose number is part of the name.
-fn target_file_name(worker: u32, operation: &Operation) -> String {
+fn file_name_written_by_operation(worker: u32, operation: &Operation) -> String {
     match operation.kind.as_str() {
         "publish" => format!("doc-{worker}-{}", operation.position),
         "append" => format!("log-{worker}"),
@@ -223,7 +223,7 @@ fn target_file_name(worker: u32, operation: &Operation) -> String {
 
 /// Checks one position in a ledger file. `operations` are all acknowledged operations that wrote to
 /// that position, and the data of the last one must be present.
-fn check_acked_writes_at_file_position(
+fn check_last_acked_write_at_offset_is_present(
     path: &Path,
     position: u64,
     operations: &[Operation],
@@ -234,13 +234,13 @@ fn check_acked_writes_at_file_position(
         return;
     };
     findings.acknowledged += operations.len() as u64;
-    if is_record_present(path, last) {
+    if is_written_data_present(path, last) {
         findings.found += operations.len() as u64;
         findings.present += 1;
         return;
     }
     let overwriter = pending.filter(|p| p.position == position && writes_same_file(p, last));
-    if overwriter.is_some_and(|p| p.kind != "publish" || is_record_present(path, p)) {
+    if overwriter.is_some_and(|p| p.kind != "publish" || is_written_data_present(path, p)) {
         // The in-flight operation overwrote the last acknowledged record. An in-place write may be
         // torn, but a rename must be complete.
         findings.found += operations.len() as u64;
@@ -250,7 +250,7 @@ fn check_acked_writes_at_file_position(
     // that one and all before it as found, and only the later ones as lost.
     let older = operations
         .iter()
-        .rposition(|operation| is_record_present(path, operation))
+        .rposition(|operation| is_written_data_present(path, operation))
         .map_or(0, |at| at + 1);
     findings.found += older as u64;
     findings.lost += (operations.len() - older) as u64;
@@ -270,7 +270,7 @@ fn writes_same_file(a: &Operation, b: &Operation) -> bool {
 }
 
 /// Returns true if the file contains exactly the data that this operation wrote.
-fn is_record_present(path: &Path, operation: &Operation) -> bool {
+fn is_written_data_present(path: &Path, operation: &Operation) -> bool {
     let Some(bytes) = read_record(path, operation) else {
         return false;
     };
@@ -308,7 +308,7 @@ fn read_record(path: &Path, operation: &Operation) -> Option<Vec<u8>> {
 
 fn describe_outcome_of_unacked_operation(path: &Path, pending: &Operation) -> &'static str {
     match pending.kind.as_str() {
-        _ if is_record_present(path, pending) => "is present and complete",
+        _ if is_written_data_present(path, pending) => "is present and complete",
         "append" if fs::metadata(path).is_ok_and(|file| file.len() > pending.position) => {
             "is partly present"
         }
@@ -400,9 +400,9 @@ mod tests {
             self.tmp.path().join(name)
         }
 
-        fn run_ledger_check(&self) -> Findings {
+        fn check_for_lost_writes(&self) -> Findings {
             let mut findings = Findings::default();
-            check::check_ledger_against_acks(
+            check::check_files_contain_acked_writes(
                 &self.path("ledger"),
                 &self.path("record"),
                 &mut findings,
@@ -413,7 +413,7 @@ mod tests {
 
         /// Removes worker 0's last acknowledgement (`A` line) from the record, so that the
         /// operation appears to be still in flight.
-        fn forget_last_acknowledgement(&self) {
+        fn remove_last_ack_from_client_log(&self) {
             let record = fs::read_to_string(self.path("record")).expect("a record");
             let mut lines: Vec<&str> = record.lines().collect();
             let last = lines
@@ -434,8 +434,8 @@ mod tests {
     }
 
     #[test]
-    fn intact_ledger_reports_no_loss() {
-        let findings = LedgerRun::new(2000).run_ledger_check();
+    fn checker_reports_no_loss_for_intact_files() {
+        let findings = LedgerRun::new(2000).check_for_lost_writes();
         assert_eq!(
             (findings.acknowledged, findings.found, findings.lost),
             (4000, 4000, 0)
@@ -458,7 +458,7 @@ mod tests {
             .expect("there")
             .set_len(length - 1)
             .expect("cut");
-        let findings = fixture.run_ledger_check();
+        let findings = fixture.check_for_lost_writes();
         assert_eq!(
             (findings.lost, findings.found + 1),
             (1, findings.acknowledged)
@@ -473,7 +473,7 @@ mod tests {
     fn checker_detects_altered_append_in_middle_of_log() {
         let fixture = LedgerRun::new(500);
         fixture.overwrite_file_bytes("log-0", 40, b"x");
-        assert_eq!(fixture.run_ledger_check().lost, 1);
+        assert_eq!(fixture.check_for_lost_writes().lost, 1);
     }
 
     #[test]
@@ -482,7 +482,7 @@ mod tests {
         let slots = fs::read(fixture.path("ledger/slots-0")).expect("there");
         // Put another operation's valid record in this slot, so the acknowledged one is missing.
         fixture.overwrite_file_bytes("slots-0", 0, &slots[61 * 4096..][..4096]);
-        let findings = fixture.run_ledger_check();
+        let findings = fixture.check_for_lost_writes();
         assert_eq!(findings.lost, 1, "{findings:?}");
     }
 
@@ -490,7 +490,7 @@ mod tests {
     fn checker_detects_missing_renamed_file() {
         let fixture = LedgerRun::new(20);
         fs::remove_file(fixture.path("ledger/doc-1-0")).expect("there");
-        assert_eq!(fixture.run_ledger_check().lost, 1);
+        assert_eq!(fixture.check_for_lost_writes().lost, 1);
     }
 
     #[test]
@@ -499,7 +499,7 @@ mod tests {
         let mut record = fs::read_to_string(fixture.path("record")).expect("a record");
         record += "S 0 20 append 99999 200 00000000000000000000000000000000\nA 0 20 1000\n";
         fs::write(fixture.path("record"), record).expect("written");
-        let findings = fixture.run_ledger_check();
+        let findings = fixture.check_for_lost_writes();
         assert_eq!((findings.acknowledged, findings.lost), (41, 1));
     }
 
@@ -507,8 +507,8 @@ mod tests {
     fn in_flight_operation_may_be_complete_or_torn() {
         // Run seven operations, so that each worker's last one (number 6) is its first append.
         let fixture = LedgerRun::new(7);
-        fixture.forget_last_acknowledgement();
-        let findings = fixture.run_ledger_check();
+        fixture.remove_last_ack_from_client_log();
+        let findings = fixture.check_for_lost_writes();
         assert!(
             findings.all_checks_passed() && findings.acknowledged == 13,
             "{findings:?}"
@@ -522,7 +522,7 @@ mod tests {
             .open(fixture.path("ledger/log-0"))
             .expect("there");
         log.set_len(10).expect("cut");
-        let findings = fixture.run_ledger_check();
+        let findings = fixture.check_for_lost_writes();
         assert!(
             findings.all_checks_passed() && findings.in_flight[0].ends_with("is partly present"),
             "{findings:?}"
@@ -533,10 +533,10 @@ mod tests {
     fn torn_file_after_rename_counts_as_loss_even_if_unacknowledged() {
         // Run 170 operations, so that the last one (number 169) replaces the existing document 0.
         let fixture = LedgerRun::new(170);
-        fixture.forget_last_acknowledgement();
-        assert!(fixture.run_ledger_check().all_checks_passed());
+        fixture.remove_last_ack_from_client_log();
+        assert!(fixture.check_for_lost_writes().all_checks_passed());
         fixture.overwrite_file_bytes("doc-0-0", 100, b"torn");
-        let findings = fixture.run_ledger_check();
+        let findings = fixture.check_for_lost_writes();
         assert_eq!(findings.lost, 1, "{findings:?}");
     }
 
@@ -545,7 +545,7 @@ mod tests {
         let fixture = LedgerRun::new(3);
         fs::write(fixture.path("record"), "A 0 5 1\n").expect("written");
         assert!(
-            check::check_ledger_against_acks(
+            check::check_files_contain_acked_writes(
                 &fixture.path("ledger"),
                 &fixture.path("record"),
                 &mut Findings::default()

@@ -168,7 +168,7 @@ impl DemoEnv {
     }
 
     /// Returns a command that runs a `demo-part` subcommand in `host`.
-    pub fn build_helper_command(&self, host: &Host, part: &str) -> Command {
+    pub fn build_demo_subprocess_command(&self, host: &Host, part: &str) -> Command {
         let mut command = hosts::command_in_host(host, &self.paths.exe);
         command.args(["demo-part", part]);
         command

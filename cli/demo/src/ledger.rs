@@ -141,8 +141,10 @@ impl Worker {
 /// worker's append-only file, and is advanced for an append.
 pub fn build_write_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
     let (kind, position, length) = match n % 10 {
-        _ if n % DURABLE_EVERY == DURABLE_EVERY - 1 => ("durable", slot_offset(n), SLOT),
-        0..=5 => ("slot", slot_offset(n), SLOT),
+        _ if n % DURABLE_EVERY == DURABLE_EVERY - 1 => {
+            ("durable", block_offset_for_operation(n), SLOT)
+        }
+        0..=5 => ("slot", block_offset_for_operation(n), SLOT),
         6..=8 => ("append", *log_end, 100 + (n * 37 % 800) as usize),
         _ => (
             "publish",
@@ -229,7 +231,7 @@ impl WorkerFiles {
 
 /// Returns the byte offset of the 4 KiB block (slot) that operation `n` overwrites. 61 is coprime
 /// to the number of slots, so all slots are visited in a scattered order.
-fn slot_offset(n: u64) -> u64 {
+fn block_offset_for_operation(n: u64) -> u64 {
     n * 61 % SLOTS * SLOT as u64
 }
 
@@ -360,7 +362,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Returns a flag that is set when the demo closes this process's stdin.
-pub fn stop_flag_on_stdin_close() -> Arc<AtomicBool> {
+pub fn create_flag_set_when_stdin_closes() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
     let flag = stop.clone();
     std::thread::spawn(move || {
@@ -379,7 +381,7 @@ pub fn print_lines(line: &str) -> io::Result<()> {
 
 /// Runs the ledger client until its stdin is closed.
 pub fn run_client(to: SocketAddr, workers: u32) -> EngineResult {
-    let (stop, next) = (stop_flag_on_stdin_close(), AtomicU32::new(0));
+    let (stop, next) = (create_flag_set_when_stdin_closes(), AtomicU32::new(0));
     let work = |_| -> io::Result<()> {
         let mut server = None;
         while !stop.load(Relaxed) {

@@ -68,7 +68,7 @@ fn run_scenario(
     show: &mut DemoOutput,
 ) -> EngineResult {
     let begun = Instant::now();
-    steps::describe_hosts(env, show);
+    steps::print_hosts_and_networks(env, show);
     if app == App::Ledger {
         steps::write_sample_file_tree(env, args.files, show)?;
     }
@@ -183,7 +183,7 @@ pub fn run_helper_process(part: &DemoPart) -> EngineResult {
         )?)),
         DemoPart::Check { dir, acknowledged } => {
             let mut findings = Findings::default();
-            check::check_ledger_against_acks(dir, acknowledged, &mut findings).map_err(
+            check::check_files_contain_acked_writes(dir, acknowledged, &mut findings).map_err(
                 io_error_mapper("cannot read the ledger files or the acknowledgement log"),
             )?;
             print(serde_json::json!(findings))

@@ -167,7 +167,7 @@ impl DemoOutput {
     pub fn print_conclusion(&self, app: App, elapsed: Duration) {
         self.print_line(format!(
             "\nAcknowledged {} lost: 0. The demo took {:.0} s.",
-            app.work_unit_name(),
+            app.plural_noun_for_writes(),
             elapsed.as_secs_f64()
         ));
         self.print_line(LIMITATIONS);

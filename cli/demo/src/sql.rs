@@ -6,7 +6,7 @@
 
 use super::environment::DemoEnv;
 use super::hosts::command_in_host;
-use super::ledger::{print_lines, stop_flag_on_stdin_close};
+use super::ledger::{create_flag_set_when_stdin_closes, print_lines};
 use super::node::DemoPaths;
 use super::{hosts, io_error_mapper, run_parallel};
 use cluster_config::templates::Values;
@@ -306,7 +306,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Runs the database clients until stdin is closed.
 pub fn run_clients(database: Database, to: SocketAddr, workers: u32) -> EngineResult {
-    let (stop, next) = (stop_flag_on_stdin_close(), AtomicU32::new(0));
+    let (stop, next) = (create_flag_set_when_stdin_closes(), AtomicU32::new(0));
     let work = |_| -> io::Result<()> {
         while !stop.load(Relaxed) {
             if TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).is_ok() {

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Describes the hosts and networks.
-pub fn describe_hosts(env: &DemoEnv, out: &DemoOutput) {
+pub fn print_hosts_and_networks(env: &DemoEnv, out: &DemoOutput) {
     out.print_title("1  Two nodes, a witness and clients");
     for node in &env.nodes {
         let (first, second) = (
@@ -64,7 +64,7 @@ pub fn write_sample_file_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -
         "tree",
         &format!("writing {} files", format_thousands(files.into())),
     );
-    let mut command = env.build_helper_command(&env.nodes[0].host, "tree");
+    let mut command = env.build_demo_subprocess_command(&env.nodes[0].host, "tree");
     command
         .arg(env.paths.data.join("tree"))
         .args(["--files", &files.to_string()])
@@ -174,7 +174,7 @@ const BASELINE_SECONDS: u64 = 2;
 pub fn measure_unreplicated_latency(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
     out.print_line("");
     out.print_latency_heading();
-    let mut command: Command = env.build_helper_command(&env.nodes[0].host, "ledger");
+    let mut command: Command = env.build_demo_subprocess_command(&env.nodes[0].host, "ledger");
     command.arg(env.paths.disk.join("plain")).args([
         "--seconds",
         &BASELINE_SECONDS.to_string(),
@@ -304,7 +304,7 @@ pub fn kill_primary_and_check_data(
     // Give every client time to abandon its connection to node1, whether or not it has found node2.
     env.interrupt.sleep(std::time::Duration::from_millis(300))?;
     let findings = app.check_acknowledged_data(env, 1)?;
-    out.print_data_check_result(app.work_unit_name(), &findings);
+    out.print_data_check_result(app.plural_noun_for_writes(), &findings);
     out.add_result("after_loss", serde_json::json!(findings));
     ensure_no_data_loss(&findings)
 }
@@ -494,7 +494,7 @@ pub fn verify_results(
     let latencies = work.stop()?;
     out.add_result("all", latencies_to_json(&latencies));
     let findings = app.check_acknowledged_data(env, 1)?;
-    out.print_data_check_result(app.work_unit_name(), &findings);
+    out.print_data_check_result(app.plural_noun_for_writes(), &findings);
     out.add_result("result", json!(findings));
     ensure_no_data_loss(&findings)?;
     let text = list_file_trees_on_both_nodes(env, app)?;
@@ -555,7 +555,7 @@ fn list_file_trees_on_both_nodes(env: &DemoEnv, app: App) -> Result<[String; 2],
 fn spawn_tree_listing(env: &DemoEnv, index: usize) -> Result<(Child, PathBuf), Failure> {
     let to_failure = io_error_mapper("cannot list the replicated files");
     let path = env.path(&format!("listing{}", index + 1));
-    let mut command = env.build_helper_command(&env.nodes[index].host, "list");
+    let mut command = env.build_demo_subprocess_command(&env.nodes[index].host, "list");
     command
         .arg(&env.paths.data)
         .stdout(File::create(&path).map_err(to_failure)?)
@@ -575,7 +575,7 @@ fn read_tree_listing(mut child: Child, path: PathBuf) -> Result<String, Failure>
 
 /// Checks that the generated tree still matches its manifest.
 fn check_tree_matches_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
-    let mut command = env.build_helper_command(&env.nodes[1].host, "check-tree");
+    let mut command = env.build_demo_subprocess_command(&env.nodes[1].host, "check-tree");
     command
         .arg(env.paths.data.join("tree"))
         .arg("--manifest")

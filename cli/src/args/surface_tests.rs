@@ -52,7 +52,7 @@ fn describe_command(command: &Command, path: &str, lines: &mut BTreeSet<String>)
 }
 
 #[test]
-fn command_line_is_unchanged() {
+fn subcommands_and_options_match_recorded_list() {
     let mut command = Cli::command();
     command.build();
     let mut current = BTreeSet::new();

@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_configuration_of_another_machine_passes() {
+    fn config_check_passes_on_machine_that_is_not_a_cluster_node() {
         let dir = create_config_dir(CLUSTER, MODULE);
         let report = check_config_directory(dir.path(), &default_args()).expect("checked");
         assert_eq!((report.error_count(), report.modules), (0, 1));
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn failure_quotes_first_error() {
+    fn failed_config_check_message_includes_first_error() {
         let dir = create_config_dir(CLUSTER, &MODULE.replace("kind", "boot = 1\nx = 1\nkind"));
         let report = check_config_directory(dir.path(), &default_args()).expect("checked");
         assert_eq!(report.problems.len(), 2);

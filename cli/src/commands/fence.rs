@@ -26,7 +26,7 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
         let hint = "run `understudy config check`";
         fail(FailureKind::Usage, &Problem::summarize(&problems), hint)
     })?;
-    if cluster.fence_agent_if_no_quorum().is_none() {
+    if cluster.fence_config_if_used_instead_of_quorum().is_none() {
         let cause = "manual confirmation applies only to a cluster that has a [fence] section \
             and no quorum";
         return Err(fail(

@@ -26,7 +26,7 @@ pub fn run_import_command(args: &ImportArgs, global: &Global) -> EngineResult {
         }
         ImportFrom::Keepalived(args) => {
             let mut source = Source::default();
-            append_with_includes(&args.file, 0, &mut source)?;
+            append_file_expanding_includes(&args.file, 0, &mut source)?;
             let context = build_import_context(&args.options, global, Vec::new());
             let import = keepalived::import_module(
                 &display_name(&args.file),
@@ -163,7 +163,7 @@ const MAX_LINES: usize = 100_000;
 
 /// Appends a keepalived file to `source`, expanding its `include` lines. A line that matches no
 /// file is left in place.
-fn append_with_includes(path: &Path, depth: usize, source: &mut Source) -> EngineResult {
+fn append_file_expanding_includes(path: &Path, depth: usize, source: &mut Source) -> EngineResult {
     for (line, number) in read_config_text(path)?.lines().zip(1..) {
         let mut words = line.split_whitespace();
         let pattern = words
@@ -188,7 +188,7 @@ fn append_with_includes(path: &Path, depth: usize, source: &mut Source) -> Engin
         }
         files
             .iter()
-            .try_for_each(|file| append_with_includes(file, depth + 1, source))?;
+            .try_for_each(|file| append_file_expanding_includes(file, depth + 1, source))?;
     }
     Ok(())
 }

@@ -207,7 +207,7 @@ mod tests {
     use cluster_core::failover::Readiness;
 
     #[test]
-    fn wait_command_requires_ready_node_only_for_running_states() {
+    fn wait_command_checks_readiness_except_for_stop_and_wait_states() {
         let node_status = |state: State, readiness: Readiness, reachable| {
             let last_reported = ModuleState {
                 state: state.into(),

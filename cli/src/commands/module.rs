@@ -135,7 +135,7 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
     let mut files = templates::render_template(template, &values)
         .map_err(|err| usage_error("cannot create the module", &err, &hint))?;
     if let Some(proposal) = &proposal {
-        files[0].bytes = proposal.annotate_module_file(&files[0].bytes);
+        files[0].bytes = proposal.add_explanation_and_tables_to_module_toml(&files[0].bytes);
     }
     if args.dry_run {
         // With `--from-unit`, print only `module.toml`: the scripts are long and come unchanged

@@ -37,7 +37,7 @@ const KEY_FILE: &str = "cluster.key";
 
 pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
     let nodes = if args.node.is_empty() {
-        vec![describe_local_node(&args.address)?]
+        vec![build_node_config_for_this_machine(&args.address)?]
     } else {
         args.node.clone()
     };
@@ -75,8 +75,8 @@ fn create_cluster_files(text: &str, global: &Global) -> Result<(PathBuf, PathBuf
 
 /// Describes this machine as a node, named after its host name. If `addresses` is empty, the source
 /// address of the default route is used.
-fn describe_local_node(addresses: &[IpAddr]) -> Result<NewNode, Failure> {
-    let name = invite::local_node_name(1);
+fn build_node_config_for_this_machine(addresses: &[IpAddr]) -> Result<NewNode, Failure> {
+    let name = invite::default_name_for_local_node(1);
     if !addresses.is_empty() {
         return Ok(NewNode {
             name,
@@ -400,7 +400,7 @@ fn print_console_link(link: &ConsoleLink, global: &Global) {
 }
 
 fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineResult {
-    let address = describe_local_node(args.address.as_slice())?.addresses[0];
+    let address = build_node_config_for_this_machine(args.address.as_slice())?.addresses[0];
     let global_options = global.clone();
     let init = Box::new(move |new_cluster: NewCluster| {
         create_cluster_files(

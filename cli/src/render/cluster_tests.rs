@@ -67,7 +67,7 @@ fn healthy_cluster_is_rendered() {
 }
 
 #[test]
-fn transport_is_listed_per_node_only_if_the_nodes_differ() {
+fn status_lists_transport_per_node_only_if_nodes_use_different_ones() {
     let transport_line = |status: &Value| {
         let text = render_cluster_status(&parse_status(status), fixed_test_time(), false);
         let line = text.lines().find(|line| line.starts_with("  transport"));
@@ -221,7 +221,7 @@ fn status_reports_network_version_and_file_differences() {
 }
 
 #[test]
-fn resync_progress_farm_shares_and_colours_are_rendered() {
+fn status_shows_resync_progress_load_distribution_and_colours() {
     let mut status = healthy_status_json();
     status["modules"][0]["resync"] = json!({ "phase": "content", "bytes_total": 100, "bytes_done": 50, "files_total": 2, "files_done": 1 });
     status["modules"][0]["kind"] = json!("farm");
@@ -316,7 +316,7 @@ fn conflict_copy_of_several_directories_is_counted_once() {
 }
 
 #[test]
-fn directory_is_named_only_while_it_is_resynchronised() {
+fn status_shows_directory_name_only_during_its_resync() {
     let render =
         |status: &Value| render_cluster_status(&parse_status(status), fixed_test_time(), false);
     let mut status = healthy_status_json();

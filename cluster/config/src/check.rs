@@ -306,7 +306,7 @@ fn check_fence_and_notify_commands(cluster: &Cluster, findings: &mut ConfigFindi
 const SHORTEST_FENCE_DELAY: Duration = Duration::from_secs(2);
 
 fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
-    let Some(fence) = cluster.fence_agent_if_no_quorum() else {
+    let Some(fence) = cluster.fence_config_if_used_instead_of_quorum() else {
         return;
     };
     if fence.delay < SHORTEST_FENCE_DELAY {

@@ -256,7 +256,7 @@ impl NodeConfig {
 impl Cluster {
     /// Returns the fence agent if no quorum is configured. Only then does fencing decide which of
     /// two isolated nodes continues.
-    pub fn fence_agent_if_no_quorum(&self) -> Option<&Fence> {
+    pub fn fence_config_if_used_instead_of_quorum(&self) -> Option<&Fence> {
         let has_no_quorum = matches!(self.quorum, None | Some(Quorum::Disabled));
         self.fence.as_ref().filter(|_| has_no_quorum)
     }
@@ -275,7 +275,7 @@ impl Cluster {
 
     /// Returns the configured serial number of a node, which is raised when its server is replaced.
     /// The node's original server has 0.
-    pub fn node_serial(&self, id: NodeId) -> u32 {
+    pub fn node_replacement_serial(&self, id: NodeId) -> u32 {
         self.nodes
             .get(usize::from(id.0))
             .map_or(0, |node| node.serial)

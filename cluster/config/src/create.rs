@@ -231,7 +231,7 @@ mod tests {
     /// Regression test: templates used node1, node2 and PostgreSQL 15, regardless of the actual
     /// node names and installed version.
     #[test]
-    fn template_defaults_for_nodes_and_directories_are_detected() {
+    fn default_nodes_come_from_cluster_and_data_directory_from_installed_app() {
         let dir = tempfile::tempdir().expect("a directory");
         let cluster = |names: &[&str]| {
             let node = |(at, name): (usize, &&str)| {

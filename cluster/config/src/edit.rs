@@ -45,7 +45,7 @@ fn edit_node_tables(
 }
 
 /// Returns `text` with `serial` set in the table of `node`.
-fn set_serial_in_text(text: &str, node: &str, serial: u32) -> Option<String> {
+fn set_node_serial_in_toml_text(text: &str, node: &str, serial: u32) -> Option<String> {
     edit_node_tables(text, |tables| {
         let table = tables
             .iter_mut()
@@ -116,7 +116,7 @@ pub fn set_node_serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, E
     };
     edit_file(
         dir,
-        |text| set_serial_in_text(text, node, serial),
+        |text| set_node_serial_in_toml_text(text, node, serial),
         is_applied,
         layout_error,
     )
@@ -350,7 +350,7 @@ mod tests {
     fn setting_node_serial_handles_toml_variants_and_keeps_comments() {
         let text = "[[ node ]]\n\"name\" = 'a'\n# Raised once.\nserial  =  1 # old disk\n";
         assert_eq!(
-            set_serial_in_text(text, "a", 2),
+            set_node_serial_in_toml_text(text, "a", 2),
             Some(text.replace('1', "2"))
         );
     }
@@ -445,7 +445,7 @@ mod tests {
         );
     }
 
-    fn render_sample_template() -> String {
+    fn render_sample_cluster_toml() -> String {
         let addresses = [["10.0.0.1", "fd00::1"], ["10.0.0.2", "fd00::2"]];
         let addresses = addresses.map(|node| node.map(|address| address.parse().unwrap()).to_vec());
         render_cluster_template("shop", &["alpha", "beta"], &addresses)
@@ -458,8 +458,8 @@ mod tests {
     }
 
     #[test]
-    fn template_loads_unchanged() {
-        let cluster = load_from_text(&render_sample_template());
+    fn generated_cluster_toml_loads_without_edits() {
+        let cluster = load_from_text(&render_sample_cluster_toml());
         assert_eq!(cluster.name, "shop");
         assert_eq!(cluster.nodes.len(), 2);
         assert_eq!(
@@ -472,14 +472,14 @@ mod tests {
 
     /// The commented-out examples must be valid too.
     #[test]
-    fn template_loads_with_all_examples_uncommented() {
+    fn generated_cluster_toml_loads_with_all_examples_uncommented() {
         let is_key = |line: &&str| {
             line.starts_with("# [")
                 || line
                     .strip_prefix("# ")
                     .is_some_and(|rest| rest.split(' ').nth(1) == Some("="))
         };
-        let text: String = render_sample_template()
+        let text: String = render_sample_cluster_toml()
             .lines()
             .map(|line| if is_key(&line) { &line[2..] } else { line })
             .flat_map(|line| [line, "\n"])

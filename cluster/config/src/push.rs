@@ -346,7 +346,7 @@ fn populate_new_config_dir(
         .create(next)
         .map_err(io_error("create", next))?;
     create_dirs(&next.join(MODULES_DIR))?;
-    hard_link_node_local_files(dir, next, images, keys)?;
+    hard_link_unpushed_files_into_new_dir(dir, next, images, keys)?;
     for key in keys {
         let path = next.join(&key.path);
         write_file(&path, &key.bytes, 0o600)?;
@@ -402,7 +402,7 @@ fn create_dirs(path: &Path) -> Result<(), PushError> {
 /// Hard-links the node-local files, which a push never transfers, into the new configuration
 /// directory `next`. This preserves their owner, mode and content. In the module directories, these
 /// files are the private keys of modules that still exist. Files replaced by `keys` are skipped.
-fn hard_link_node_local_files(
+fn hard_link_unpushed_files_into_new_dir(
     dir: &Path,
     next: &Path,
     images: &[FileImage],
@@ -495,7 +495,7 @@ fn file_contains_private_key(path: &Path) -> Result<bool, PushError> {
 /// Returns the reason to reject a configuration that would break this node's quorum. Omitting
 /// `[quorum]` must not silently remove it. Keys are not transferred, so a newly configured witness
 /// needs its key file to be present already.
-fn find_quorum_change_problem(dir: &Path, next: &Cluster) -> Option<&'static str> {
+fn reason_to_reject_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
@@ -518,7 +518,7 @@ fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
     let problems: Vec<Problem> = match load::load_cluster_and_modules(next) {
         Err(problems) => problems,
         Ok((cluster, modules)) => {
-            if let Some(reason) = find_quorum_change_problem(dir, &cluster) {
+            if let Some(reason) = reason_to_reject_quorum_change(dir, &cluster) {
                 return Err(file_refused_error(CLUSTER_FILE, reason));
             }
             modules

@@ -142,7 +142,9 @@ impl<'d> Section<'d> {
     /// Returns the value of an optional key.
     pub(super) fn get(&self, key: &'static str) -> Option<Value<'d>> {
         self.requested.borrow_mut().push(key);
-        self.table.get(key).map(|value| self.wrap_value(key, value))
+        self.table
+            .get(key)
+            .map(|value| self.make_value_for_key(key, value))
     }
 
     /// Returns the value of a required key, and reports an error if it is missing.
@@ -156,7 +158,7 @@ impl<'d> Section<'d> {
 
     /// Like [`Section::require`], for one of several keys that must be set together. `hint` is a
     /// sentence that names them.
-    pub(super) fn require_in_group(&self, key: &'static str, hint: &str) -> Option<Value<'d>> {
+    pub(super) fn require_key_with_hint(&self, key: &'static str, hint: &str) -> Option<Value<'d>> {
         let value = self.get(key);
         if value.is_none() {
             self.report_problem_with_key(key, "this key is missing", hint);
@@ -166,9 +168,12 @@ impl<'d> Section<'d> {
 
     /// Returns all entries of a table whose keys are arbitrary.
     pub(super) fn entries(&self) -> impl Iterator<Item = (&'d str, Value<'d>)> {
-        self.table
-            .iter()
-            .map(|(key, value)| (&**key.get_ref(), self.wrap_value(key.get_ref(), value)))
+        self.table.iter().map(|(key, value)| {
+            (
+                &**key.get_ref(),
+                self.make_value_for_key(key.get_ref(), value),
+            )
+        })
     }
 
     /// Returns an optional subtable.
@@ -282,7 +287,7 @@ impl<'d> Section<'d> {
         }
     }
 
-    fn wrap_value(&self, key: &str, value: &'d Spanned<DeValue<'d>>) -> Value<'d> {
+    fn make_value_for_key(&self, key: &str, value: &'d Spanned<DeValue<'d>>) -> Value<'d> {
         let line = self.document.line_at_offset(value.span().start);
         Value {
             document: self.document,

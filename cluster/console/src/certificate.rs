@@ -57,7 +57,7 @@ pub struct Certificate {
 }
 
 /// Derives the authority's key, which is the same on all nodes.
-fn derive_authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
+fn derive_certificate_authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
     let ring = keys.key_ring();
     // About one value in four billion is not a valid P-256 key.
     for round in 0..8 {
@@ -109,7 +109,7 @@ pub fn issue_node_certificate(
     addresses: &[String],
     now: SystemTime,
 ) -> CertResult<Certificate> {
-    let authority_key = derive_authority_key(keys)?;
+    let authority_key = derive_certificate_authority_key(keys)?;
     let mut authority = CertificateParams::default();
     authority
         .distinguished_name
@@ -249,7 +249,7 @@ mod tests {
     use fsrepl_net::wire::keys::Key;
 
     #[test]
-    fn authority_permits_node_names_but_not_subdomains() {
+    fn ca_name_constraints_permit_node_names_but_not_subdomains() {
         use rustls::client::{WebPkiServerVerifier, danger::ServerCertVerifier};
         use rustls::pki_types::{UnixTime, pem::PemObject};
         let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
@@ -321,7 +321,7 @@ mod tests {
         )
         .unwrap();
         let public = |keys: &SharedKeys| {
-            derive_authority_key(keys)
+            derive_certificate_authority_key(keys)
                 .unwrap()
                 .public_key_raw()
                 .to_vec()

@@ -41,7 +41,7 @@ pub use service::WebConsole;
 /// Returns the OpenAPI description of the daemon's console and of the setup console.
 fn build_openapi_description() -> serde_json::Value {
     let daemon = routes::build_api_routes().openapi;
-    setup::add_setup_routes(router::ApiRouter::continuing(daemon))
+    setup::add_setup_routes(router::ApiRouter::with_openapi(daemon))
         .openapi
         .into_document()
 }

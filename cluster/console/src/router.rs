@@ -42,14 +42,14 @@ pub struct ApiRouter<S> {
 
 impl<S: SessionAuth> Default for ApiRouter<S> {
     fn default() -> Self {
-        ApiRouter::continuing(OpenApi::default())
+        ApiRouter::with_openapi(OpenApi::default())
     }
 }
 
 impl<S: SessionAuth> ApiRouter<S> {
     /// Returns a router that has no routes and adds to an existing description, so that one
     /// document can cover the routes of two servers.
-    pub fn continuing(openapi: OpenApi) -> Self {
+    pub fn with_openapi(openapi: OpenApi) -> Self {
         ApiRouter {
             routes: Router::new(),
             openapi,

@@ -128,7 +128,7 @@ pub fn serve_setup_console(
         &keys,
         "set-up",
         &[],
-        &invite::local_node_name(1),
+        &invite::default_name_for_local_node(1),
         &[address.to_string()],
         SystemTime::now(),
     )
@@ -335,7 +335,7 @@ async fn get_current_user(
     Ok(CurrentUser {
         schema: SCHEMA,
         who: principal,
-        node: invite::local_node_name(1),
+        node: invite::default_name_for_local_node(1),
         consoles: Vec::new(),
     })
 }

@@ -149,7 +149,7 @@ mod tests {
     /// The names derive from Rust identifiers, so this also fails if a variant is renamed without
     /// `#[strum(serialize)]`.
     #[test]
-    fn every_code_is_in_the_manual() {
+    fn every_reason_code_is_documented() {
         let manual = include_str!("../../../docs/reason-codes.md");
         let enums: [(&[&str], &[&str]); 7] = [
             (HealthCode::VARIANTS, &["Module health"]),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_states_kinds_and_actions_are_unchanged() {
+    fn serialized_names_of_states_kinds_and_actions_are_stable() {
         for (names, expected) in [
             (State::VARIANTS, "STOP WAIT ALONE PRIM SECOND UP"),
             (LinkState::VARIANTS, "new up deaf down"),

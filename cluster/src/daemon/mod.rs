@@ -356,7 +356,7 @@ fn build_rpc_clients(
             .collect();
         (
             node.id,
-            Arc::new(Client::with_replaced_server_check(
+            Arc::new(Client::new_rejecting_replaced_machines(
                 identity.clone(),
                 Some(node.id),
                 addresses,

@@ -38,7 +38,7 @@ impl ReplacedNotice {
                 ));
             }
         };
-        let local_serial = cluster.node_serial(me);
+        let local_serial = cluster.node_replacement_serial(me);
         let recorded = recorded.filter(|&serial| serial > local_serial);
         if recorded.is_none() {
             let _ = std::fs::remove_file(&file);
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replaced_notice_persists_until_server_is_configured_again() {
+    fn server_stays_marked_as_replaced_until_it_is_reconfigured() {
         let state = tempfile::tempdir().unwrap();
         let node = |number: u8| {
             format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n")

@@ -118,7 +118,7 @@ impl ModuleEntry {
     /// Builds the status record for a module that starts serving on this node now: the start time
     /// and the preceding downtime. `lost` is the time at which the previously serving node became
     /// unreachable.
-    fn build_service_start_record(
+    fn build_start_time_and_downtime_record(
         &self,
         had_all_writes: Option<bool>,
         lost: Option<SystemTime>,
@@ -141,7 +141,7 @@ impl ModuleEntry {
 
     /// Records the current time as the end of service if the module was serving and, according to
     /// its new status snapshot `now`, no longer is.
-    fn record_end_of_service(&mut self, now: &ModuleSnapshot) {
+    fn record_time_if_module_stopped_serving(&mut self, now: &ModuleSnapshot) {
         // If `mark_not_serving` was called before the stop, it has already recorded the time.
         if self.status.snapshot.serves
             && self.status.snapshot.service.is_some()
@@ -191,7 +191,7 @@ impl StatusStore {
         })
     }
 
-    fn lock_for_local_change(&self) -> MutexGuard<'_, Inner> {
+    fn lock_and_increment_change_counter(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
         inner.local_changes += 1;
         inner
@@ -239,7 +239,7 @@ impl StatusStore {
             facts: None,
             snapshot,
         };
-        self.lock_for_local_change().local.insert(
+        self.lock_and_increment_change_counter().local.insert(
             module.to_owned(),
             ModuleEntry {
                 status,
@@ -255,7 +255,9 @@ impl StatusStore {
 
     /// Removes a module that no longer runs on this node.
     pub fn remove_module(&self, module: &str) {
-        self.lock_for_local_change().local.remove(module);
+        self.lock_and_increment_change_counter()
+            .local
+            .remove(module);
     }
 
     /// Stores the current snapshot of a module's status. Returns the new version number of this
@@ -286,7 +288,7 @@ impl StatusStore {
                 ..old.clone()
             }),
             (None, Some(new)) => {
-                Some(entry.build_service_start_record(new.had_all_acked_writes, lost))
+                Some(entry.build_start_time_and_downtime_record(new.had_all_acked_writes, lost))
             }
         };
         snapshot.application_output = snapshot
@@ -306,7 +308,7 @@ impl StatusStore {
         if entry.status == shown {
             return None;
         }
-        entry.record_end_of_service(&shown.snapshot);
+        entry.record_time_if_module_stopped_serving(&shown.snapshot);
         entry.status = shown;
         inner.version += 1;
         self.changed.notify_all();
@@ -315,7 +317,7 @@ impl StatusStore {
 
     /// Records since when `node` has been unreachable, or with `None` that it is reachable.
     pub fn set_unreachable_since(&self, node: NodeId, since: Option<SystemTime>) {
-        let mut inner = self.lock_for_local_change();
+        let mut inner = self.lock_and_increment_change_counter();
         if let Some(since) = since {
             inner.unreachable_since.entry(node).or_insert(since);
         } else {
@@ -529,7 +531,9 @@ impl StatusStore {
 
     /// Discards the state of a node whose server has been replaced.
     pub fn forget_node(&self, node: NodeId) {
-        self.lock_for_local_change().remote.remove(&node);
+        self.lock_and_increment_change_counter()
+            .remote
+            .remove(&node);
     }
 
     /// Stores the state that `node` has advertised.

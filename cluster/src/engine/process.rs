@@ -297,7 +297,9 @@ impl Engine {
                 }
             }
             None if self.is_alive() => None,
-            None => Some(recorded_exit().unwrap_or_else(|| self.infer_unrecorded_exit())),
+            None => Some(
+                recorded_exit().unwrap_or_else(|| self.infer_exit_status_without_exit_record()),
+            ),
         }
     }
 
@@ -307,7 +309,7 @@ impl Engine {
     /// directory was full or the engine is from an earlier build. A requested stop then counts as
     /// clean, so that a switchover can proceed; the replica's metadata file records whether the
     /// shutdown really was clean.
-    fn infer_unrecorded_exit(&self) -> EngineExit {
+    fn infer_exit_status_without_exit_record(&self) -> EngineExit {
         let has_record = read_exit_record(&self.run, &self.module, self.pid).is_some();
         if !has_record && self.is_stop_requested.load(SeqCst) {
             return EngineExit::Clean;
@@ -614,7 +616,10 @@ mod tests {
 
     /// Returns the exit that is reported for a reattached engine which has left a record in `state`,
     /// after the daemon has called `signal`.
-    fn poll_reattached_exit(state: Option<RecordedState>, signal: fn(&Engine)) -> EngineExit {
+    fn simulate_exit_of_reattached_engine(
+        state: Option<RecordedState>,
+        signal: fn(&Engine),
+    ) -> EngineExit {
         let run = tempfile::tempdir().unwrap();
         // No process has this PID, because it exceeds the kernel's limit.
         let pid = i32::MAX.unsigned_abs();
@@ -642,10 +647,10 @@ mod tests {
             engine.kill();
         };
         for exit in [
-            poll_reattached_exit(None, |_| ()),
-            poll_reattached_exit(None, terminate_and_kill),
-            poll_reattached_exit(Some(RecordedState::Running), |_| ()),
-            poll_reattached_exit(Some(RecordedState::Running), Engine::terminate),
+            simulate_exit_of_reattached_engine(None, |_| ()),
+            simulate_exit_of_reattached_engine(None, terminate_and_kill),
+            simulate_exit_of_reattached_engine(Some(RecordedState::Running), |_| ()),
+            simulate_exit_of_reattached_engine(Some(RecordedState::Running), Engine::terminate),
         ] {
             assert!(
                 matches!(exit, EngineExit::Failed(Cause::Failed, _)),
@@ -655,16 +660,16 @@ mod tests {
     }
 
     #[test]
-    fn recorded_or_requested_stop_of_reattached_engine_is_clean() {
-        let recorded = poll_reattached_exit(Some(RecordedState::Clean), |_| ());
+    fn reattached_engine_exit_is_clean_if_recorded_as_clean_or_requested() {
+        let recorded = simulate_exit_of_reattached_engine(Some(RecordedState::Clean), |_| ());
         assert_eq!(recorded, EngineExit::Clean);
         // With a full run directory, there is no record.
-        let requested = poll_reattached_exit(None, Engine::terminate);
+        let requested = simulate_exit_of_reattached_engine(None, Engine::terminate);
         assert_eq!(requested, EngineExit::Clean);
     }
 
     #[test]
-    fn clean_exit_replaces_the_record_of_the_start() {
+    fn clean_exit_overwrites_running_state_in_exit_record() {
         let run = tempfile::tempdir().unwrap();
         let read = || read_exit_reason_file(run.path(), "m", std::process::id());
         record_start(run.path(), "m");
@@ -674,7 +679,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_record_of_an_earlier_build_is_a_failure() {
+    fn exit_record_in_old_format_is_read_as_failure() {
         let run = tempfile::tempdir().unwrap();
         let text = r#"{"schema":1,"pid":7,"cause":"told","why":"stopped"}"#;
         fs::write(exit_reason_file_path(run.path(), "m"), text).unwrap();

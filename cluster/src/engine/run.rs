@@ -27,12 +27,16 @@ pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
     let spec = read_spec(spec)?;
     let run = dirs.run.clone();
     record_start(&run, &spec.module);
-    run_in_specified_role(&spec, dirs, report)
+    run_engine_as_primary_or_secondary(&spec, dirs, report)
         .inspect(|()| record_clean_exit(&run, &spec.module))
         .inspect_err(|failure| write_exit_reason_file(&run, &spec.module, failure))
 }
 
-fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
+fn run_engine_as_primary_or_secondary(
+    spec: &EngineSpec,
+    dirs: RuntimeDirs,
+    report: Reporter,
+) -> EngineResult {
     let keys = load_key_ring(&spec.key_file)?;
     let auth = Auth::Keys(keys.clone());
     match &spec.role {
@@ -131,7 +135,7 @@ fn build_arbiter(
 ///
 /// Without this, a running engine would ignore a witness that was added later. Only one node would
 /// then query the witness, and both nodes could become primary.
-fn build_arbiter_reloader(
+fn build_quorum_config_reload_callback(
     spec: EngineSpec,
     keys: KeyRing,
     dirs: RuntimeDirs,
@@ -167,7 +171,11 @@ fn build_primary_options(
 ) -> Result<MountOptions, Failure> {
     let arbiter = EngineArbiter {
         arbiter: build_arbiter(spec, keys.clone(), &dirs)?,
-        updated_arbiter: build_arbiter_reloader(spec.clone(), keys.clone(), dirs.clone()),
+        updated_arbiter: build_quorum_config_reload_callback(
+            spec.clone(),
+            keys.clone(),
+            dirs.clone(),
+        ),
         local_node: spec.me,
         durable: spec.ack == Ack::Disk,
         peer_timeout: spec.profile.degrade,

@@ -136,7 +136,7 @@ mod tests {
     use fsrepl_types::report::OpenEnum;
 
     /// Observes the timeline once per second and returns the time and name of each incident.
-    fn collect_incidents_for_timeline(
+    fn simulate_health_changes_and_list_incidents(
         timeline: &[(u64, Level, &str, &str)],
     ) -> Vec<(u64, &'static str)> {
         let (mut debouncer, begin, mut second, mut reported) =
@@ -165,7 +165,7 @@ mod tests {
     use Level::{Critical, Ok, Warning};
 
     #[test]
-    fn failover_and_recovery_are_two_incidents() {
+    fn failover_and_recovery_are_notified_separately() {
         let timeline = [
             (60, Ok, "in_sync", "a"),
             (3, Critical, "moving", ""),
@@ -174,7 +174,7 @@ mod tests {
             (60, Ok, "in_sync", "b"),
         ];
         assert_eq!(
-            collect_incidents_for_timeline(&timeline),
+            simulate_health_changes_and_list_incidents(&timeline),
             [(73, "moved"), (3703, "solved")]
         );
     }
@@ -187,9 +187,12 @@ mod tests {
             (2, Warning, "catching_up", "b"),
             (60, Ok, "in_sync", "b"),
         ];
-        assert_eq!(collect_incidents_for_timeline(&swap), [(73, "moved")]);
         assert_eq!(
-            collect_incidents_for_timeline(&[
+            simulate_health_changes_and_list_incidents(&swap),
+            [(73, "moved")]
+        );
+        assert_eq!(
+            simulate_health_changes_and_list_incidents(&[
                 (60, Ok, "in_sync", "a"),
                 (8, Critical, "moving", ""),
                 (60, Ok, "in_sync", "a")
@@ -207,7 +210,7 @@ mod tests {
             (50, Ok, "in_sync", "a"),
         ];
         assert_eq!(
-            collect_incidents_for_timeline(&timeline),
+            simulate_health_changes_and_list_incidents(&timeline),
             [(30, "down"), (129, "unprotected"), (179, "solved")]
         );
     }
@@ -215,7 +218,7 @@ mod tests {
     #[test]
     fn operator_stop_is_ignored_and_flapping_is_reported() {
         assert_eq!(
-            collect_incidents_for_timeline(&[
+            simulate_health_changes_and_list_incidents(&[
                 (20, Critical, "first_start", ""),
                 (50, Ok, "in_sync", "a"),
                 (99, Warning, "stopped", "")
@@ -229,7 +232,7 @@ mod tests {
         .repeat(10);
         flaps.insert(0, (20, Ok, "in_sync", "a"));
         assert_eq!(
-            collect_incidents_for_timeline(&flaps)[0],
+            simulate_health_changes_and_list_incidents(&flaps)[0],
             (80, "unprotected")
         );
     }

@@ -88,7 +88,7 @@ cases! {
 pub type MessageTemplate = (Level, HealthCode, &'static str, &'static str, &'static str);
 
 /// Returns the message templates for a module in the given overall state.
-pub fn message_template_for(case: Case) -> MessageTemplate {
+pub fn health_message_template_for(case: Case) -> MessageTemplate {
     match case {
         Case::InSync => (
             Ok,

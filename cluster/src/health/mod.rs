@@ -86,18 +86,18 @@ fn classify_mirror_health(module: &ModuleStatus) -> Classification<'_> {
             let peer = module.other_node(&node.node);
             (
                 peer.map_or(Case::PeerWaits, |peer| {
-                    classify_running_mirror(module, node, peer)
+                    classify_health_of_running_mirror_module(module, node, peer)
                 }),
                 Some(node),
                 peer,
             )
         }
         [node, peer, ..] => (Case::BothServe, Some(node), Some(peer)),
-        [] => classify_unavailable_mirror(module),
+        [] => classify_why_mirror_module_is_down(module),
     }
 }
 
-fn classify_running_mirror(
+fn classify_health_of_running_mirror_module(
     module: &ModuleStatus,
     node: &ModuleOnNode,
     peer: &ModuleOnNode,
@@ -151,7 +151,7 @@ fn classify_running_mirror(
     }
 }
 
-fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
+fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'_> {
     let pair = |case: Case, node: &'_ ModuleOnNode| -> Option<(Case, String)> {
         Some((case, node.node.clone()))
     };
@@ -276,7 +276,7 @@ struct MessageRenderer<'a> {
 
 impl MessageRenderer<'_> {
     fn render(&self, case: Case) -> HealthSummary {
-        let (level, code, situation, lost, next_step) = messages::message_template_for(case);
+        let (level, code, situation, lost, next_step) = messages::health_message_template_for(case);
         let [situation, lost, next_step] =
             [situation, lost, next_step].map(|text| self.expand_placeholders(text, case));
         HealthSummary {
@@ -370,14 +370,14 @@ impl MessageRenderer<'_> {
             )
             .replace(
                 "{away}",
-                &format_outage(
+                &format_outage_duration(
                     service.downtime_seconds.filter(|_| caused),
                     "; the service was unavailable for",
                 ),
             )
             .replace(
                 "{before}",
-                &format_outage(
+                &format_outage_duration(
                     service.downtime_seconds,
                     "; before that it was unavailable for",
                 ),
@@ -515,7 +515,7 @@ impl MessageRenderer<'_> {
 /// The shortest outage that is mentioned, in seconds.
 const MIN_REPORTED_OUTAGE_SECS: f64 = 0.5;
 
-fn format_outage(seconds: Option<f64>, prefix: &str) -> String {
+fn format_outage_duration(seconds: Option<f64>, prefix: &str) -> String {
     let Some(seconds) = seconds.filter(|seconds| *seconds >= MIN_REPORTED_OUTAGE_SECS) else {
         return String::new();
     };
@@ -552,7 +552,7 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
     let mut found = Findings::default();
     for module in &status.modules {
         found.module.clone_from(&module.name);
-        add_module_issues(module, &mut found);
+        add_module_health_findings(module, &mut found);
     }
     found.module.clear();
     warn_if_quorum_missing(status, &mut found);
@@ -562,11 +562,11 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
             format!("{}: {}", status.node, warning.text),
         )
     });
-    add_node_issues(status, &mut found);
+    add_node_health_findings(status, &mut found);
     found.found
 }
 
-fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
+fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
     let name = &module.name;
     warn_about_config_mismatch(module, found);
     warn_about_engines_running_previous_version(module, found);
@@ -830,7 +830,7 @@ fn warn_about_config_mismatch(module: &ModuleStatus, found: &mut Findings) {
     }
 }
 
-fn add_node_issues(status: &ClusterStatus, found: &mut Findings) {
+fn add_node_health_findings(status: &ClusterStatus, found: &mut Findings) {
     for node in status.nodes.iter().filter(|node| node.node != status.node) {
         let name = &node.node;
         if !node.reachable {

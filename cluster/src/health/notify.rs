@@ -368,7 +368,7 @@ fn post_webhook(
         template.is_none_or(|template| serde_json::from_str::<serde_json::Value>(template).is_ok());
     let body = template.map_or_else(
         || notification.to_json(time),
-        |template| fill_template(template, is_json, notification),
+        |template| fill_webhook_body_template(template, is_json, notification),
     );
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let tls = TlsConfig::builder()
@@ -393,7 +393,11 @@ fn post_webhook(
 }
 
 /// Replaces each `{name}` in `template` with its value. Values are escaped if the template is JSON.
-fn fill_template(template: &str, is_json: bool, notification: &Notification) -> String {
+fn fill_webhook_body_template(
+    template: &str,
+    is_json: bool,
+    notification: &Notification,
+) -> String {
     notification.template_variables().into_iter().fold(
         template.to_owned(),
         |text, (name, value)| {
@@ -496,7 +500,7 @@ mod tests {
         }
     }
 
-    fn shell_command_config(script: String) -> cluster_config::Notify {
+    fn notify_config_with_shell_command(script: String) -> cluster_config::Notify {
         cluster_config::Notify {
             command: Some(vec!["sh".into(), "-c".into(), script]),
             ..cluster_config::Notify::default()
@@ -533,7 +537,7 @@ mod tests {
             "{{ cat; echo; echo $UNDERSTUDY_MODULE $UNDERSTUDY_EVENT $UNDERSTUDY_TEXT; }} > {}",
             path.display()
         );
-        let (notifier, _) = create_notifier(&shell_command_config(script));
+        let (notifier, _) = create_notifier(&notify_config_with_shell_command(script));
         notifier.queue_notification(&sample_notification("node2 is silent."));
         wait_for("the command", || count_lines(&path) == 2);
         let output = fs::read_to_string(&path).unwrap();
@@ -556,7 +560,7 @@ mod tests {
             path.display(),
             go.display()
         );
-        let (notifier, lines) = create_notifier(&shell_command_config(script));
+        let (notifier, lines) = create_notifier(&notify_config_with_shell_command(script));
         notifier.queue_notification(&sample_notification("first"));
         wait_for("the first", || count_lines(&path) == 1);
         (0..limits::NOTIFY_QUEUE_CAPACITY + 3).for_each(|number| {
@@ -584,7 +588,7 @@ mod tests {
         let url = format!("http://{}/secret", listener.local_addr().unwrap());
         let config = cluster_config::Notify {
             webhook: Some(url),
-            ..shell_command_config(format!("echo told > {}", path.display()))
+            ..notify_config_with_shell_command(format!("echo told > {}", path.display()))
         };
         let (notifier, lines) = create_notifier(&config);
         notifier.queue_notification(&sample_notification("once"));
@@ -609,7 +613,7 @@ mod tests {
     #[test]
     fn webhook_template_is_filled_and_escaped() {
         let notification = sample_notification("it said \"no\" to {node}");
-        let json: serde_json::Value = serde_json::from_str(&fill_template(
+        let json: serde_json::Value = serde_json::from_str(&fill_webhook_body_template(
             r#"{"text": "{title}: {text}", "do": "{action}"}"#,
             true,
             &notification,
@@ -621,14 +625,14 @@ mod tests {
         );
         assert_eq!(json["do"], "trigger");
         assert_eq!(
-            fill_template("{module}: {text}", false, &notification),
+            fill_webhook_body_template("{module}: {text}", false, &notification),
             "db: it said \"no\" to {node}"
         );
     }
 
     #[test]
     fn notify_without_channels_does_nothing() {
-        let (notifier, _) = create_notifier(&shell_command_config("true".into()));
+        let (notifier, _) = create_notifier(&notify_config_with_shell_command("true".into()));
         assert!(notifier.is_configured());
         notifier
             .configure_channels(&cluster_config::Notify::default())

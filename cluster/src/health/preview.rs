@@ -9,7 +9,7 @@ use cluster_core::failover::{ReasonCode, State};
 /// Returns the predicted steps of a command as sentences. `first_steps` holds the first step that
 /// each node predicted for itself. The result is empty if there is nothing to add to those.
 /// `failback_node` is the node to which the module returns automatically.
-pub fn predict_command_steps(
+pub fn describe_steps_for_command_preview(
     module: &ModuleStatus,
     request: &Request,
     first_steps: &[NodeOutcome],
@@ -188,6 +188,6 @@ pub fn describe_last_outage(module: &ModuleStatus, first_steps: &[NodeOutcome]) 
     Some(if seconds < 10.0 {
         format!("{prefix} {seconds:.1} s.")
     } else {
-        super::format_outage(Some(seconds), &prefix) + "."
+        super::format_outage_duration(Some(seconds), &prefix) + "."
     })
 }

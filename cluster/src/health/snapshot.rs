@@ -8,7 +8,10 @@ pub const CRASH_CONSISTENT: &str =
 
 /// Returns a warning about crash consistency or an unrestored pre-resync snapshot, to show before
 /// promoting the node that reported `kept`.
-pub fn build_promotion_warning(module: &str, kept: &ConflictCopies) -> Option<String> {
+pub fn build_snapshot_warning_before_promotion(
+    module: &str,
+    kept: &ConflictCopies,
+) -> Option<String> {
     if kept.crash_consistent {
         return Some(format!("this copy is {CRASH_CONSISTENT}"));
     }

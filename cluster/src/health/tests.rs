@@ -35,7 +35,7 @@ fn evaluate_status_json(module: &Value) -> HealthSummary {
 }
 
 /// Returns `module` with the fields of `change` applied to the node at `index`.
-fn with_node_fields(mut module: Value, index: usize, change: &Value) -> Value {
+fn override_node_status_fields(mut module: Value, index: usize, change: &Value) -> Value {
     for (key, value) in change.as_object().unwrap() {
         module["nodes"][index][key] = value.clone();
     }
@@ -51,8 +51,12 @@ fn all_health_messages_match_the_snap_file() {
         json!("the secondary has not yet confirmed that it can run the application");
     let trouble = json!({ "trouble": { "of": "application", "why": "the start script exited with status 1" },
                           "said": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node" });
-    let module = with_node_fields(with_node_fields(module, 0, &trouble), 1, &trouble);
-    let mut module = with_node_fields(
+    let module = override_node_status_fields(
+        override_node_status_fields(module, 0, &trouble),
+        1,
+        &trouble,
+    );
+    let mut module = override_node_status_fields(
         module,
         1,
         &json!({ "silent_since": "2026-11-23T17:43:50Z" }),
@@ -87,7 +91,7 @@ fn all_health_messages_match_the_snap_file() {
 
 #[test]
 fn unreachable_peer_is_reported_with_the_outage() {
-    let mut module = with_node_fields(
+    let mut module = override_node_status_fields(
         make_healthy_status(),
         1,
         &json!({ "reachable": false, "silent_since": "2026-11-23T17:43:50Z", "readiness": "not_ready" }),
@@ -134,14 +138,14 @@ fn summary_reports_conflict_copy_as_possible_data_loss() {
 /// node 2, the summary was only a warning about an operator's stop.
 #[test]
 fn module_stopped_after_repeated_failures_is_critical() {
-    let stopped = with_node_fields(
+    let stopped = override_node_status_fields(
         make_healthy_status(),
         0,
         &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped", "service": null }),
     );
     let trouble = json!({ "of": "application", "why": "the start script exited with status 1" });
     let change = json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "gave_up", "trouble": trouble, "said": "FATAL: no space" });
-    let health = evaluate_status_json(&with_node_fields(stopped.clone(), 1, &change));
+    let health = evaluate_status_json(&override_node_status_fields(stopped.clone(), 1, &change));
     assert_eq!(
         (health.level, health.code.as_str()),
         (Level::Critical, "gave_up")
@@ -158,7 +162,7 @@ fn module_stopped_after_repeated_failures_is_critical() {
             .contains("`understudy reset pg` and `understudy start pg --node node2`"),
         "{health}"
     );
-    let both = with_node_fields(
+    let both = override_node_status_fields(
         stopped,
         1,
         &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped" }),
@@ -177,7 +181,7 @@ fn module_stopped_after_repeated_failures_is_critical() {
 #[test]
 fn secondary_with_exhausted_restarts_is_reported() {
     let trouble = json!({ "of": "application", "why": "exit 1" });
-    let mut module = with_node_fields(
+    let mut module = override_node_status_fields(
         make_healthy_status(),
         1,
         &json!({ "readiness": "not_ready", "reason_code": "exhausted", "trouble": trouble }),
@@ -198,7 +202,11 @@ fn secondary_with_exhausted_restarts_is_reported() {
 #[test]
 fn unreachable_daemon_with_connected_engine_is_only_a_warning() {
     let gone = json!({ "reachable": false, "readiness": "not_ready" });
-    let leader = evaluate_status_json(&with_node_fields(make_healthy_status(), 0, &gone));
+    let leader = evaluate_status_json(&override_node_status_fields(
+        make_healthy_status(),
+        0,
+        &gone,
+    ));
     assert_eq!(
         (leader.level, leader.code.as_str()),
         (Level::Warning, "daemon_gone")
@@ -210,13 +218,18 @@ fn unreachable_daemon_with_connected_engine_is_only_a_warning() {
         "{leader}"
     );
     assert_eq!(
-        evaluate_status_json(&with_node_fields(make_healthy_status(), 1, &gone)).code,
+        evaluate_status_json(&override_node_status_fields(
+            make_healthy_status(),
+            1,
+            &gone
+        ))
+        .code,
         HealthCode::PeerDaemonGone
     );
 }
 
 #[test]
-fn each_failover_blocker_has_its_own_code() {
+fn each_reason_preventing_failover_has_its_own_health_code() {
     let code = |module: &Value| evaluate_status_json(module).code;
     assert_eq!(code(&make_healthy_status()), HealthCode::InSync);
     for blocker in [
@@ -238,12 +251,12 @@ fn each_failover_blocker_has_its_own_code() {
         );
     }
     let waits = |reason: &str, silent: bool| {
-        let lost = with_node_fields(
+        let lost = override_node_status_fields(
             make_healthy_status(),
             0,
             &json!({ "reachable": !silent, "state": "STOP", "reason_code": "stopped", "readiness": "not_ready" }),
         );
-        with_node_fields(
+        override_node_status_fields(
             lost,
             1,
             &json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": reason, "session": false }),
@@ -276,7 +289,7 @@ fn each_failover_blocker_has_its_own_code() {
 /// The node with the missing disk may have the only current copy, so the summary must name that
 /// disk whatever the other node is waiting for.
 #[test]
-fn unavailable_directory_is_reported_instead_of_its_consequences() {
+fn unavailable_directory_is_reported_as_the_root_cause() {
     let reason = "cannot use /srv/wal: its metadata in .understudy is missing";
     let trouble = json!({ "of": "application", "why": "an earlier failure" });
     let unavailable = json!({
@@ -292,9 +305,13 @@ fn unavailable_directory_is_reported_instead_of_its_consequences() {
         ("WAIT", "outdated", false),
     ];
     for (index, name) in [(0, "node1"), (1, "node2")] {
-        let module = with_node_fields(make_healthy_status(), index, &unavailable);
+        let module = override_node_status_fields(make_healthy_status(), index, &unavailable);
         let check = |other: &Value, level: Level, code: &str| {
-            let health = evaluate_status_json(&with_node_fields(module.clone(), 1 - index, other));
+            let health = evaluate_status_json(&override_node_status_fields(
+                module.clone(),
+                1 - index,
+                other,
+            ));
             assert_eq!(
                 (health.level, health.code.as_str()),
                 (level, code),
@@ -342,7 +359,8 @@ fn missing_pre_resync_snapshot_is_a_warning_on_both_nodes() {
 fn engines_running_the_previous_version_are_reported() {
     let outdated =
         json!({ "engine_outdated": true, "engine_version": "0.1.0", "version": "0.2.0" });
-    let status = json!({ "modules": [with_node_fields(make_healthy_status(), 1, &outdated)] });
+    let status =
+        json!({ "modules": [override_node_status_fields(make_healthy_status(), 1, &outdated)] });
     let found = super::collect_cluster_issues(&serde_json::from_value(status).unwrap());
     assert_eq!(
         found[0].text,
@@ -357,12 +375,12 @@ fn engines_running_the_previous_version_are_reported() {
 fn differing_node_settings_and_unreachable_service_are_reported() {
     let with_lines =
         |rules: &str| json!({ "alike": { "pg_hba.conf": rules, "user postgres": "uid=105" } });
-    let module = with_node_fields(
-        with_node_fields(make_healthy_status(), 0, &with_lines("one")),
+    let module = override_node_status_fields(
+        override_node_status_fields(make_healthy_status(), 0, &with_lines("one")),
         1,
         &with_lines("other"),
     );
-    let module = with_node_fields(
+    let module = override_node_status_fields(
         module,
         1,
         &json!({ "unreached": ["10.0.0.100:5432 accepts no connection: refused"] }),
@@ -392,7 +410,11 @@ fn differing_node_settings_and_unreachable_service_are_reported() {
 fn failed_server_is_reported_while_another_is_drained() {
     let up = json!({ "state": "UP" });
     let drained = json!({ "state": "UP", "readiness": "transient", "reason_code": "drained" });
-    let mut farm = with_node_fields(with_node_fields(make_healthy_status(), 0, &drained), 1, &up);
+    let mut farm = override_node_status_fields(
+        override_node_status_fields(make_healthy_status(), 0, &drained),
+        1,
+        &up,
+    );
     farm["kind"] = json!("farm");
     assert!(
         evaluate_status_json(&farm)
@@ -400,7 +422,7 @@ fn failed_server_is_reported_while_another_is_drained() {
             .contains("`understudy undrain pg --node node1`")
     );
     assert_eq!(
-        evaluate_status_json(&with_node_fields(farm.clone(), 1, &drained)).code,
+        evaluate_status_json(&override_node_status_fields(farm.clone(), 1, &drained)).code,
         HealthCode::AllDrained
     );
     farm["nodes"]
@@ -427,7 +449,7 @@ fn promotion_preview_names_the_node_that_is_overwritten() {
             effect: String::new(),
             reason_code: code.into(),
         };
-        let steps = preview::predict_command_steps(
+        let steps = preview::describe_steps_for_command_preview(
             &module,
             &Request::Promote(ModuleCommand::default()),
             &[first],
@@ -443,9 +465,10 @@ fn promotion_preview_names_the_node_that_is_overwritten() {
 }
 
 #[test]
-fn state_from_another_version_is_not_healthy() {
+fn unknown_node_state_is_not_reported_as_healthy() {
     for (node, level) in [(0, Level::Critical), (1, Level::Warning)] {
-        let module = with_node_fields(make_healthy_status(), node, &json!({ "state": "NEWER" }));
+        let module =
+            override_node_status_fields(make_healthy_status(), node, &json!({ "state": "NEWER" }));
         assert_eq!(evaluate_status_json(&module).level, level);
     }
 }

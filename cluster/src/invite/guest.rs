@@ -161,7 +161,7 @@ fn connect_with_invitation_code(
             Err(err) if is_closed_without_response(&err) && tries.next().is_some() => {
                 std::thread::sleep(RETRY_DELAY)
             }
-            outcome => return outcome.map_err(|err| explain_exchange_error(&err, at)),
+            outcome => return outcome.map_err(|err| join_failure_from_handshake_error(&err, at)),
         }
     }
 }
@@ -172,7 +172,7 @@ fn is_closed_without_response(err: &ExchangeError) -> bool {
     matches!(err, ExchangeError::Io(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe))
 }
 
-fn explain_exchange_error(err: &ExchangeError, at: SocketAddr) -> Failure {
+fn join_failure_from_handshake_error(err: &ExchangeError, at: SocketAddr) -> Failure {
     let retry_hint = format!("run `understudy invite` on {} for a new code", at.ip());
     match err {
         ExchangeError::WrongCode => build_join_failure(

@@ -110,7 +110,7 @@ impl Attempts {
 
     /// Finishes an attempt at the invitation code. It does not count as a guess if the code was
     /// correct. Returns the remaining guesses, including those in progress.
-    fn finish_invitation_code_guess(&mut self, proved: bool) -> u32 {
+    fn finish_code_check_and_count_guesses_left(&mut self, proved: bool) -> u32 {
         self.in_progress -= 1;
         self.guesses += u32::from(proved);
         self.guesses + self.in_progress
@@ -449,7 +449,7 @@ impl JoinHandler {
             Ok(secure) => {
                 {
                     let mut attempts = self.attempts.lock();
-                    attempts.finish_invitation_code_guess(true);
+                    attempts.finish_code_check_and_count_guesses_left(true);
                     attempts.guests += 1;
                 }
                 if let Err(err) = self.serve_join_requests(secure, from) {
@@ -461,7 +461,7 @@ impl JoinHandler {
                 let (attempts, is_busy) = {
                     let mut all = self.attempts.lock();
                     (
-                        all.finish_invitation_code_guess(false),
+                        all.finish_code_check_and_count_guesses_left(false),
                         all.used || all.guests > 0,
                     )
                 };
@@ -589,7 +589,7 @@ fn build_retryable_refusal(reason: String, hint: &str) -> JoinResponse {
 const WRITABLE_CONFIG_HINT: &str =
     "make sure that the configuration directory on the inviting node is writable";
 
-fn build_key_refusal(err: KeyError) -> JoinRefusal {
+fn join_refusal_from_key_file_error(err: KeyError) -> JoinRefusal {
     let hint = match &err {
         KeyError::Io { source, .. } => hint_for_io_error(source, WRITABLE_CONFIG_HINT),
         _ => "",
@@ -597,7 +597,7 @@ fn build_key_refusal(err: KeyError) -> JoinRefusal {
     build_join_refusal(err, hint)
 }
 
-fn build_edit_refusal(err: EditError) -> JoinRefusal {
+fn join_refusal_from_config_edit_error(err: EditError) -> JoinRefusal {
     let hint = match &err {
         EditError::Io(source) => hint_for_io_error(source, WRITABLE_CONFIG_HINT),
         EditError::Invalid(_) => {
@@ -609,7 +609,7 @@ fn build_edit_refusal(err: EditError) -> JoinRefusal {
     build_join_refusal(err, hint)
 }
 
-fn load_cluster_or_refuse(dir: &Path) -> Result<Cluster, JoinRefusal> {
+fn load_cluster_config_or_refuse_join(dir: &Path) -> Result<Cluster, JoinRefusal> {
     cluster_config::load_cluster(dir).map_err(|problems| {
         build_join_refusal(
             Problem::summarize(&problems),
@@ -636,7 +636,7 @@ pub(super) fn admit_node(
     me: NodeId,
     request: &JoinRequest,
 ) -> Result<Welcome, JoinRefusal> {
-    let cluster = load_cluster_or_refuse(dir)?;
+    let cluster = load_cluster_config_or_refuse_join(dir)?;
     let host = &cluster.nodes[usize::from(me.0)];
     let has_address = |node: &&NodeConfig| {
         node.networks
@@ -695,7 +695,7 @@ pub(super) fn admit_node(
             let name = choose_node_name(&cluster, request)?;
             let like = &host.networks;
             cluster_config::edit::add_node(dir, &name, &request.addresses, like)
-                .map_err(build_edit_refusal)?;
+                .map_err(join_refusal_from_config_edit_error)?;
             name
         }
     };
@@ -705,7 +705,7 @@ pub(super) fn admit_node(
             "correct the configuration on the inviting node (see `understudy config check`)",
         )
     };
-    let cluster = load_cluster_or_refuse(dir)?;
+    let cluster = load_cluster_config_or_refuse_join(dir)?;
     Ok(Welcome {
         name,
         files: push::pack_config_dir(dir).map_err(invite_error)?,
@@ -750,7 +750,7 @@ fn choose_node_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, 
 
 /// Admits a witness. It receives a separate key, and its address is added to `cluster.toml`.
 pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome, JoinRefusal> {
-    let cluster = load_cluster_or_refuse(dir)?;
+    let cluster = load_cluster_config_or_refuse_join(dir)?;
     let address = request.addresses.first().ok_or_else(|| {
         build_join_refusal(
             "the witness specified no address",
@@ -791,11 +791,11 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
         None => {
             let file = dir.join(WITNESS_KEY);
             if !file.exists() {
-                KeyRing::generate_file(&file).map_err(build_key_refusal)?;
+                KeyRing::generate_file(&file).map_err(join_refusal_from_key_file_error)?;
             }
             let listens = SocketAddr::new(*address, WITNESS_PORT);
             cluster_config::edit::add_witness(dir, listens, WITNESS_KEY)
-                .map_err(build_edit_refusal)?;
+                .map_err(join_refusal_from_config_edit_error)?;
             file
         }
     };
@@ -819,7 +819,7 @@ mod tests {
     use std::io::ErrorKind;
 
     #[test]
-    fn refusal_hints_fit_the_io_error() {
+    fn join_refusal_hint_depends_on_io_error_kind() {
         for (kind, expected) in [
             (ErrorKind::PermissionDenied, WRITABLE_CONFIG_HINT),
             (
@@ -833,8 +833,11 @@ mod tests {
                 what: "create",
                 source: kind.into(),
             };
-            assert_eq!(build_key_refusal(key_error).1, expected);
-            assert_eq!(build_edit_refusal(EditError::Io(kind.into())).1, expected);
+            assert_eq!(join_refusal_from_key_file_error(key_error).1, expected);
+            assert_eq!(
+                join_refusal_from_config_edit_error(EditError::Io(kind.into())).1,
+                expected
+            );
         }
     }
 }

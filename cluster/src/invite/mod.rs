@@ -160,7 +160,7 @@ fn host_name() -> String {
 }
 
 /// Returns the default node name of this machine as the cluster's node number `position`.
-pub fn local_node_name(position: usize) -> String {
+pub fn default_name_for_local_node(position: usize) -> String {
     node_name_from_host(&host_name(), position)
 }
 

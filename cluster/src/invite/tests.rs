@@ -93,7 +93,7 @@ impl Pair {
         }
     }
 
-    fn guest_file_mode(&self, file: &str) -> u32 {
+    fn file_mode_on_joining_node(&self, file: &str) -> u32 {
         fs::metadata(self.path("b").join(file))
             .unwrap()
             .permissions()
@@ -189,7 +189,8 @@ fn joining_node_receives_all_files_and_invitation_is_single_use() {
         );
     }
     assert_eq!(
-        ["cluster.key", "modules/web/start", "cluster.toml"].map(|file| pair.guest_file_mode(file)),
+        ["cluster.key", "modules/web/start", "cluster.toml"]
+            .map(|file| pair.file_mode_on_joining_node(file)),
         [0o600, 0o755, 0o644]
     );
     assert!(

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn builtin_variables_take_precedence_and_lists_are_joined() {
+    fn builtin_env_vars_override_module_vars_and_lists_are_joined() {
         let environment = Environment {
             module: "db".into(),
             node: "node1".into(),

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn new_reader_resumes_at_previous_position() {
+    fn reopened_output_reader_skips_lines_already_logged() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("out");
         let seen = Arc::new(Mutex::new(Vec::new()));

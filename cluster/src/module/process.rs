@@ -8,7 +8,7 @@
 //! through a pidfd or after both have been checked.
 
 use super::limits;
-use fsrepl::sys::configure_clean_child_process;
+use fsrepl::sys::detach_child_and_reset_inherited_state;
 use procfs::FromRead;
 use procfs::process::Stat;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -229,7 +229,7 @@ impl CommandSpec {
         command
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null());
-        configure_clean_child_process(&mut command);
+        detach_child_and_reset_inherited_state(&mut command);
         Ok(command)
     }
 
@@ -333,7 +333,7 @@ impl RunOutput {
 pub enum CommandError {
     #[error("failed to start {program}: {}", describe_spawn_error(.source))]
     Spawn { program: String, source: io::Error },
-    #[error("{command} {exit}{}", format_output_suffix(.output))]
+    #[error("{command} {exit}{}", format_command_output_for_error(.output))]
     Failed {
         command: String,
         exit: ProcessExit,
@@ -342,7 +342,7 @@ pub enum CommandError {
     #[error(
         "{command} timed out after {} and was killed{}",
         humantime::format_duration(*.timeout),
-        format_output_suffix(.output)
+        format_command_output_for_error(.output)
     )]
     TimedOut {
         command: String,
@@ -351,7 +351,7 @@ pub enum CommandError {
     },
 }
 
-fn format_output_suffix(output: &str) -> String {
+fn format_command_output_for_error(output: &str) -> String {
     if output.is_empty() {
         String::new()
     } else {

@@ -109,10 +109,10 @@ impl Inspector {
     ///
     /// # Errors
     /// The probe script or `systemctl` failed or timed out.
-    pub fn find_units_and_instances(&self) -> Result<Findings, InspectionError> {
+    pub fn find_application_units_and_processes(&self) -> Result<Findings, InspectionError> {
         let (mut names, instances) = match &self.application.probe {
             Some(script) => parse_probe_output(&self.run_probe_script(script)?),
-            None => (self.list_units_of_legacy_mirror_template(), Vec::new()),
+            None => (self.list_units_from_legacy_env_variables(), Vec::new()),
         };
         if let Launch::Unit(unit) = &self.application.launch {
             names.push(unit.clone());
@@ -134,10 +134,10 @@ impl Inspector {
     /// # Errors
     /// The inspection failed, or an instance is still running after [`limits::STALE_EXIT_TIMEOUT`].
     pub fn kill_stale_instances(&self, report: impl Fn(&str)) -> Result<(), StaleError> {
-        let mut found = self.find_units_and_instances()?;
+        let mut found = self.find_application_units_and_processes()?;
         if found.is_running() {
             report(&found.to_string());
-            self.kill_units_and_instances(&found);
+            self.kill_application_units_and_processes(&found);
             found = self.wait_for_exit()?;
         } else if let Some(evidence) = self.detect_running_application_via_checks() {
             // A passing health check may be observing a process that does not belong to the module.
@@ -154,7 +154,7 @@ impl Inspector {
         Ok(())
     }
 
-    fn kill_units_and_instances(&self, found: &Findings) {
+    fn kill_application_units_and_processes(&self, found: &Findings) {
         // Kill all units before stopping any. Otherwise, stopping a socket unit would shut its
         // service down cleanly and let it write stale data.
         let running = || found.unit_names_in_state(UnitActivity::Running);
@@ -169,7 +169,7 @@ impl Inspector {
         let deadline = Instant::now() + limits::STALE_EXIT_TIMEOUT;
         let mut pause = limits::PROCESS_POLL_MIN;
         loop {
-            let found = self.find_units_and_instances()?;
+            let found = self.find_application_units_and_processes()?;
             if !found.is_running() {
                 return Ok(found);
             }
@@ -236,7 +236,7 @@ impl Inspector {
 
     /// Returns the units of a module that was created from the `mirror` template before that
     /// template had a probe script.
-    fn list_units_of_legacy_mirror_template(&self) -> Vec<String> {
+    fn list_units_from_legacy_env_variables(&self) -> Vec<String> {
         let variables = &self.context.environment.variables;
         ["APP_UNIT", "APP_TRIGGERS"]
             .into_iter()
@@ -258,7 +258,9 @@ impl Inspector {
         let results: Vec<String> = self
             .checks
             .iter()
-            .filter_map(|check| to_local_check(check, &self.context.environment.virtual_ips))
+            .filter_map(|check| {
+                restrict_health_check_to_this_node(check, &self.context.environment.virtual_ips)
+            })
             .map(|kind| run_probe(&kind, limits::STALE_CHECK_TIMEOUT, &self.context).ok())
             .collect::<Option<_>>()?;
         (!results.is_empty()).then(|| results.join(", "))
@@ -266,7 +268,7 @@ impl Inspector {
 }
 
 /// Returns the form of `check` that passes only if the application runs on this node, if any.
-fn to_local_check(check: &Check, virtual_ips: &[IpAddr]) -> Option<CheckKind> {
+fn restrict_health_check_to_this_node(check: &Check, virtual_ips: &[IpAddr]) -> Option<CheckKind> {
     // Only a check whose configured reaction is a restart is known to observe the application
     // itself, rather than something that it depends on.
     if check.on_failure != FailurePolicy::Restart {
@@ -386,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_in_transition_counts_as_running() {
+    fn starting_or_stopping_unit_counts_as_running() {
         let output = "Id=pg.service\nConsistsOf=pg@1.service pg@2.service\nActiveState=activating";
         let (unit, parts) = parse_unit(output).unwrap();
         assert_eq!(unit.state, UnitActivity::Running);

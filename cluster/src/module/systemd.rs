@@ -73,7 +73,11 @@ impl Systemd {
     /// The engine is already running, so a failover never waits for systemd. If systemd refuses, it
     /// keeps running in the daemon's unit, and the only effect is a warning at the daemon's next
     /// start.
-    pub fn move_engine_to_scope(&self, module: &str, pid: u32) -> Result<(), CommandError> {
+    pub fn move_replication_engine_to_own_scope(
+        &self,
+        module: &str,
+        pid: u32,
+    ) -> Result<(), CommandError> {
         let cgroup_of = |pid: &str| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
         let daemon_cgroup = cgroup_of("self");
         if daemon_cgroup.is_none() || cgroup_of(&pid.to_string()) != daemon_cgroup {

@@ -35,11 +35,11 @@ impl Client {
         addresses: Vec<SocketAddr>,
         keys: SharedKeys,
     ) -> Client {
-        Client::with_replaced_server_check(me, peer, addresses, keys, Serials::default())
+        Client::new_rejecting_replaced_machines(me, peer, addresses, keys, Serials::default())
     }
 
     /// Like [`Client::new`], but rejects servers that have been replaced according to `serials`.
-    pub fn with_replaced_server_check(
+    pub fn new_rejecting_replaced_machines(
         me: NodeIdentity,
         peer: Option<NodeId>,
         addresses: Vec<SocketAddr>,

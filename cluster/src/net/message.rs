@@ -433,7 +433,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reading_garbage_never_consumes_more_than_a_connection_preface(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), ours in any::<bool>()) {
+        fn invalid_input_is_not_read_past_the_maximum_preface_length(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), ours in any::<bool>()) {
             if ours && bytes.len() >= PREFACE_HEADER_LEN {
                 bytes[..6].copy_from_slice(b"USTY\x01\x02");
                 bytes[7] = 0;

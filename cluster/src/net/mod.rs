@@ -136,7 +136,7 @@ impl NodeIdentity {
             ));
         }
         let node = other.node?;
-        serials.raise_server_serial(node, other.serial);
+        serials.record_machine_replacement(node, other.serial);
         let current = serials.get(node);
         (other.serial < current).then(|| format_replaced_server_message(&other.name, current))
     }
@@ -166,7 +166,7 @@ impl Serials {
 
     /// Records that the machine behind `node` has been replaced at least `serial` times, so that its
     /// earlier machines are rejected. The value must come from an authenticated peer.
-    pub fn raise_server_serial(&self, node: NodeId, serial: u32) {
+    pub fn record_machine_replacement(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
             *known = serial.max(*known);
         }

@@ -447,7 +447,8 @@ impl ClusterStore {
             (None, _) => Ok((
                 ring.clone(),
                 Arc::new(
-                    WitnessedCluster::create_blank(&self.state, &ring).map_err(transient_error)?,
+                    WitnessedCluster::create_unregistered(&self.state, &ring)
+                        .map_err(transient_error)?,
                 ),
             )),
             (Some(one), Some(other)) => Err(KeyFileError::Invalid(format!(
@@ -579,7 +580,7 @@ impl WitnessedCluster {
 
     /// Creates the record of an unknown cluster. It refuses all requests to continue without the
     /// peer until an in-sync pair registers. The record is durable when this returns.
-    pub fn create_blank(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
+    pub fn create_unregistered(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
         let keys = key_ids(ring);
         let path = state.join(format!("{}.{RECORD_EXTENSION}", keys[0].simple()));
         let content = RecordFile {

@@ -189,7 +189,7 @@ fn witness_grants_only_one_of_concurrent_takeover_requests() {
 }
 
 #[test]
-fn lost_or_corrupt_record_resets_witness_storage() {
+fn lost_or_corrupt_state_file_makes_witness_start_empty() {
     let dirs = WitnessDirs::new(&["one"]);
     for damage in [
         |path: &PathBuf| fs::remove_file(path).unwrap(),

@@ -64,7 +64,7 @@ impl EvictionPolicy {
 
     /// Returns the address under which connections from `ip` are counted: `ip` itself if it is
     /// trusted, and otherwise its IPv4 address or IPv6 /64 prefix.
-    fn connection_count_key_for(&self, ip: IpAddr) -> IpAddr {
+    fn source_key_for_connection_limit(&self, ip: IpAddr) -> IpAddr {
         let ip = ip.to_canonical();
         if self.trusted.contains_key(&ip) {
             ip
@@ -77,7 +77,7 @@ impl EvictionPolicy {
     ///
     /// Returns `None` if all slots are reserved for trusted addresses.
     fn admit(&mut self, ip: IpAddr, now: Instant) -> Option<(u64, Option<u64>)> {
-        let source = self.connection_count_key_for(ip);
+        let source = self.source_key_for_connection_limit(ip);
         if let Some(seen) = self.trusted.get_mut(&source) {
             *seen = now;
         }
@@ -340,7 +340,7 @@ mod tests {
         }
         assert!(policy.open.len() == 3 && policy.open.contains_key(&known));
         assert_eq!(
-            policy.connection_count_key_for(parse_ip("::ffff:10.0.0.1")),
+            policy.source_key_for_connection_limit(parse_ip("::ffff:10.0.0.1")),
             parse_ip("10.0.0.1")
         );
     }

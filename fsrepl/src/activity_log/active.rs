@@ -42,16 +42,16 @@ impl ActiveIndex {
 
     /// Returns true if an active region is `key` or contains it, and records that the region was
     /// used in `epoch`.
-    pub fn record_use_of_containing_region(&self, key: RegionKey, epoch: Epoch) -> bool {
-        self.record_use_of_exact_region(key, epoch)
+    pub fn touch_active_region_covering_key(&self, key: RegionKey, epoch: Epoch) -> bool {
+        self.touch_active_region_with_exact_key(key, epoch)
             || Level::COARSER.iter().any(|l| {
                 *l > key.level()
                     && self.levels[*l as usize].load(SeqCst) != 0
-                    && self.record_use_of_exact_region(key.at_level(*l), epoch)
+                    && self.touch_active_region_with_exact_key(key.at_level(*l), epoch)
             })
     }
 
-    fn record_use_of_exact_region(&self, key: RegionKey, epoch: Epoch) -> bool {
+    fn touch_active_region_with_exact_key(&self, key: RegionKey, epoch: Epoch) -> bool {
         let mut shard = self.shard_for(key).lock();
         let Some(last_used) = shard.regions.get_mut(&key) else {
             return false;

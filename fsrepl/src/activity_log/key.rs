@@ -41,7 +41,7 @@ impl Level {
     /// The granularities coarser than `Extent`, from fine to coarse.
     pub const COARSER: [Level; 4] = [Level::Object, Level::Group, Level::LargeGroup, Level::All];
 
-    fn id_shift_bits(self) -> u32 {
+    fn log2_objects_per_region(self) -> u32 {
         match self {
             Level::Extent | Level::Object => 0,
             Level::Group => 8,
@@ -76,21 +76,21 @@ impl RegionKey {
     }
 
     /// Returns the object if this key is its first extent, and `None` otherwise.
-    pub fn object_if_first_extent(self) -> Option<ObjectId> {
+    pub fn object_id_if_extent_index_is_zero(self) -> Option<ObjectId> {
         (self.tail == 0 && !self.is_empty_slot()).then_some(ObjectId(self.base))
     }
 
     /// Returns the key for the content, directory entries or attributes of one object.
     pub fn for_object(aspect: Aspect, object: ObjectId) -> RegionKey {
-        RegionKey::from_level_and_base(aspect, Level::Object, object.0)
+        RegionKey::from_granularity_and_first_object_id(aspect, Level::Object, object.0)
     }
 
     /// Returns the key for the content, directory entries or attributes of all objects.
     pub fn for_all_objects(aspect: Aspect) -> RegionKey {
-        RegionKey::from_level_and_base(aspect, Level::All, 0)
+        RegionKey::from_granularity_and_first_object_id(aspect, Level::All, 0)
     }
 
-    fn from_level_and_base(aspect: Aspect, level: Level, base: u64) -> RegionKey {
+    fn from_granularity_and_first_object_id(aspect: Aspect, level: Level, base: u64) -> RegionKey {
         RegionKey {
             base,
             tail: (level as u64) << 56 | (aspect as u64) << EXTENT_BITS,
@@ -125,13 +125,14 @@ impl RegionKey {
     /// Returns the region at the coarser `level` that contains this one.
     pub fn at_level(self, level: Level) -> RegionKey {
         debug_assert!(level >= self.level() && level != Level::Extent);
-        let base = self.base << self.level().id_shift_bits() >> level.id_shift_bits();
-        RegionKey::from_level_and_base(self.aspect(), level, base)
+        let base =
+            self.base << self.level().log2_objects_per_region() >> level.log2_objects_per_region();
+        RegionKey::from_granularity_and_first_object_id(self.aspect(), level, base)
     }
 
     /// Returns the first and last object ID in the region.
     pub fn object_id_range(self) -> (ObjectId, ObjectId) {
-        let shift = self.level().id_shift_bits();
+        let shift = self.level().log2_objects_per_region();
         if self.level() == Level::All {
             return (ObjectId(0), ObjectId(u64::MAX));
         }
@@ -168,9 +169,13 @@ impl RegionKey {
                     && id_in_range(0)
                     && extent <= i64::MAX as u64 / limits::ACTIVITY_LOG_EXTENT
             }
-            1 => aspect <= 2 && extent == 0 && id_in_range(Level::Object.id_shift_bits()),
-            2 => aspect <= 2 && extent == 0 && id_in_range(Level::Group.id_shift_bits()),
-            3 => aspect <= 2 && extent == 0 && id_in_range(Level::LargeGroup.id_shift_bits()),
+            1 => aspect <= 2 && extent == 0 && id_in_range(Level::Object.log2_objects_per_region()),
+            2 => aspect <= 2 && extent == 0 && id_in_range(Level::Group.log2_objects_per_region()),
+            3 => {
+                aspect <= 2
+                    && extent == 0
+                    && id_in_range(Level::LargeGroup.log2_objects_per_region())
+            }
             4 => aspect <= 2 && extent == 0 && base == 0,
             _ => false,
         };

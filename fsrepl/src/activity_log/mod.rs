@@ -169,7 +169,7 @@ impl ActivityLog {
     /// For use on a secondary only. Regions that are marked concurrently with this call may be
     /// lost.
     pub fn clear_all(&self, high_water: ObjectId) -> io::Result<()> {
-        crate::faults::inject_at_disk_step("log-clear")?;
+        crate::faults::inject_disk_fault_at("log-clear")?;
         // First overwrite anything that a failed write left on disk.
         self.flush_all(self.core.lock())?;
         let mut core = self.core.lock();
@@ -290,7 +290,7 @@ impl ActivityLog {
     /// are being replicated. `highest_seq` is the highest sequence number assigned so far. From now
     /// on, checkpoints clear regions.
     pub fn set_in_sync(&self, highest_seq: Seq) {
-        self.open_ops.observe_seq(highest_seq);
+        self.open_ops.raise_highest_seq(highest_seq);
         let mut core = self.core.lock();
         core.in_sync = true;
         core.resynced = true;
@@ -308,7 +308,7 @@ impl ActivityLog {
     /// Returns true if the peer is out of sync and an operation has finished since this last
     /// returned true. Sequence numbers do not reveal such operations, because only replicated ones
     /// receive a new number.
-    pub fn take_unreplicated_changes(&self) -> bool {
+    pub fn take_changed_while_out_of_sync_flag(&self) -> bool {
         !self.core.lock().in_sync && self.has_changes.swap(false, SeqCst)
     }
 
@@ -327,7 +327,7 @@ impl ActivityLog {
     pub fn end_epoch(&self, highest_id: ObjectId) {
         let mut core = self.core.lock();
         core.set.reset_burst_detection();
-        self.record_finished_epoch_max_seq(&mut core);
+        self.record_max_seq_once_epoch_ops_finish(&mut core);
         if !core.in_sync || core.draining.is_some() || core.closed {
             return;
         }
@@ -344,23 +344,23 @@ impl ActivityLog {
             .deactivate_coarse_regions(epoch, resynced, &mut &self.index);
         self.open_ops.advance_epoch();
         core.draining = Some((epoch, ObjectId(high_water)));
-        self.record_finished_epoch_max_seq(&mut core);
+        self.record_max_seq_once_epoch_ops_finish(&mut core);
     }
 
     /// Returns true if every operation of the previous epoch (checkpoint interval) has its sequence
     /// number. Flushing all operations numbered so far then makes that whole epoch durable.
     pub fn are_previous_epoch_ops_finished(&self) -> bool {
         let mut core = self.core.lock();
-        self.record_finished_epoch_max_seq(&mut core);
+        self.record_max_seq_once_epoch_ops_finish(&mut core);
         core.draining.is_none()
     }
 
     /// Records that both disks hold every operation up to `stable`, and clears regions that only
     /// those operations used.
-    pub fn advance_stable_seq(&self, stable: Seq) -> io::Result<()> {
+    pub fn clear_regions_durable_up_to_seq(&self, stable: Seq) -> io::Result<()> {
         let mut core = self.core.lock();
-        self.record_finished_epoch_max_seq(&mut core);
-        if !core.in_sync || core.closed || self.open_ops.has_unknown_outcome() {
+        self.record_max_seq_once_epoch_ops_finish(&mut core);
+        if !core.in_sync || core.closed || self.open_ops.has_op_with_unknown_disk_effect() {
             return Ok(());
         }
         while core.drained.front().is_some_and(|s| s.bound <= stable) {
@@ -382,17 +382,17 @@ impl ActivityLog {
         self.flush_all(core)
     }
 
-    /// Calls [`ActivityLog::advance_stable_seq`], then [`ActivityLog::end_epoch`] to prepare the
+    /// Calls [`ActivityLog::clear_regions_durable_up_to_seq`], then [`ActivityLog::end_epoch`] to prepare the
     /// next checkpoint.
     pub fn checkpoint(&self, stable: Seq, highest_id: ObjectId) -> io::Result<()> {
-        self.advance_stable_seq(stable)?;
+        self.clear_regions_durable_up_to_seq(stable)?;
         self.end_epoch(highest_id);
         Ok(())
     }
 
     /// Once all operations of the ended epoch have finished, records an upper bound on their
     /// sequence numbers. Their regions can be cleared when both nodes have flushed up to it.
-    fn record_finished_epoch_max_seq(&self, core: &mut Core) {
+    fn record_max_seq_once_epoch_ops_finish(&self, core: &mut Core) {
         let Some((epoch, high_water)) = core.draining else {
             return;
         };
@@ -427,7 +427,7 @@ impl ActivityLog {
             ));
         }
         let is_identical = core.in_sync
-            && !self.open_ops.has_unknown_outcome()
+            && !self.open_ops.has_op_with_unknown_disk_effect()
             && self.open_ops.highest_seq() <= stable;
         let (high_water, ending) = if is_identical {
             (core.high_water.max(highest_id), WriteKind::CloseClean)
@@ -474,7 +474,7 @@ impl ActivityLog {
     /// Durably adds the peer's dirty regions at their original granularity. Unlike a burst of
     /// locally marked regions, they are not widened to whole groups of objects.
     pub fn merge_peer_regions(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
-        crate::faults::inject_at_disk_step("log-adopt")?;
+        crate::faults::inject_disk_fault_at("log-adopt")?;
         let op = self.begin_op();
         let mut core = self.core.lock();
         if core.closed {
@@ -498,7 +498,7 @@ impl ActivityLog {
         epoch: Epoch,
     ) -> io::Result<()> {
         let mut misses = keys
-            .filter(|k| !self.index.record_use_of_containing_region(*k, epoch))
+            .filter(|k| !self.index.touch_active_region_covering_key(*k, epoch))
             .peekable();
         if misses.peek().is_none() {
             return Ok(());
@@ -512,11 +512,11 @@ impl ActivityLog {
             self.active_misses.fetch_add(1, SeqCst);
             let stable_epoch = core
                 .stable_epoch
-                .filter(|_| core.in_sync && !self.open_ops.has_unknown_outcome());
+                .filter(|_| core.in_sync && !self.open_ops.has_op_with_unknown_disk_effect());
             let marked = core
                 .set
                 .mark_region_dirty(key, epoch, stable_epoch, &mut &self.index);
-            self.activate_region_if_mark_is_on_disk(&core, marked);
+            self.cache_dirty_region_if_persisted(&core, marked);
             required_ticket = marked.ticket.max(required_ticket);
         }
         self.wait_until_durable(core, required_ticket)
@@ -525,7 +525,7 @@ impl ActivityLog {
     /// Adds a region to the index of active regions if its dirty mark is already on disk, so that
     /// later operations need not lock the slot table. This happens, for example, when a region that
     /// was about to be cleared is marked again.
-    fn activate_region_if_mark_is_on_disk(&self, core: &Core, marked: MarkedRegion) {
+    fn cache_dirty_region_if_persisted(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
             self.index
                 .insert_persisted_region(marked.key, marked.last_used);
@@ -683,8 +683,10 @@ impl LoggedOp<'_> {
 
     /// Reports that it is unknown what the operation changed on disk. No dirty region is cleared
     /// until the activity log is reopened.
-    pub fn report_unknown_outcome(&self) {
-        self.activity_log.open_ops.record_unknown_outcome();
+    pub fn report_possibly_partial_write(&self) {
+        self.activity_log
+            .open_ops
+            .record_op_with_unknown_disk_effect();
     }
 
     /// Completes the operation with its sequence number.
@@ -699,7 +701,9 @@ impl LoggedOp<'_> {
 impl Drop for LoggedOp<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() && self.seq == 0 {
-            self.activity_log.open_ops.record_unknown_outcome();
+            self.activity_log
+                .open_ops
+                .record_op_with_unknown_disk_effect();
         }
         self.activity_log
             .open_ops

@@ -54,13 +54,13 @@ impl OpenOps {
     /// Unregisters an operation. `seq` is its sequence number, or 0 if it modified nothing.
     pub fn unregister_op(&self, epoch: Epoch, seq: Seq) {
         if seq != 0 {
-            self.observe_seq(seq);
+            self.raise_highest_seq(seq);
         }
         self.open[(epoch & 1) as usize].fetch_sub(1, SeqCst);
     }
 
     /// Records that sequence numbers up to `seq` may have been assigned.
-    pub fn observe_seq(&self, seq: Seq) {
+    pub fn raise_highest_seq(&self, seq: Seq) {
         if self.highest_seq.load(SeqCst) < seq {
             self.highest_seq.fetch_max(seq, SeqCst);
         }
@@ -68,12 +68,12 @@ impl OpenOps {
 
     /// Records that an operation ended with an unknown outcome. No region may be cleared
     /// afterwards.
-    pub fn record_unknown_outcome(&self) {
+    pub fn record_op_with_unknown_disk_effect(&self) {
         self.unknown_outcome.store(true, SeqCst);
     }
 
     /// Returns true if any operation ended with an unknown outcome.
-    pub fn has_unknown_outcome(&self) -> bool {
+    pub fn has_op_with_unknown_disk_effect(&self) -> bool {
         self.unknown_outcome.load(SeqCst)
     }
 

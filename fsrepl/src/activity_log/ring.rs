@@ -224,11 +224,11 @@ pub fn replace_log_file(dir: &impl LogDirectory, log: &mut RingLog) -> io::Resul
 }
 
 fn create_and_rename(dir: &impl LogDirectory, blocks: &[Block]) -> io::Result<Box<dyn Disk>> {
-    crate::faults::inject_at_disk_step("log-create")?;
+    crate::faults::inject_disk_fault_at("log-create")?;
     let file = dir.create(TEMP_FILE_NAME, blocks)?;
     dir.flush(&file)?;
     let disk = dir.open(TEMP_FILE_NAME)?;
-    crate::faults::inject_at_disk_step("log-rename")?;
+    crate::faults::inject_disk_fault_at("log-rename")?;
     dir.rename(TEMP_FILE_NAME, FILE_NAME)?;
     dir.flush_directory()?;
     Ok(disk)

@@ -144,7 +144,7 @@ impl SlotTable {
                 key = self.coarsen_region_during_burst(key);
                 continue;
             }
-            if let Some(slot) = self.reuse_region_pending_release(key) {
+            if let Some(slot) = self.cancel_pending_release_of_region(key) {
                 return self.record_use(slot, epoch);
             }
             if let Some(slot) = self.allocate_slot(stable_epoch, active) {
@@ -178,7 +178,7 @@ impl SlotTable {
 
     /// Reactivates a region that was waiting to be freed (retiring). It is still on disk, so this
     /// needs no write.
-    fn reuse_region_pending_release(&mut self, key: RegionKey) -> Option<u32> {
+    fn cancel_pending_release_of_region(&mut self, key: RegionKey) -> Option<u32> {
         let slot = self.retiring.remove(&key)?;
         self.slots[slot as usize].retiring = false;
         self.slot_by_key.insert(key, slot);
@@ -275,7 +275,7 @@ impl SlotTable {
     /// flush covers several. Only first extents are marked, which limits needless resync reads, and
     /// only while enough slots are free.
     fn mark_following_files_dirty_in_advance(&mut self, key: RegionKey, epoch: Epoch) {
-        let Some(object) = key.object_if_first_extent() else {
+        let Some(object) = key.object_id_if_extent_index_is_zero() else {
             return;
         };
         let is_sequential = object

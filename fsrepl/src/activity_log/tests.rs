@@ -116,19 +116,19 @@ fn attrs_key(object: u64) -> RegionKey {
 /// Regression test: a degraded primary took no checkpoints, because its sequence number is
 /// constant.
 #[test]
-fn changes_are_reported_once_while_out_of_sync() {
+fn out_of_sync_change_flag_is_set_by_writes_and_cleared_when_read() {
     let (activity_log, _) = create_recording_log(64, 1000);
     activity_log.set_out_of_sync();
-    assert!(!activity_log.take_unreplicated_changes());
+    assert!(!activity_log.take_changed_while_out_of_sync_flag());
     // A new region, an active region, and an object above the ID high-water mark.
     for object in [7, 7, 2000] {
         mark_attrs_and_finish(&activity_log, object, 1);
-        assert!(activity_log.take_unreplicated_changes());
-        assert!(!activity_log.take_unreplicated_changes());
+        assert!(activity_log.take_changed_while_out_of_sync_flag());
+        assert!(!activity_log.take_changed_while_out_of_sync_flag());
     }
     activity_log.set_in_sync(1);
     mark_attrs_and_finish(&activity_log, 7, 2);
-    assert!(!activity_log.take_unreplicated_changes());
+    assert!(!activity_log.take_changed_while_out_of_sync_flag());
 }
 
 /// Regression test: `EIO` was treated as "nothing changed", so the next checkpoint cleared the
@@ -139,7 +139,7 @@ fn disk_error_prevents_clearing_regions() {
     activity_log.set_in_sync(1);
     let op = activity_log.begin_op();
     op.mark_attrs_dirty(ObjectId(7)).unwrap();
-    op.report_unknown_outcome();
+    op.report_possibly_partial_write();
     drop(op);
     for seq in 2..2 + 2 * limits::ACTIVITY_LOG_IDLE_CUTS {
         mark_attrs_and_finish(&activity_log, 9, seq);

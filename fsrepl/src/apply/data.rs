@@ -1,7 +1,7 @@
 //! Operations on file content: read, write, fallocate, seek, copy and fsync.
 //!
 //! An fsync writes any deferred mtime, sends FSYNC under the object's lock, releases the lock, and
-//! flushes locally while the secondary does the same. `split_completion` replies when both halves
+//! flushes locally while the secondary does the same. `split_callback_to_await_both` replies when both halves
 //! have finished, with the first error.
 
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
@@ -96,7 +96,8 @@ impl ReplicatedDir {
                     Box::new(move |result| done(result.map(|()| written as u32)));
                 let complete = self.flush_if_disk_ack_mode(&file, complete);
                 let build_op = |resync_epoch: Option<u32>| {
-                    let sent = self.compute_replicated_len(resync_epoch, id, offset, written)?;
+                    let sent =
+                        self.count_write_bytes_to_replicate(resync_epoch, id, offset, written)?;
                     Some(Op {
                         offset,
                         payload: &data[..sent],
@@ -117,7 +118,7 @@ impl ReplicatedDir {
     /// Returns how many leading bytes of a write must be replicated, or `None` if nothing is sent.
     /// Normally that is all `length` bytes. While the file is being resynced, it is only the part
     /// before the resync cursor, because the resync reads the rest later.
-    fn compute_replicated_len(
+    fn count_write_bytes_to_replicate(
         &self,
         resync_epoch: Option<u32>,
         id: ObjectId,
@@ -281,7 +282,7 @@ impl ReplicatedDir {
                 .table
                 .update(id, |entry| entry.flushed_locally = true);
         }
-        let (local_done, remote_done) = split_completion(Box::new(done));
+        let (local_done, remote_done) = split_callback_to_await_both(Box::new(done));
         self.submit_op(is_local, remote_done, |resync_epoch| {
             let flags = op::STABLE | if data_only { op::VARIANT } else { 0 };
             resync_epoch.is_none().then(|| Op {
@@ -310,7 +311,7 @@ impl ReplicatedDir {
     ) {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
-        let caller = caller.with_process_uid_gid();
+        let caller = caller.with_missing_ids_from_process();
         let outcome = (|| {
             let file = self.objects.get_or_open(id)?;
             let fd = file.writable_fd()?;
@@ -425,7 +426,7 @@ impl ReplicatedDir {
             buffer.resize(length as usize, 0);
             let read = sys::read_fully(file.as_fd(), offset, &mut buffer)?;
             self.submit_op_with_payload(false, Box::new(|_| ()), &|resync_epoch| {
-                let sent = self.compute_replicated_len(resync_epoch, id, offset, read)?;
+                let sent = self.count_write_bytes_to_replicate(resync_epoch, id, offset, read)?;
                 Some(Op {
                     offset,
                     payload: &buffer[..sent],
@@ -454,7 +455,13 @@ impl ReplicatedDir {
     ) {
         let guard = self.objects.locks.lock_many(&[from.id, to.id]);
         let tracked = self.begin_op();
-        match self.copy_local(caller.with_process_uid_gid(), from, to, length, &tracked) {
+        match self.copy_local(
+            caller.with_missing_ids_from_process(),
+            from,
+            to,
+            length,
+            &tracked,
+        ) {
             Err(err) => self.replicate_attrs_after_failure(
                 to.id,
                 tracked,
@@ -470,7 +477,7 @@ impl ReplicatedDir {
                 );
                 let build_op = |resync_epoch: Option<u32>| {
                     let sent = self
-                        .compute_replicated_len(resync_epoch, to.id, to.offset, data.len())
+                        .count_write_bytes_to_replicate(resync_epoch, to.id, to.offset, data.len())
                         .filter(|sent| *sent > 0)?;
                     Some(Op {
                         offset: to.offset,
@@ -553,7 +560,7 @@ pub(crate) fn flush_object(file: &OpenObject, data_only: bool) -> Sys<()> {
 
 /// Splits a completion callback in two. `done` runs once both halves have been called, and receives
 /// the first error.
-pub(super) fn split_completion(done: Completion) -> (Completion, Completion) {
+pub(super) fn split_callback_to_await_both(done: Completion) -> (Completion, Completion) {
     struct SplitCompletion {
         done: Option<Completion>,
         error: Option<Errno>,

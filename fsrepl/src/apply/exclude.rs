@@ -144,7 +144,7 @@ impl Exclude {
 
     /// Returns true if moving a directory from `from` to `to` cannot change which of its
     /// descendants are excluded. Returns false if that cannot be determined.
-    pub fn has_same_exclusions(&self, from: &Path, to: &Path) -> bool {
+    pub fn move_preserves_exclusions(&self, from: &Path, to: &Path) -> bool {
         let state_for = |path| {
             self.segments
                 .as_ref()
@@ -232,10 +232,10 @@ mod tests {
         }
     }
 
-    /// `has_same_exclusions`, which matches patterns segment by segment, must agree with matching
+    /// `move_preserves_exclusions`, which matches patterns segment by segment, must agree with matching
     /// whole paths against the globs.
     #[test]
-    fn has_same_exclusions_agrees_with_full_path_matching() {
+    fn move_exclusion_check_agrees_with_full_path_matching() {
         let patterns = [
             "/cache/**",
             "/**/*.tmp",
@@ -258,8 +258,9 @@ mod tests {
             let all = match_subtree(exclude.segments.as_ref().unwrap(), path) == SubtreeMatch::All;
             assert_eq!(all, exclude.is_path_excluded(path), "{path:?}");
         }
-        let same_exclusions =
-            |from: &str, to: &str| exclude.has_same_exclusions(Path::new(from), Path::new(to));
+        let same_exclusions = |from: &str, to: &str| {
+            exclude.move_preserves_exclusions(Path::new(from), Path::new(to))
+        };
         assert!(
             same_exclusions("d", "log")
                 && same_exclusions("b", "c")
@@ -272,12 +273,12 @@ mod tests {
                 && !same_exclusions("x", "x/y")
                 && !same_exclusions("d", "d.tmp")
         );
-        assert!(Exclude::default().has_same_exclusions(Path::new("a"), Path::new("b")));
+        assert!(Exclude::default().move_preserves_exclusions(Path::new("a"), Path::new("b")));
         // An alternation that contains a `/` cannot be analysed, so the result is conservative.
         assert!(
             !Exclude::new(&["/{a/b,c}".into()])
                 .unwrap()
-                .has_same_exclusions(Path::new("d"), Path::new("e"))
+                .move_preserves_exclusions(Path::new("d"), Path::new("e"))
         );
     }
 

@@ -67,7 +67,11 @@ impl ReplicatedDir {
 
     /// Records that `id` was found under an excluded name. A previously replicated file stops being
     /// replicated if all its remaining names are excluded.
-    pub(crate) fn record_excluded_name(&self, (id, stat): &ObjectStat, (dir, name): EntryRef<'_>) {
+    pub(crate) fn record_link_at_excluded_path(
+        &self,
+        (id, stat): &ObjectStat,
+        (dir, name): EntryRef<'_>,
+    ) {
         let objects = &self.objects;
         if !is_file(&(*id, *stat)) {
             return objects.table.mark_excluded(*id);
@@ -80,14 +84,14 @@ impl ReplicatedDir {
     pub(super) fn stop_replicating_if_fully_excluded(&self, id: ObjectId) {
         let objects = &self.objects;
         while !objects.table.is_excluded(id) {
-            let crossed = objects.excluded_names.replicated_name_change_count();
+            let crossed = objects.excluded_names.non_excluded_link_counter();
             if !self.has_only_excluded_names(id) {
                 return;
             }
             // The file may be gaining a replicated name concurrently, so retry if any object has
             // gained one since the names were checked.
             objects.table.mark_excluded_if(id, || {
-                objects.excluded_names.replicated_name_change_count() == crossed
+                objects.excluded_names.non_excluded_link_counter() == crossed
             });
         }
     }
@@ -116,8 +120,8 @@ impl ReplicatedDir {
 
     /// Records that the object has a name that is not excluded. The caller holds the lock of the
     /// object or of its directory.
-    pub(crate) fn mark_replicated(&self, id: ObjectId) {
-        self.objects.excluded_names.invalidate_exclusion_checks();
+    pub(crate) fn clear_excluded_flag(&self, id: ObjectId) {
+        self.objects.excluded_names.record_new_non_excluded_link();
         self.objects.table.update(id, |entry| entry.local = false);
     }
 
@@ -125,7 +129,10 @@ impl ReplicatedDir {
     ///
     /// They are marked dirty before they stop counting as excluded, because the replication session
     /// may end before they are transferred and the secondary's copies may be stale.
-    pub(crate) fn record_newly_replicated(&self, found: &[(ObjectId, Kind)]) -> Sys<()> {
+    pub(crate) fn mark_formerly_excluded_objects_dirty(
+        &self,
+        found: &[(ObjectId, Kind)],
+    ) -> Sys<()> {
         let keys = found.iter().flat_map(|(id, kind)| {
             let aspect = if *kind == Kind::Directory {
                 Aspect::Entries
@@ -140,7 +147,9 @@ impl ReplicatedDir {
         let tracked = self.begin_op();
         tracked.mark_regions_dirty(&keys.collect::<Vec<_>>())?;
         tracked.finish(0);
-        found.iter().for_each(|(id, _)| self.mark_replicated(*id));
+        found
+            .iter()
+            .for_each(|(id, _)| self.clear_excluded_flag(*id));
         Ok(())
     }
 
@@ -217,7 +226,7 @@ impl ReplicatedDir {
                     }
                 }
                 (false, _) if is_file(found) => {}
-                (false, false) if self.exclude.has_same_exclusions(old_path, new_path) => {}
+                (false, false) if self.exclude.move_preserves_exclusions(old_path, new_path) => {}
                 (false, false) => {
                     crossing.needs_resync = true;
                     crossing.subtrees.push(found.0);
@@ -265,7 +274,7 @@ impl ReplicatedDir {
                 );
                 differs |= excluded.0 != excluded.1;
                 if excluded != (false, false)
-                    || self.exclude.has_same_exclusions(&old_path, &new_path)
+                    || self.exclude.move_preserves_exclusions(&old_path, &new_path)
                 {
                     continue;
                 }
@@ -313,7 +322,7 @@ impl ReplicatedDir {
             entering
                 .into_iter()
                 .flatten()
-                .for_each(|(id, _)| self.mark_replicated(*id));
+                .for_each(|(id, _)| self.clear_excluded_flag(*id));
             self.defer_to_resync(done)
         } else {
             match (crossing.excluded, exchanged) {
@@ -333,13 +342,13 @@ impl ReplicatedDir {
             self.objects.excluded_names.remove(moved.0, from.id, old);
             exchanged
                 .into_iter()
-                .for_each(|other| self.record_excluded_name(other, (from.id, old)));
+                .for_each(|other| self.record_link_at_excluded_path(other, (from.id, old)));
         }
         if crossing.excluded.1 {
             replaced
                 .into_iter()
                 .for_each(|(id, _)| self.objects.excluded_names.remove(*id, to.id, new));
-            self.record_excluded_name(moved, (to.id, new));
+            self.record_link_at_excluded_path(moved, (to.id, new));
         }
         seq.max(time)
     }
@@ -354,7 +363,7 @@ impl ReplicatedDir {
         match self.plan_transfer_of_formerly_excluded_file(found.0) {
             Ok((_, false)) => self.send_formerly_excluded_file(found, at, done),
             _ => {
-                self.mark_replicated(found.0);
+                self.clear_excluded_flag(found.0);
                 self.defer_to_resync(done)
             }
         }
@@ -395,7 +404,7 @@ impl ReplicatedDir {
                     continue;
                 };
                 if self.is_name_excluded(dir, open_dir.as_fd(), &entry.name) {
-                    self.record_excluded_name(&(id, stat), (dir, &entry.name));
+                    self.record_link_at_excluded_path(&(id, stat), (dir, &entry.name));
                 }
                 if Kind::from_mode(stat.st_mode) == Kind::Directory {
                     pending.push(id);
@@ -414,7 +423,7 @@ impl ReplicatedDir {
     ) -> Seq {
         let id = found.0;
         let is_new = self.objects.table.is_excluded(id);
-        self.mark_replicated(id);
+        self.clear_excluded_flag(id);
         if is_new {
             return self.send_new_object(id, at, done);
         }

@@ -36,7 +36,7 @@ pub(super) fn name_to_bytes(name: &OsStr) -> Bytes {
     Bytes::from(name.as_bytes().to_vec())
 }
 
-pub(crate) fn build_create_body(
+pub(crate) fn build_create_message(
     parent: ObjectId,
     name: &OsStr,
     stat: &Stat,
@@ -90,7 +90,12 @@ impl ReplicatedDir {
     ) {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
-        match self.setattr_local(caller.with_process_uid_gid(), id, &request, &tracked) {
+        match self.setattr_local(
+            caller.with_missing_ids_from_process(),
+            id,
+            &request,
+            &tracked,
+        ) {
             Err(err) => {
                 tracked.report_failure(err);
                 done(Err(err));
@@ -204,7 +209,8 @@ impl ReplicatedDir {
             )?;
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-        self.objects.adjust_stat_for_application(id, &mut stat);
+        self.objects
+            .convert_backing_stat_to_fuse_stat(id, &mut stat);
         Ok((object, stat))
     }
 
@@ -239,7 +245,7 @@ impl ReplicatedDir {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
         match self.setxattr_local(
-            caller.with_process_uid_gid(),
+            caller.with_missing_ids_from_process(),
             id,
             name,
             (value, flags),

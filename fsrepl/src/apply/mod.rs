@@ -21,7 +21,7 @@ pub(crate) use data::flush_object;
 pub use dirs::read_directory;
 pub use exclude::{Exclude, ExcludeError};
 pub use meta::{ObjectStat, SetAttrRequest, list_xattr_names, read_xattrs};
-pub(crate) use meta::{build_create_body, update_owner_and_mode};
+pub(crate) use meta::{build_create_message, update_owner_and_mode};
 pub use names::NewObject;
 pub use scope::{Cursors, FileCursor, Plan, ResyncState, Scope};
 pub use volume::{Caller, Completion, ReplicatedDir, ReplicationSink};

@@ -2,7 +2,7 @@
 
 use super::META_DIR;
 use super::exclusion_boundary::BoundaryCrossing;
-use super::meta::{ObjectStat, build_create_body, chown, name_to_bytes};
+use super::meta::{ObjectStat, build_create_message, chown, name_to_bytes};
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{Entry, Kind, OpenObject, credentials, mtime};
@@ -86,7 +86,7 @@ impl ReplicatedDir {
                     tracked.mark_entries_dirty(parent).map(|()| is_excluded)
                 })?;
         if is_excluded {
-            self.record_excluded_name(&(id, stat), (parent, name));
+            self.record_link_at_excluded_path(&(id, stat), (parent, name));
         }
         self.objects.times.apply_pending_mtime(id, &mut stat);
         Ok((id, stat))
@@ -141,9 +141,9 @@ impl ReplicatedDir {
                 if !self.are_entries_in_sync(new.parent, epoch) {
                     return None;
                 }
-                self.mark_created_in_sync(id, new.parent, epoch);
+                self.mark_object_created_in_resync_as_in_sync(id, new.parent, epoch);
             }
-            let create = build_create_body(
+            let create = build_create_message(
                 new.parent,
                 new.name,
                 &stat,
@@ -164,7 +164,7 @@ impl ReplicatedDir {
     ///
     /// The secondary's copy inherits the same default ACLs and flags only if the directory's
     /// attributes are in sync. Otherwise the object is queued for the resync.
-    fn mark_created_in_sync(&self, id: ObjectId, parent: ObjectId, epoch: u32) {
+    fn mark_object_created_in_resync_as_in_sync(&self, id: ObjectId, parent: ObjectId, epoch: u32) {
         let parent_in_sync = self.is_content_in_sync(parent, epoch);
         self.objects.table.update(id, |entry| {
             (entry.names_epoch, entry.content_epoch) =
@@ -392,10 +392,11 @@ impl ReplicatedDir {
             AtFlags::empty()
         };
         if !directory && stat.st_nlink <= 1 {
-            self.objects.add_hidden_link_if_fds_scarce(id, &pin);
+            self.objects
+                .pin_inode_with_hard_link_if_low_on_fds(id, &pin);
         }
         rustix::fs::unlinkat(&*dir, &*path, flags)
-            .inspect_err(|_| self.objects.undo_hidden_link(id))?;
+            .inspect_err(|_| self.objects.unpin_inode_after_failed_unlink(id))?;
         dir.discard_buffered_dir_entries();
         let was_last_link = directory || stat.st_nlink <= 1;
         if was_last_link {
@@ -440,9 +441,9 @@ impl ReplicatedDir {
         let move_guard = moves_directory.then(|| self.resync_state.lock_directory_moves());
         let unplaced = if moves_directory {
             (
-                self.find_nearest_dir_with_dirty_parent(from.0)
+                self.find_ancestor_whose_parent_awaits_resync(from.0)
                     .filter(|_| exchanged),
-                self.find_nearest_dir_with_dirty_parent(to.0),
+                self.find_ancestor_whose_parent_awaits_resync(to.0),
             )
         } else {
             (None, None)
@@ -514,7 +515,7 @@ impl ReplicatedDir {
                     seq = [Some(moved), replaced]
                         .into_iter()
                         .flatten()
-                        .map(|moved| self.send_exchanged_dir_mtime(moved))
+                        .map(|moved| self.send_dir_mtime_after_rename_exchange(moved))
                         .fold(seq, Seq::max);
                 }
                 if let Some((found, on_ack)) = whiteout {
@@ -585,7 +586,8 @@ impl ReplicatedDir {
             && stat.st_nlink <= 1
             && Kind::from_mode(stat.st_mode) != Kind::Directory
         {
-            self.objects.add_hidden_link_if_fds_scarce(*id, pin);
+            self.objects
+                .pin_inode_with_hard_link_if_low_on_fds(*id, pin);
         }
         let renamed = rustix::fs::renameat_with(
             &*from_dir,
@@ -595,7 +597,7 @@ impl ReplicatedDir {
             RenameFlags::from_bits_retain(flags),
         );
         if let (Err(_), Some((id, _, _))) = (renamed, &overwritten) {
-            self.objects.undo_hidden_link(*id);
+            self.objects.unpin_inode_after_failed_unlink(*id);
         }
         renamed?;
         from_dir.discard_buffered_dir_entries();
@@ -758,7 +760,7 @@ impl ReplicatedDir {
     /// Replicates the modification time of a directory that was moved by `RENAME_EXCHANGE`. XFS
     /// updates it when the directory gets a new parent, and the secondary's kernel would use a
     /// different time.
-    fn send_exchanged_dir_mtime(&self, (id, before): ObjectStat) -> Seq {
+    fn send_dir_mtime_after_rename_exchange(&self, (id, before): ObjectStat) -> Seq {
         let stat = self
             .objects
             .stat(id)
@@ -791,7 +793,8 @@ impl ReplicatedDir {
             .then(|| self.readlink(id).ok())
             .flatten();
         let target = target.as_deref().map(OsStr::from_bytes);
-        let create = build_create_body(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
+        let create =
+            build_create_message(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
         self.resync_queue.lock().push(id);
         Some(
             Op::new(kind::PLACE, id)

@@ -151,7 +151,7 @@ fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
             op.offset + op.payload.len() as u64,
         ),
     )?;
-    with_context("write", crate::faults::inject_at_disk_step("apply-write"))?;
+    with_context("write", crate::faults::inject_disk_fault_at("apply-write"))?;
     let mut done = 0;
     while done < op.payload.len() {
         match rustix::io::pwrite(fd, &op.payload[done..], op.offset + done as u64) {
@@ -221,9 +221,14 @@ pub(crate) fn create_object(
         "pre-resync snapshot",
         objects.snapshot_before_name_change(dir, &path),
     )?;
-    with_context("create", crate::faults::inject_at_disk_step("apply-create"))?;
+    with_context(
+        "create",
+        crate::faults::inject_disk_fault_at("apply-create"),
+    )?;
     let created = match create_inode(dir, &path, &new) {
-        Err(Errno::EXIST) if has_whiteout(objects, dir, &path, create) => open_path_fd(dir, &path),
+        Err(Errno::EXIST) if whiteout_already_exists(objects, dir, &path, create) => {
+            open_path_fd(dir, &path)
+        }
         other => other,
     };
     let fd = with_context("create", created)?;
@@ -246,7 +251,12 @@ pub(crate) fn create_object(
 
 /// Returns true if `create` describes a whiteout that the preceding rename has already created
 /// atomically, and that has no ID yet.
-fn has_whiteout(objects: &Objects, dir: &OpenObject, path: &CString, create: &Create) -> bool {
+fn whiteout_already_exists(
+    objects: &Objects,
+    dir: &OpenObject,
+    path: &CString,
+    create: &Create,
+) -> bool {
     let is_whiteout = |mode: u32, device| mode & libc::S_IFMT == libc::S_IFCHR && device == 0;
     let present = rustix::fs::statat(dir, &**path, AtFlags::SYMLINK_NOFOLLOW);
     let is_new = |stat: &Stat| matches!(objects.find_id(dir.as_fd(), dir.id, path, stat), Ok(None));

@@ -199,7 +199,7 @@ pub struct ResyncState {
 impl ResyncState {
     /// Installs or replaces the scope of a resync (the set of objects that may differ). Until the
     /// first call in a replication session, everything is considered dirty.
-    pub fn install_scope(&self, scope: Scope) -> Arc<Scope> {
+    pub fn set_resync_scope(&self, scope: Scope) -> Arc<Scope> {
         let scope = Arc::new(scope);
         *self.scope.write() = Some(scope.clone());
         scope

@@ -8,8 +8,8 @@
 //! the resync sends the content. The caller marks the file and its directory in the activity log
 //! before it creates the name, so the next resync repairs an interrupted transfer.
 
-use super::data::split_completion;
-use super::meta::{self, build_create_body};
+use super::data::split_callback_to_await_both;
+use super::meta::{self, build_create_message};
 use super::read_xattrs;
 use super::volume::{Completion, ReplicatedDir};
 use crate::id::{ObjectId, Seq, Timestamp};
@@ -81,7 +81,7 @@ impl ReplicatedDir {
         let target = (Kind::from_mode(stat.st_mode) == Kind::Symlink)
             .then(|| self.readlink(id))
             .transpose()?;
-        let create = build_create_body(
+        let create = build_create_message(
             staged.parent,
             OsStr::from_bytes(&staged.name),
             &stat,
@@ -182,7 +182,7 @@ impl ReplicatedDir {
         if must_flush != Some(true) {
             return done;
         }
-        let (flushed, rest) = split_completion(done);
+        let (flushed, rest) = split_callback_to_await_both(done);
         self.submit_op(false, flushed, |resync_epoch| {
             resync_epoch.is_none().then(|| Op {
                 flags: op::STABLE,
@@ -217,16 +217,19 @@ impl ReplicatedDir {
         };
         self.submit_op(false, done, |resync_epoch| match resync_epoch {
             None => Some(Op::new(kind::RENAME, id).with_body(&body)),
-            Some(epoch) => {
-                self.build_op_to_name_new_file_during_resync(epoch, (id, stat), destination, is_new)
-            }
+            Some(epoch) => self.build_link_op_for_new_file_during_resync(
+                epoch,
+                (id, stat),
+                destination,
+                is_new,
+            ),
         })
     }
 
     /// Returns the PLACE operation, if one is needed, that gives the file its name on the secondary
     /// during the resync of session `epoch`. During a resync, no temporary copy is sent, because
     /// the resync transfers the content.
-    pub(super) fn build_op_to_name_new_file_during_resync(
+    pub(super) fn build_link_op_for_new_file_during_resync(
         &self,
         epoch: u32,
         (id, stat): (ObjectId, &Stat),

@@ -125,7 +125,7 @@ impl ReplicatedDir {
                 Chunk::Aborted => return Ok(false),
             }
             drop(guard);
-            crate::faults::inject_at("tmpfile-chunk-staged");
+            crate::faults::inject_fault_at("tmpfile-chunk-staged");
         }
     }
 
@@ -188,7 +188,7 @@ impl ReplicatedDir {
         let in_sync = Cell::new(false);
         self.submit_op(false, Box::new(|_| ()), |resync_epoch| {
             in_sync.set(resync_epoch.is_none());
-            self.build_op_to_name_new_file_during_resync(
+            self.build_link_op_for_new_file_during_resync(
                 resync_epoch?,
                 (id, stat),
                 destination,

@@ -38,7 +38,7 @@ impl Caller {
     ///
     /// The kernel has already checked permissions. The IDs only affect set-ID bits, reserved blocks
     /// and `trusted.*` attributes, so a process that cannot be found is treated as unprivileged.
-    pub fn with_process_uid_gid(self) -> Caller {
+    pub fn with_missing_ids_from_process(self) -> Caller {
         if self.uid != Caller::INVALID_ID {
             return self;
         }
@@ -145,7 +145,7 @@ impl TrackedOp<'_> {
         if err == Errno::IO
             && let Some(op) = &self.logged
         {
-            op.report_unknown_outcome();
+            op.report_possibly_partial_write();
         }
     }
 
@@ -342,7 +342,8 @@ impl ReplicatedDir {
             return Err(Errno::STALE);
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-        self.objects.adjust_stat_for_application(id, &mut stat);
+        self.objects
+            .convert_backing_stat_to_fuse_stat(id, &mut stat);
         Ok((id, stat))
     }
 
@@ -370,7 +371,10 @@ impl ReplicatedDir {
     /// Walks up from `dir` and returns the first directory whose parent has not been resynced yet.
     /// On the secondary, that directory may still be located anywhere, even below the directory
     /// that is about to be moved into `dir`.
-    pub(super) fn find_nearest_dir_with_dirty_parent(&self, dir: ObjectId) -> Option<ObjectId> {
+    pub(super) fn find_ancestor_whose_parent_awaits_resync(
+        &self,
+        dir: ObjectId,
+    ) -> Option<ObjectId> {
         let scope = self
             .resync_state
             .scope

@@ -192,7 +192,7 @@ fn copy_file(
 
 /// Copies the first `size` bytes of `source` into the empty file `target`.
 pub(super) fn copy_content(source: BorrowedFd<'_>, target: BorrowedFd<'_>, size: u64) -> Sys<()> {
-    crate::faults::inject_at_disk_step("copy-file")?;
+    crate::faults::inject_disk_fault_at("copy-file")?;
     rustix::fs::ftruncate(target, size)?;
     if rustix::fs::ioctl_ficlone(target, source).is_ok() {
         return Ok(());

@@ -345,7 +345,7 @@ impl Copier<'_> {
             }
             other => other,
         };
-        faults::inject_at("preserve-object");
+        faults::inject_fault_at("preserve-object");
         created.map_err(|err| build_conflict_copy_error(&subject, err))
     }
 

@@ -91,14 +91,14 @@ fn build_copy(
     budget: Budget,
 ) -> io::Result<Option<Manifest>> {
     credentials::switch_to_root();
-    let is_whole = inodes.is_none();
+    let is_complete_copy_of_directory = inodes.is_none();
     let mut builder = match provenance.shared_id {
         Some(id) => CopyBuilder::begin_with_id(meta_dir, id, budget)?,
         None => CopyBuilder::begin(meta_dir, provenance.generation, budget)?,
     };
     copy::copy_attributes(objects.root(), builder.destination_dir())?;
     match copy_changed_objects(objects, inodes, exclude, &mut builder) {
-        Ok(renamed_in) => builder.finish(provenance, renamed_in, is_whole),
+        Ok(renamed_in) => builder.finish(provenance, renamed_in, is_complete_copy_of_directory),
         Err(err) => {
             builder.abort()?;
             Err(match err {

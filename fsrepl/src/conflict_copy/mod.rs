@@ -136,7 +136,7 @@ pub struct Manifest {
 /// The fields of a [`Manifest`] that state where a conflict copy comes from.
 #[derive(Clone, Copy, Debug)]
 pub struct Provenance<'a> {
-    /// The ID from [`choose_shared_copy_id`], or `None` for a copy of this directory alone.
+    /// The ID from [`choose_copy_id_for_all_directories`], or `None` for a copy of this directory alone.
     pub shared_id: Option<&'a str>,
     /// The generation of the copied data, or nil if the data belongs to none.
     pub generation: Uuid,
@@ -199,7 +199,7 @@ fn is_valid_copy_id(id: &str) -> bool {
 /// Returns the ID under which all directories of a replica save their parts of one conflict copy.
 ///
 /// If an earlier attempt has saved a part, which `is_part` recognises, its ID is used again.
-pub fn choose_shared_copy_id(
+pub fn choose_copy_id_for_all_directories(
     meta_dirs: impl IntoIterator<Item = impl AsFd>,
     generation: Uuid,
     is_part: impl Fn(&Manifest) -> bool,
@@ -233,7 +233,7 @@ impl CopyBuilder {
             match mkdirat(&copies_dir, &id, Mode::RWXU) {
                 Ok(()) => {
                     let copy_dir = copy::open_directory(copies_dir.as_fd(), &id)?;
-                    crate::faults::inject_at_disk_step("copy-create")?;
+                    crate::faults::inject_disk_fault_at("copy-create")?;
                     mkdirat(&copy_dir, TREE, Mode::RWXU)?;
                     let tree = copy::open_directory(copy_dir.as_fd(), TREE)?;
                     return Ok(CopyBuilder {

@@ -30,8 +30,9 @@ pub fn save_matching_as_conflict_copy(
     credentials::switch_to_root();
     let copies_dir = open_copies_dir(meta_dir)?;
     for earlier in list_copies(meta_dir)?.iter().rev() {
-        let is_reusable = open_copy_root(&copies_dir, earlier)
-            .and_then(|tree| check_copy_has_selected_files(&tree, root, exclude, &is_selected));
+        let is_reusable = open_copy_root(&copies_dir, earlier).and_then(|tree| {
+            ensure_copy_has_current_matching_files(&tree, root, exclude, &is_selected)
+        });
         if is_reusable.is_ok() {
             // The existing copy's manifest is visible but may not be durable, because an earlier
             // flush of its directory may have failed.
@@ -86,7 +87,7 @@ pub fn save_matching_as_conflict_copy(
 }
 
 /// Succeeds if `tree` holds the current version of every selected object other than a directory.
-fn check_copy_has_selected_files(
+fn ensure_copy_has_current_matching_files(
     tree: &OwnedFd,
     root: &OwnedFd,
     exclude: &Exclude,

@@ -40,7 +40,7 @@ pub fn has_files_in_lost_and_found(root: impl AsFd) -> bool {
 }
 
 /// Durably records that the whole content of the directory must be preserved. This does not move
-/// anything yet. `id` comes from [`choose_shared_copy_id`](super::choose_shared_copy_id).
+/// anything yet. `id` comes from [`choose_copy_id_for_all_directories`](super::choose_copy_id_for_all_directories).
 pub fn record_pending_move_to_conflict_copy(
     meta_dir: impl AsFd,
     id: &str,
@@ -55,11 +55,11 @@ pub fn record_pending_move_to_conflict_copy(
         // Store the existing manifest again. It may be visible without being durable, if the
         // attempt that wrote it failed to flush.
         Some(tree) => tree.store(&open_copies_dir(meta_dir)?),
-        None => create_pending_copy(meta_dir, id, generation, reason),
+        None => create_empty_copy_for_pending_move(meta_dir, id, generation, reason),
     }
 }
 
-fn create_pending_copy(
+fn create_empty_copy_for_pending_move(
     meta_dir: BorrowedFd<'_>,
     id: &str,
     generation: Uuid,
@@ -95,7 +95,12 @@ pub fn move_into_conflict_copy(
                 // An entry that was moved before a crash has since been recreated. Preserve the new
                 // one in a second conflict copy.
                 let id = super::generate_copy_id(tree.generation);
-                create_pending_copy(meta_dir.as_fd(), &id, tree.generation, &tree.reason)?;
+                create_empty_copy_for_pending_move(
+                    meta_dir.as_fd(),
+                    &id,
+                    tree.generation,
+                    &tree.reason,
+                )?;
             }
             tree.moving = Some(MoveStage::Excluded);
             tree.store(&copies_dir)?;
@@ -214,14 +219,14 @@ fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
             }
         }
     }
-    crate::faults::inject_at_disk_step("move-flush")?;
+    crate::faults::inject_disk_fault_at("move-flush")?;
     rustix::fs::fsync(root)?;
     rustix::fs::fsync(to)?;
     Ok(moved_all)
 }
 
 fn move_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
-    crate::faults::inject_at_disk_step("move-name")?;
+    crate::faults::inject_disk_fault_at("move-name")?;
     let entry = open_file_or_dir(from, name)?;
     let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([from]).collect();
     retry_with_immutable_and_append_cleared(&fds, || {
@@ -230,7 +235,7 @@ fn move_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> 
 }
 
 fn link_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
-    crate::faults::inject_at_disk_step("link-name")?;
+    crate::faults::inject_disk_fault_at("link-name")?;
     let file = open_file_or_dir(from, name)?;
     let fds: Vec<_> = file.iter().map(AsFd::as_fd).collect();
     retry_with_immutable_and_append_cleared(&fds, || {
@@ -462,11 +467,13 @@ mod tests {
     }
 
     #[test]
-    fn later_attempt_reuses_id_of_part_in_another_directory() {
+    fn retry_reuses_conflict_copy_id_from_another_replicated_directory() {
         let (data, wal, generation) = (Replica::new(), Replica::new(), Uuid::new_v4());
         let choose = |generation, is_part: bool| {
             let meta_dirs = [&wal.meta_dir, &data.meta_dir];
-            crate::conflict_copy::choose_shared_copy_id(meta_dirs, generation, |_| is_part)
+            crate::conflict_copy::choose_copy_id_for_all_directories(meta_dirs, generation, |_| {
+                is_part
+            })
         };
         let earlier = "20200101T000000Z-0a1b2c3d";
         record_pending_move_to_conflict_copy(&data.meta_dir, earlier, generation, "a reason")

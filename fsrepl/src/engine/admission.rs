@@ -136,7 +136,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         .identity
         .as_ref()
         .map_or(Compare::Content, |local_identity| {
-            required_comparison(sender.identity, local_identity)
+            choose_resync_comparison_mode(sender.identity, local_identity)
         });
     let relation = classify_generations(sender.identity, local);
     let preserving = |admission| {
@@ -275,7 +275,7 @@ fn is_sender_restored_from_image(sender: &Identity, receiver: &Identity) -> bool
 /// Returns true if the receiver is known to have every write acknowledged in its generation.
 fn has_all_acked_writes(local: &Local) -> bool {
     local.identity.as_ref().is_some_and(|local_identity| {
-        local_identity.state.has_all_mirrored_writes()
+        local_identity.state.has_all_writes_acked_while_in_sync()
             && local_identity.data_state() == DataState::Uptodate
     }) && !local.lost_power
 }
@@ -295,7 +295,8 @@ fn required_conflict_copy_scope(
     if local_identity.set != sender.set || local_identity.data_state() == DataState::Inconsistent {
         return None;
     }
-    let has_all_writes = local_identity.state.has_all_mirrored_writes() && !local.lost_power;
+    let has_all_writes =
+        local_identity.state.has_all_writes_acked_while_in_sync() && !local.lost_power;
     let origin = sender.state.origin();
     // A forced promotion needs a conflict copy if the receiver has all mirrored writes, and also if
     // the activity logs do not cover the differences: the operator may have promoted a disk that
@@ -324,7 +325,7 @@ fn required_conflict_copy_scope(
 /// since the last point at which the replicas were equal, or since an earlier one. The secondary
 /// records that point first; a primary that crashed before doing the same is still recording since
 /// the previous one.
-fn required_comparison(sender: &Identity, local_identity: &Identity) -> Compare {
+fn choose_resync_comparison_mode(sender: &Identity, local_identity: &Identity) -> Compare {
     let both_have_base = !sender.base.is_nil() && !local_identity.base.is_nil();
     let has_common_base = local_identity.base == sender.base
         || local_identity.base == sender.current
@@ -408,7 +409,7 @@ mod tests {
         identity.begin_generation(Uuid::new_v4(), &[], identity.boot_id.clone());
     }
 
-    fn decide_test_admission(sender: &Identity, local: &Local, discard: bool) -> Admission {
+    fn decide_admission_for_identity(sender: &Identity, local: &Local, discard: bool) -> Admission {
         decide_admission(
             &Sender {
                 identity: sender,
@@ -427,7 +428,7 @@ mod tests {
         code: EngineReason,
         expected_compare: Compare,
     ) -> Preserve {
-        match decide_test_admission(sender, &local, discard) {
+        match decide_admission_for_identity(sender, &local, discard) {
             Admission::Accept {
                 reason_code,
                 compare,
@@ -443,7 +444,7 @@ mod tests {
 
     #[track_caller]
     fn assert_refuses(sender: &Identity, local: Local, discard: bool, code: EngineReason) {
-        match decide_test_admission(sender, &local, discard) {
+        match decide_admission_for_identity(sender, &local, discard) {
             Admission::Refuse {
                 reason_code, hint, ..
             } => {
@@ -459,7 +460,7 @@ mod tests {
         sender: &Identity,
         receiver: &Identity,
     ) -> Option<ConflictScope> {
-        match decide_test_admission(sender, &build_receiver_state(receiver), false) {
+        match decide_admission_for_identity(sender, &build_receiver_state(receiver), false) {
             Admission::Accept {
                 preserve: Preserve::Conflict(scope),
                 ..
@@ -470,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn outdated_copy_needs_no_conflict_copy() {
+    fn outdated_replica_is_resynced_without_conflict_copy() {
         let (mut primary, mut secondary) = create_in_sync_pair();
         let crashed = primary.clone();
         continue_degraded(&mut primary);
@@ -534,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn clean_secondary_refuses_sender_with_lost_cache() {
+    fn intact_secondary_refuses_primary_that_lost_unflushed_writes() {
         let (mut primary, mut secondary) = create_in_sync_pair();
         primary.state = primary.state.mark_page_cache_lost();
         secondary.record_clean_close();
@@ -624,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_peer_disk_with_unknown_id_forces_full_comparison() {
+    fn peer_disk_replacement_forces_full_comparison_if_old_disk_id_is_unknown() {
         let (mut sender, receiver) = create_in_sync_pair();
         sender.record_peer_disk_replaced();
         assert_accepts(
@@ -1011,7 +1012,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_first_copy_is_resumed() {
+    fn unfinished_initial_sync_is_resumed() {
         let (mut sender, _) = create_in_sync_pair();
         let mut joined = Identity::for_joining_replica(&sender, "r", BOOT);
         continue_degraded(&mut sender);
@@ -1158,7 +1159,7 @@ mod tests {
                     // A session is interrupted after both nodes have recorded its number.
                     6 => {
                         let sender = disks[index].identity.clone();
-                        let Admission::Accept { compare, .. } = decide_test_admission(
+                        let Admission::Accept { compare, .. } = decide_admission_for_identity(
                             &sender,
                             &build_receiver_state(&disks[1 - index].identity),
                             true,
@@ -1178,7 +1179,7 @@ mod tests {
                     _ => {}
                 }
             }
-            let admission = decide_test_admission(
+            let admission = decide_admission_for_identity(
                 &disks[0].identity,
                 &build_receiver_state(&disks[1].identity),
                 true,

@@ -7,7 +7,7 @@ use super::mount::private::PrivateTree;
 use super::options::DirectoryOptions;
 use super::records::registry::Registry;
 use crate::conflict_copy::{self, copy};
-use crate::faults::inject_at_disk_step;
+use crate::faults::inject_disk_fault_at;
 use crate::identity::{self, IdentityStore, Location, META_DIR, boot_id};
 use crate::objects::trees::remove_tree;
 use fsrepl_types::identity::Identity;
@@ -275,11 +275,11 @@ impl ReleasableDirectory {
         let name = CString::new(META_DIR).expect("META_DIR should contain no NUL byte");
         let never_cancel = AtomicBool::new(false);
         let meta_dir = copy::open_directory(root.as_fd(), &name).map_err(failed)?;
-        inject_at_disk_step("release-revoke").map_err(failed)?;
+        inject_disk_fault_at("release-revoke").map_err(failed)?;
         if self.identity.is_some() {
             renameat(&meta_dir, identity::FILE, &meta_dir, RELEASED).map_err(failed)?;
         }
-        inject_at_disk_step("release-flush")
+        inject_disk_fault_at("release-flush")
             .and_then(|()| fsync(&meta_dir))
             .map_err(failed)?;
         conflict_copy::remove_all_copies(&meta_dir)
@@ -289,7 +289,7 @@ impl ReleasableDirectory {
                 remove_tree(&meta_dir, &inner, &never_cancel).map_err(failed)?;
             }
         }
-        inject_at_disk_step("release-forget")
+        inject_disk_fault_at("release-forget")
             .and_then(|()| fsync(&meta_dir))
             .map_err(failed)?;
         Registry::new(state).unregister(self.tree.path())?;

@@ -1,6 +1,6 @@
 //! The privileges that an engine requires, and the settings that protect the engine and its host.
 //!
-//! At startup, call [`check_prerequisites`], then [`apply_oom_and_limit_settings`] on the main
+//! At startup, call [`check_prerequisites`], then [`raise_fd_limit_and_protect_from_oom`] on the main
 //! thread before any other thread starts, and then [`drop_cap_sys_resource`] on the threads that
 //! apply the application's writes.
 
@@ -94,7 +94,7 @@ fn evaluate_prerequisites(
 ///
 /// This is best effort: a failed step is logged and replication continues. Threads that were
 /// started earlier do not become I/O flushers.
-pub fn apply_oom_and_limit_settings() {
+pub fn raise_fd_limit_and_protect_from_oom() {
     warn_on_error("raise the open file limit", raise_descriptor_limit());
     // Otherwise an allocation could wait for writeback that in turn waits for this process.
     warn_on_error(
@@ -141,7 +141,7 @@ fn raise_descriptor_limit() -> io::Result<()> {
 }
 
 /// Drops `CAP_SYS_RESOURCE` from this thread and the threads that it starts, so that quotas and
-/// reserved blocks apply to their writes. Call this after [`apply_oom_and_limit_settings`], which
+/// reserved blocks apply to their writes. Call this after [`raise_fd_limit_and_protect_from_oom`], which
 /// needs the capability.
 pub fn drop_cap_sys_resource() -> io::Result<()> {
     let mut sets = capabilities(None)?;
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_capability_affects_only_later_child_threads() {
+    fn dropped_capability_is_inherited_only_by_threads_spawned_later() {
         let has = || {
             capabilities(None)
                 .unwrap()
@@ -223,7 +223,7 @@ mod tests {
         testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_PROTECT";
         if std::env::var_os(INSIDE).is_some() {
-            apply_oom_and_limit_settings();
+            raise_fd_limit_and_protect_from_oom();
             if capabilities(None)
                 .unwrap()
                 .effective
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn low_latency_request_succeeds() {
+    fn cpu_dma_latency_request_succeeds() {
         testbed::require_root();
         if !Path::new("/dev/cpu_dma_latency").exists() {
             return testbed::skip("/dev/cpu_dma_latency is missing");

@@ -6,7 +6,7 @@ use super::records::consistency::{self, FlushRecord, SnapshotPlan};
 use crate::conflict_copy::snapshot::{
     self, Consistency, PreResyncSnapshot, RollbackReport, Stage, UndoHeader,
 };
-use crate::faults::inject_at_disk_step;
+use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
 use crate::identity::{boot_id, create_meta_dir};
 use crate::objects::{Objects, SnapshotWriter};
@@ -320,7 +320,7 @@ fn roll_back_directory(
         Consistency::Full
     };
     FlushRecord::new(identity, consistency).store(meta_dir)?;
-    inject_at_disk_step("rollback-record")?;
+    inject_disk_fault_at("rollback-record")?;
     Ok(report)
 }
 

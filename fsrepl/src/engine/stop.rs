@@ -54,7 +54,7 @@ impl StopSignal {
 
     /// During the shutdown, waits up to `timeout` for a further signal. Returns true if one has
     /// arrived, now or earlier, so that one signal forces the unmount of all directories.
-    pub fn wait_for_force(&self, timeout: Duration) -> bool {
+    pub fn wait_for_force_stop_signal(&self, timeout: Duration) -> bool {
         if !self.is_forced.get() && matches!(self.wait(timeout), Some(StopReason::Terminate)) {
             self.is_forced.set(true);
         }

@@ -77,7 +77,7 @@ fn identify_caller(request: &Request) -> Caller {
 }
 
 /// Returns the caller of a request that creates an inode, with its IDs mapped through the mount.
-fn identify_caller_creating_inode(request: &Request, owner: Owner) -> Caller {
+fn identify_idmapped_caller(request: &Request, owner: Owner) -> Caller {
     Caller {
         uid: owner.uid,
         gid: owner.gid,
@@ -312,7 +312,7 @@ impl Filesystem for Device {
         };
         self.run_mutating_request(request, parent, |bridge| {
             bridge.create(
-                identify_caller_creating_inode(request, owner),
+                identify_idmapped_caller(request, owner),
                 spec,
                 entry_reply_callback(reply),
             )
@@ -340,7 +340,7 @@ impl Filesystem for Device {
         };
         self.run_mutating_request(request, parent, |bridge| {
             bridge.create(
-                identify_caller_creating_inode(request, owner),
+                identify_idmapped_caller(request, owner),
                 spec,
                 entry_reply_callback(reply),
             )
@@ -389,7 +389,7 @@ impl Filesystem for Device {
         };
         self.run_mutating_request(request, parent, |bridge| {
             bridge.create(
-                identify_caller_creating_inode(request, owner),
+                identify_idmapped_caller(request, owner),
                 spec,
                 entry_reply_callback(reply),
             )
@@ -495,7 +495,7 @@ impl Filesystem for Device {
         };
         self.run_mutating_request(request, parent, |bridge| {
             bridge.create(
-                identify_caller_creating_inode(request, owner),
+                identify_idmapped_caller(request, owner),
                 spec,
                 create_reply_callback(reply),
             )
@@ -514,7 +514,7 @@ impl Filesystem for Device {
         reply: ReplyCreate,
     ) {
         let _span = enter_request_span(request, parent);
-        let caller = identify_caller_creating_inode(request, owner);
+        let caller = identify_idmapped_caller(request, owner);
         create_reply_callback(reply)(self.bridge.tmpfile(
             caller,
             to_object_id(parent),

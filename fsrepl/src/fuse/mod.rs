@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 struct Bridge {
     replicated_dir: Arc<ReplicatedDir>,
     /// Whether to enable idmapped mounts. The kernel then sends the caller's IDs only with requests
-    /// that create an object (see [`Caller::with_process_uid_gid`]).
+    /// that create an object (see [`Caller::with_missing_ids_from_process`]).
     idmap: bool,
     /// Sends cache invalidations to the kernel. Set before the first request.
     notifier: OnceLock<Notifier>,
@@ -86,7 +86,7 @@ impl Bridge {
 
     /// Wraps the completion callback of a request that adds an entry to `dir`, so that it first
     /// invalidates the cached attributes of `dir` and increments the entry's lookup count.
-    fn wrap_new_entry_callback<F: FnOnce(Sys<ObjectStat>)>(
+    fn add_cache_updates_to_create_callback<F: FnOnce(Sys<ObjectStat>)>(
         self: &Arc<Self>,
         dir: ObjectId,
         done: F,
@@ -104,8 +104,11 @@ impl Bridge {
         new: NewObject<'_>,
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        self.replicated_dir
-            .create(caller, new, self.wrap_new_entry_callback(new.parent, done));
+        self.replicated_dir.create(
+            caller,
+            new,
+            self.add_cache_updates_to_create_callback(new.parent, done),
+        );
     }
 
     fn tmpfile(&self, caller: Caller, parent: ObjectId, mode: u32, umask: u32) -> Sys<ObjectStat> {
@@ -119,8 +122,12 @@ impl Bridge {
         name: &OsStr,
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        self.replicated_dir
-            .link(id, parent, name, self.wrap_new_entry_callback(parent, done));
+        self.replicated_dir.link(
+            id,
+            parent,
+            name,
+            self.add_cache_updates_to_create_callback(parent, done),
+        );
     }
 
     fn unlink(
@@ -198,7 +205,7 @@ impl Bridge {
         } else if self.is_misaligned(transfer, data.len()) {
             return done(Err(Errno::INVAL));
         }
-        crate::faults::inject_at("write");
+        crate::faults::inject_fault_at("write");
         self.replicated_dir
             .objects
             .table
@@ -256,7 +263,7 @@ impl Bridge {
 
     /// Lists extended attributes, omitting `trusted.*` unless the caller is root.
     fn listxattr(&self, caller: Caller, id: ObjectId, buf: &mut [u8]) -> Sys<usize> {
-        if caller.with_process_uid_gid().uid == 0 {
+        if caller.with_missing_ids_from_process().uid == 0 {
             return self.replicated_dir.listxattr(id, buf);
         }
         let mut all = vec![0; XATTR_LIST];

@@ -46,7 +46,7 @@ pub fn mount(replicated_dir: Arc<ReplicatedDir>, dir: &Path, idmap: bool) -> io:
         notifier: OnceLock::new(),
     });
     let root = bridge.replicated_dir.objects.root();
-    let connection = mount_connection(
+    let connection = mount_new_fuse_connection(
         dir,
         inherited_mount_flags(root)?,
         &selinux_mount_option(root),
@@ -73,7 +73,7 @@ fn start_fuse_session(
     let mut config = Config::default();
     config.n_threads = Some(request_thread_count());
     config.clone_fd = true;
-    // `mount_connection` has already applied this option. `fuser` refuses idmapped mounts unless it
+    // `mount_new_fuse_connection` has already applied this option. `fuser` refuses idmapped mounts unless it
     // knows about it.
     config.mount_options = vec![MountOption::DefaultPermissions];
     let requests = Device::new(bridge.clone(), request_thread_count())?;
@@ -139,7 +139,7 @@ fn format_context_option(label: &[u8]) -> String {
 
 /// Mounts a new FUSE connection over `dir`. This uses mount(2), because only its type argument
 /// accepts the subtype that identifies a stale Understudy mount.
-fn mount_connection(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
+fn mount_new_fuse_connection(dir: &Path, flags: MountFlags, context: &str) -> io::Result<OwnedFd> {
     let device = openat(
         CWD,
         "/dev/fuse",

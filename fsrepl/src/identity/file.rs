@@ -128,10 +128,10 @@ fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
 /// not prevent a node from recording that it continues degraded.
 fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
     let meta_dir = create_meta_dir(root)?;
-    crate::faults::inject_at_disk_step("identity-write")?;
-    write_spare_file(&meta_dir, bytes)?;
-    crate::faults::inject_at("identity");
-    crate::faults::inject_at_disk_step("identity-rename")?;
+    crate::faults::inject_disk_fault_at("identity-write")?;
+    write_preallocated_temp_file(&meta_dir, bytes)?;
+    crate::faults::inject_fault_at("identity");
+    crate::faults::inject_disk_fault_at("identity-rename")?;
     match renameat_with(
         &meta_dir,
         SPARE_FILE,
@@ -144,17 +144,17 @@ fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             renameat(&meta_dir, SPARE_FILE, &meta_dir, FILE)?;
             // Without a spare file the next write needs free space, but this write has succeeded.
-            let _ = write_spare_file(&meta_dir, &[]);
+            let _ = write_preallocated_temp_file(&meta_dir, &[]);
         }
         Err(err) => return Err(err.into()),
     }
-    crate::faults::inject_at_disk_step("identity-flush")?;
+    crate::faults::inject_disk_fault_at("identity-flush")?;
     Ok(fsync(&meta_dir)?)
 }
 
 /// Writes `bytes` to the spare file, padded to whole blocks so that overwriting it later allocates
 /// nothing.
-fn write_spare_file(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
+fn write_preallocated_temp_file(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
     let mut padded = bytes.to_vec();
     padded.resize(bytes.len().max(1).next_multiple_of(BLOCK), b'\n');
     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;

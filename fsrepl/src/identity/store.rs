@@ -308,7 +308,7 @@ fn reconcile_metadata_with_configured_directories(
         let durable_revision = |member: &Member| placement.durable.get(&member.id).copied();
         let missing =
             (members.iter()).find(|member| member.name == location.name && !is_present(member));
-        let readded = recover_readded_member(location, role);
+        let readded = recover_state_of_readded_directory(location, role);
         let (member, state) = match (member_of(location), missing) {
             (Some(member), _) => {
                 reject_swapped_disks(location, member, locations, &directories)?;
@@ -370,7 +370,7 @@ fn reconcile_metadata_with_configured_directories(
 /// Describes a directory that was removed from the module and added again, based on its own copy of
 /// the identity. Returns `None` if it has never held data of this replica. `role` is the node's
 /// most recent role.
-fn recover_readded_member(location: &Location, role: Role) -> Option<Member> {
+fn recover_state_of_readded_directory(location: &Location, role: Role) -> Option<Member> {
     let id = location.placement()?.directory;
     let identity = &location.record.as_ref()?.identity;
     let previous = identity.directories.iter().find(|member| member.id == id)?;

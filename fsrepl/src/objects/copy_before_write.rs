@@ -148,7 +148,7 @@ impl Objects {
 
     /// Must be called before the immutable or append-only flag of these objects is temporarily
     /// cleared.
-    pub fn snapshot_before_clearing_flags<'a>(
+    pub fn snapshot_before_clearing_inode_flags<'a>(
         &self,
         fds: impl IntoIterator<Item = BorrowedFd<'a>>,
     ) -> Sys<()> {

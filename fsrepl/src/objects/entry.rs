@@ -224,7 +224,11 @@ pub(super) struct EvictedEpochs {
 impl EvictedEpochs {
     /// Saves the resync session numbers (epochs) of an entry that is being evicted. Only those of
     /// the newest session are retained.
-    pub(super) fn save_resync_epochs(&mut self, id: ObjectId, (names, content): (u32, u32)) {
+    pub(super) fn save_resync_session_numbers(
+        &mut self,
+        id: ObjectId,
+        (names, content): (u32, u32),
+    ) {
         let newest = names.max(content);
         if newest > self.epoch {
             self.epoch = newest;
@@ -240,7 +244,7 @@ impl EvictedEpochs {
     }
 
     /// Removes and returns the saved epochs as (names, content). An epoch is 0 if none was saved.
-    pub(super) fn take_resync_epochs(&mut self, id: ObjectId) -> (u32, u32) {
+    pub(super) fn take_resync_session_numbers(&mut self, id: ObjectId) -> (u32, u32) {
         let bit = 1 << (id.0 % 64);
         let Some(bitmaps) = self.bits.get_mut(&(id.0 / 64)) else {
             return (0, 0);

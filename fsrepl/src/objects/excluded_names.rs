@@ -20,13 +20,13 @@ pub struct ExcludedNames {
 impl ExcludedNames {
     /// Records that some object is gaining a name that is not excluded. Any concurrent check that a
     /// file has only excluded names must then be repeated.
-    pub fn invalidate_exclusion_checks(&self) {
+    pub fn record_new_non_excluded_link(&self) {
         self.crossings.fetch_add(1, SeqCst);
     }
 
     /// Returns how often any object has gained a name that is not excluded. If this count changes
     /// during a check that a file has only excluded names, the check must be repeated.
-    pub fn replicated_name_change_count(&self) -> u64 {
+    pub fn non_excluded_link_counter(&self) -> u64 {
         self.crossings.load(SeqCst)
     }
 

@@ -351,7 +351,7 @@ impl DescriptorCache {
 
     /// Returns true if an orphan is being closed or is likely to be closed soon, which frees its
     /// space. The kernel sends FORGET shortly after an unlink if no process has the file open.
-    pub(super) fn may_free_space_soon(&self) -> bool {
+    pub(super) fn is_unlinked_file_about_to_close(&self) -> bool {
         let age = (self.start.elapsed().as_millis() as u64)
             .saturating_sub(self.last_orphan_ms.load(Ordering::Relaxed));
         self.closing.load(Ordering::Acquire) > 0

@@ -296,13 +296,13 @@ impl Objects {
     pub fn stat(&self, id: ObjectId) -> Sys<Stat> {
         let object = self.open_for_metadata(id)?;
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-        self.adjust_stat_for_application(id, &mut stat);
+        self.convert_backing_stat_to_fuse_stat(id, &mut stat);
         Ok(stat)
     }
 
     /// Converts on-disk attributes into those that applications see. It applies a pending
     /// modification time and excludes the metadata directory from the root's link count.
-    pub fn adjust_stat_for_application(&self, id: ObjectId, stat: &mut Stat) {
+    pub fn convert_backing_stat_to_fuse_stat(&self, id: ObjectId, stat: &mut Stat) {
         self.times.apply_pending_mtime(id, stat);
         if self.unnamed.contains(id) {
             stat.st_nlink = 0;
@@ -410,7 +410,7 @@ impl Objects {
     pub fn reset_staging_dir(&self) -> Sys<()> {
         let Some(dir) = self
             .unnamed
-            .clear_for_incoming_files(|id, inode| self.forget_removed_staging_file(id, inode))?
+            .clear_and_get_staging_dir(|id, inode| self.forget_removed_staging_file(id, inode))?
         else {
             return Ok(());
         };
@@ -449,7 +449,7 @@ impl Objects {
 
     /// If descriptors are scarce, links a file into the metadata directory, which keeps it alive
     /// without an open descriptor. Call it before the file's last name is removed.
-    pub fn add_hidden_link_if_fds_scarce(&self, id: ObjectId, pin: impl AsFd) {
+    pub fn pin_inode_with_hard_link_if_low_on_fds(&self, id: ObjectId, pin: impl AsFd) {
         if self.descriptors.has_many_unlinked_open_files()
             && let Err(err) = self.unnamed.add_link(id, pin)
         {
@@ -463,8 +463,8 @@ impl Objects {
         }
     }
 
-    /// Undoes [`Self::add_hidden_link_if_fds_scarce`] after the unlink has failed.
-    pub fn undo_hidden_link(&self, id: ObjectId) {
+    /// Undoes [`Self::pin_inode_with_hard_link_if_low_on_fds`] after the unlink has failed.
+    pub fn unpin_inode_after_failed_unlink(&self, id: ObjectId) {
         self.unnamed.remove_link(id);
     }
 
@@ -491,7 +491,7 @@ impl Objects {
             ..Entry::new(sys::name_to_handle(file.as_fd(), c"")?, &stat, parent)
         })?;
         credentials::switch_to_root();
-        self.add_hidden_link_if_fds_scarce(id, &file);
+        self.pin_inode_with_hard_link_if_low_on_fds(id, &file);
         self.mark_orphan(id, stat.st_ino, file);
         Ok((id, stat))
     }
@@ -530,7 +530,7 @@ impl Objects {
         loop {
             // Check before running the operation: if space is freed while it runs, it must be
             // retried.
-            let may_free_space = self.descriptors.may_free_space_soon();
+            let may_free_space = self.descriptors.is_unlinked_file_about_to_close();
             match operation() {
                 Err(Errno::NOSPC | Errno::DQUOT) if may_free_space => {
                     std::thread::sleep(std::time::Duration::from_millis(1))
@@ -569,7 +569,8 @@ impl Objects {
     /// Releases `id` if it is an orphan (an object without a name). Call it once the object is no
     /// longer referenced.
     pub fn release_if_unlinked(&self, id: ObjectId) {
-        if self.descriptors.release_unlinked_open_file(id) || self.remove_hidden_link(id) {
+        if self.descriptors.release_unlinked_open_file(id) || self.close_and_unlink_pinned_inode(id)
+        {
             self.table.remove(id);
             // Another thread may have opened the object by handle and cached the descriptor while
             // it was being unlinked. With the table entry removed, that cannot happen again.
@@ -577,7 +578,7 @@ impl Objects {
         }
     }
 
-    fn remove_hidden_link(&self, id: ObjectId) -> bool {
+    fn close_and_unlink_pinned_inode(&self, id: ObjectId) -> bool {
         if !self.unnamed.contains(id) {
             return false;
         }

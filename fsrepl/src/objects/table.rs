@@ -108,7 +108,7 @@ impl Table {
         &self.inodes[inode as usize % SHARDS]
     }
 
-    fn shard_version(&self, id: ObjectId) -> &AtomicU64 {
+    fn shard_change_counter(&self, id: ObjectId) -> &AtomicU64 {
         &self.versions[id.0 as usize % SHARDS]
     }
 
@@ -212,7 +212,7 @@ impl Table {
         id: ObjectId,
         change: EntryChange,
     ) {
-        self.shard_version(id).fetch_add(1, SeqCst);
+        self.shard_change_counter(id).fetch_add(1, SeqCst);
         if self.store.is_some() && id != ObjectId::ROOT {
             changes.record_change(id, change);
             self.pending_count.store(changes.pending_count(), Relaxed);
@@ -250,13 +250,13 @@ impl Table {
             return false;
         }
         loop {
-            let version = self.shard_version(id).load(SeqCst);
+            let version = self.shard_change_counter(id).load(SeqCst);
             if self.changes.lock().is_removed(id) {
                 return self.entry_shard(id).read().contains_key(&id.0);
             }
             let found = self.read_store_or_default(|store| store.get(id));
             let _changes_guard = self.changes.lock();
-            if self.shard_version(id).load(SeqCst) != version {
+            if self.shard_change_counter(id).load(SeqCst) != version {
                 continue;
             }
             let mut shard = self.entry_shard(id).write();
@@ -265,7 +265,7 @@ impl Table {
             {
                 entry.close_count = self.close_count.load(Relaxed);
                 (entry.names_epoch, entry.content_epoch) =
-                    self.evicted_epochs.lock().take_resync_epochs(id);
+                    self.evicted_epochs.lock().take_resync_session_numbers(id);
                 shard.insert(id.0, entry);
                 self.count.fetch_add(1, Relaxed);
             }

@@ -127,7 +127,7 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
 }
 
 fn force_unlink(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> Sys<()> {
-    crate::faults::inject_at_disk_step("remove")?;
+    crate::faults::inject_disk_fault_at("remove")?;
     match rustix::fs::unlinkat(dir, name, flags) {
         Err(Errno::PERM) => {
             let object = open_file_or_dir(dir.as_fd(), name)?;

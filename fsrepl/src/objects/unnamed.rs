@@ -52,7 +52,7 @@ impl Unnamed {
     /// Empties the directory so that a secondary can fill new files in it before they get their
     /// names. Returns the directory, or `None` before [`Unnamed::initialize`]. `on_removal`
     /// receives the ID and inode number of each removed file that has no other name.
-    pub fn clear_for_incoming_files(
+    pub fn clear_and_get_staging_dir(
         &self,
         on_removal: impl Fn(ObjectId, u64),
     ) -> Sys<Option<BorrowedFd<'_>>> {
@@ -161,7 +161,7 @@ mod tests {
     use std::fs::{self, File};
 
     #[test]
-    fn hidden_link_lasts_until_removal_or_restart() {
+    fn hard_link_keeps_deleted_file_until_removal_or_restart() {
         let temp = tempfile::tempdir().unwrap();
         let meta_dir = File::open(temp.path()).unwrap();
         let unnamed = Unnamed::default();

@@ -103,7 +103,7 @@ impl<T> InFlight<T> {
                 self.stable.insert(seq, done);
                 return None;
             }
-            CompletionPoint::Ordered if !self.check_backlog_full_and_track_congestion(now) => {
+            CompletionPoint::Ordered if !self.update_congestion_and_check_if_full(now) => {
                 return Some(done);
             }
             // The backlog is full. The writer waits only until half of the backlog is acknowledged,
@@ -128,7 +128,7 @@ impl<T> InFlight<T> {
     }
 
     /// Like [`InFlight::is_full`], and records the result for congestion detection.
-    fn check_backlog_full_and_track_congestion(&mut self, now: Duration) -> bool {
+    fn update_congestion_and_check_if_full(&mut self, now: Duration) -> bool {
         self.full_period
             .take_if(|(_, last)| now.saturating_sub(*last) > CONGESTED_AFTER);
         let is_full = self.is_full(now);
@@ -141,7 +141,7 @@ impl<T> InFlight<T> {
     /// Returns true if writes have exceeded the capacity of the network and the peer for longer
     /// than a burst.
     pub fn is_congested(&mut self, now: Duration) -> bool {
-        self.check_backlog_full_and_track_congestion(now);
+        self.update_congestion_and_check_if_full(now);
         self.full_period
             .is_some_and(|(first, last)| last.saturating_sub(first) >= CONGESTED_AFTER)
     }
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn ack_covers_earlier_writes_but_not_earlier_flushes() {
+    fn cumulative_ack_completes_writes_but_not_pending_flushes() {
         let mut in_flight = InFlight::default();
         for (seq, point, done) in [
             (1, CompletionPoint::Applied, "write 1"),

@@ -66,7 +66,7 @@ impl Keepalive {
 
     /// Returns the last time that this process resumed after a pause (a local stall). Delays before
     /// that time must not be attributed to the peer.
-    pub fn last_local_stall_end(&self) -> Duration {
+    pub fn last_resume_after_process_pause(&self) -> Duration {
         self.grace_start
     }
 
@@ -75,7 +75,7 @@ impl Keepalive {
         (self.timeout / 50).min(MAX_SLACK)
     }
 
-    fn local_stall_threshold(&self) -> Duration {
+    fn process_pause_threshold(&self) -> Duration {
         (self.timeout / 4).clamp(LOCAL_STALL_THRESHOLD.0, LOCAL_STALL_THRESHOLD.1)
     }
 
@@ -107,7 +107,7 @@ impl Keepalive {
         last_received: Duration,
         last_sent: Duration,
     ) -> PeerHealth {
-        if now.saturating_sub(self.due) > self.local_stall_threshold() {
+        if now.saturating_sub(self.due) > self.process_pause_threshold() {
             self.grace_start = now;
         }
         self.due = now;
@@ -240,7 +240,7 @@ mod tests {
             let responder = Keepalive::new_responder(ms(timeout), ms(0));
             assert!(
                 keepalive.interval * 3 <= ms(timeout)
-                    && keepalive.local_stall_threshold() <= ms(timeout) / 2,
+                    && keepalive.process_pause_threshold() <= ms(timeout) / 2,
                 "{timeout}"
             );
             assert!(

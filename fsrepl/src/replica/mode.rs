@@ -223,7 +223,7 @@ mod tests {
     ];
 
     #[test]
-    fn leaving_mirror_mode_always_suspends_io() {
+    fn losing_in_sync_secondary_always_suspends_io() {
         for event in EVENTS {
             if let Some((next, action)) = Mode::Mirror.transition(event) {
                 assert_eq!(

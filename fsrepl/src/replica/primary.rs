@@ -92,7 +92,7 @@ enum Urgency {
     Later,
 }
 
-/// An operation in the send queue. Call [`Queued::reply_and_flush_queue`] after releasing the
+/// An operation in the send queue. Call [`Queued::run_completion_and_flush_send_queue`] after releasing the
 /// stream lock.
 #[must_use]
 struct Queued {
@@ -103,7 +103,7 @@ struct Queued {
 }
 
 impl Queued {
-    fn reply_and_flush_queue(self) {
+    fn run_completion_and_flush_send_queue(self) {
         // Reply first: the application prepares its next request while this one is sent.
         if let Some(done) = self.completed {
             done(Ok(()));
@@ -243,9 +243,10 @@ impl Primary {
 
     /// Locks the stream for a request, which counts as blocked while it waits.
     fn lock_stream_for_request(&self) -> MutexGuard<'_, Stream> {
-        self.stream
-            .try_lock()
-            .unwrap_or_else(|| self.blocked_requests.count_during(|| self.stream.lock()))
+        self.stream.try_lock().unwrap_or_else(|| {
+            self.blocked_requests
+                .count_as_blocked_during(|| self.stream.lock())
+        })
     }
 
     /// Returns the epoch of the connected session, or `None` without a connection.
@@ -256,7 +257,7 @@ impl Primary {
 
     /// Returns false if session `epoch` is known to be disconnected. Does not block, and returns
     /// true if the stream lock is busy.
-    pub fn may_session_be_connected(&self, epoch: u32) -> bool {
+    pub fn is_session_connected_or_lock_busy(&self, epoch: u32) -> bool {
         self.stream
             .try_lock()
             .is_none_or(|stream| stream.queue.is_some() && stream.epoch == epoch)
@@ -443,7 +444,7 @@ impl Primary {
         let op = Op::new(kind::SYNC_END, ObjectId::ROOT);
         let queued = self.encrypt_and_enqueue_op(&mut stream, directory, &op, None, Urgency::Now);
         drop(stream);
-        queued.reply_and_flush_queue();
+        queued.run_completion_and_flush_send_queue();
         true
     }
 
@@ -474,7 +475,7 @@ impl Primary {
             queued.completed.is_none(),
             "the operation must not complete before the secondary has flushed"
         );
-        queued.reply_and_flush_queue();
+        queued.run_completion_and_flush_send_queue();
     }
 
     /// Sends an operation of the resync itself, which has no completion callback. Returns its
@@ -486,7 +487,7 @@ impl Primary {
         let queued = self.encrypt_and_enqueue_op(&mut stream, directory, op, None, urgency);
         let seq = stream.queue.as_ref().map(|_| stream.seq);
         drop(stream);
-        queued.reply_and_flush_queue();
+        queued.run_completion_and_flush_send_queue();
         seq
     }
 
@@ -662,10 +663,10 @@ impl Primary {
             let mut header = Header::new(op.kind)
                 .with_directory(directory)
                 .with_sequence(seq, after)
-                .with_object(op.object.0, offset)
+                .with_object_id_and_offset(op.object.0, offset)
                 .with_mtime(op.mtime.sec, op.mtime.nsec)
                 .with_flags(flags | more)
-                .with_aux(op.aux, 0);
+                .with_kind_specific_fields(op.aux, 0);
             self.append_frame(stream, &mut header, body, chunk)?;
             if remaining.is_empty() {
                 return Ok(());
@@ -726,21 +727,21 @@ impl Primary {
                     );
                     let seq = stream.seq;
                     drop(stream);
-                    queued.reply_and_flush_queue();
+                    queued.run_completion_and_flush_send_queue();
                     return seq;
                 }
             }
             Mode::Syncing(epoch) => {
                 let is_resynced = stream.is_resynced[usize::from(directory)];
                 if let Some(op) = build_op((!is_resynced).then_some(epoch)) {
-                    let mut queued = self.blocked_requests.count_during(|| {
+                    let mut queued = self.blocked_requests.count_as_blocked_during(|| {
                         self.encrypt_and_enqueue_op(&mut stream, directory, &op, None, Urgency::Now)
                     });
                     let seq = stream.seq;
                     drop(stream);
                     // During a resync, requests do not wait for the secondary.
                     queued.completed = Some(done);
-                    queued.reply_and_flush_queue();
+                    queued.run_completion_and_flush_send_queue();
                     return seq;
                 }
             }

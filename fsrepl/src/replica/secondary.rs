@@ -12,7 +12,7 @@ use crate::activity_log::{ActivityLog, Aspect, RegionKey};
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
 use crate::apply::{Exclude, flush_object};
 use crate::event_flag::EventFlag;
-use crate::faults::inject_at;
+use crate::faults::inject_fault_at;
 use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
 use crate::limits::{
     APPLY_FLUSHERS, FLUSH_QUEUE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, RESYNC_WRITEBACK_BYTES,
@@ -225,9 +225,9 @@ impl SessionDirectory {
 
     /// Frees the disk space that the resync occupies. `target` is the state of the resync, or
     /// `None` if the resync has ended.
-    fn free_resync_space(&self, target: Option<ResyncTarget>) {
+    fn discard_snapshot_and_resync_temp_files(&self, target: Option<ResyncTarget>) {
         let freed = match target {
-            Some(mut target) => target.reclaim_space(&self.objects),
+            Some(mut target) => target.delete_snapshot_and_outdated_files(&self.objects),
             None => with_context(
                 "pre-resync snapshot",
                 (self.objects.snapshot_writer())
@@ -429,7 +429,7 @@ impl Session {
     ) -> Result<(), WireError> {
         let mut header = Header::new(kind)
             .with_sequence(self.applied.load(SeqCst), 0)
-            .with_aux(aux, 0);
+            .with_kind_specific_fields(aux, 0);
         let FrameWriter { sealer, out } = &mut *writer;
         out.clear();
         sealer.seal(&mut header, body, &[], out)?;
@@ -490,7 +490,7 @@ impl Session {
         {
             let mut targets = targets.into_iter();
             for directory in &self.directories {
-                directory.free_resync_space(targets.next().flatten());
+                directory.discard_snapshot_and_resync_temp_files(targets.next().flatten());
             }
         }
         let has_diverged = matches!(&ended, SessionEnd::Apply(error) if is_tree_mismatch(error));
@@ -567,9 +567,11 @@ impl Session {
 
     /// Takes the next batch of objects that this node has created in `directory` during the resync
     /// and has not yet reported to the primary.
-    pub fn take_unreported_created_objects(&self, directory: usize) -> Vec<CreatedRange> {
+    pub fn take_created_objects_to_report_to_primary(&self, directory: usize) -> Vec<CreatedRange> {
         let pending_objects = self.pending_objects.lock().get(directory).cloned();
-        pending_objects.map_or_else(Vec::new, |pending| pending.lock().take_unreported())
+        pending_objects.map_or_else(Vec::new, |pending| {
+            pending.lock().take_batch_to_report_to_primary()
+        })
     }
 
     fn run_flush_worker(&self, jobs: &Receiver<Flush>) {
@@ -614,11 +616,11 @@ impl Session {
             FlushScope::All(barrier, high_water) => (*barrier, high_water),
         };
         self.flush_file_systems()?;
-        inject_at("flushed-all");
+        inject_fault_at("flushed-all");
         for (directory, high_water) in self.directories.iter().zip(high_water) {
             (directory.objects.table.commit(*high_water)).map_err(FlushError::Commit)?;
         }
-        inject_at("committed");
+        inject_fault_at("committed");
         match barrier {
             Barrier::InSync if self.has_failed() => Err(FlushError::SessionFailed),
             Barrier::InSync => {
@@ -626,9 +628,9 @@ impl Session {
                     purging.wait_for_removals().map_err(FlushError::Purge)?;
                 }
                 self.flush_file_systems()?;
-                inject_at("done-before-record");
+                inject_fault_at("done-before-record");
                 self.observer.record_in_sync(high_water)?;
-                inject_at("done-recorded");
+                inject_fault_at("done-recorded");
                 self.synced.store(true, SeqCst);
                 Ok(())
             }
@@ -864,7 +866,7 @@ impl Applier<'_> {
         }
         self.open = None;
         if self.targets[directory].is_some() {
-            inject_at("resync-applied");
+            inject_fault_at("resync-applied");
         }
         self.session.applied.store(seq, SeqCst);
 
@@ -955,7 +957,7 @@ impl Applier<'_> {
             if matches!(barrier, Barrier::InSync) {
                 return Err(ProtocolError::ResyncIncomplete.into());
             }
-            target.check_deferred_error()?;
+            target.check_deferred_no_space_error()?;
         }
         Ok(FlushScope::All(barrier, high_water))
     }
@@ -1007,7 +1009,7 @@ mod tests {
 
     /// Regression test: the hint of a failed metadata write was followed by a second one.
     #[test]
-    fn record_error_yields_exactly_one_hint() {
+    fn metadata_write_failure_has_exactly_one_hint() {
         let describe = |err: RecordError| {
             err.into_failure("cannot waive", "check the disk")
                 .to_string()

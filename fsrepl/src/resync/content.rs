@@ -53,19 +53,21 @@ impl ResyncSource<'_> {
                 file.begin_range_batch(part);
                 match self.advance_file_sync(id, &mut file)? {
                     NextAction::Refine => to_refine.push((id, file)),
-                    _ => self.finish_file_range_batch(id, file),
+                    _ => self.count_file_as_done_or_save_progress(id, file),
                 }
                 self.throttle()?;
             }
             if !to_refine.is_empty() {
-                self.request_fine_digests(bulk, &mut to_refine)?;
+                self.request_sub_block_digests(bulk, &mut to_refine)?;
                 for (id, mut file) in to_refine {
                     self.advance_file_sync(id, &mut file)?;
-                    self.finish_file_range_batch(id, file);
+                    self.count_file_as_done_or_save_progress(id, file);
                     self.throttle()?;
                 }
             }
-            self.contents.density.update_uncompared_byte_budget();
+            self.contents
+                .density
+                .update_budget_for_skipping_comparison();
             if self.is_query_pipeline_empty() {
                 self.queue_objects_moved_into_synced_dirs();
             }
@@ -73,7 +75,7 @@ impl ResyncSource<'_> {
         Ok(!self.directories.is_empty())
     }
 
-    fn finish_file_range_batch(&mut self, id: ObjectId, file: FileSync) {
+    fn count_file_as_done_or_save_progress(&mut self, id: ObjectId, file: FileSync) {
         if file.part.is_last {
             self.progress.files.1.fetch_add(1, Relaxed);
         } else {
@@ -229,7 +231,7 @@ impl ResyncSource<'_> {
         if until > at {
             repair.push(RepairOp::Hole(at, until - at));
         }
-        if !file.record_compared_until(until, needs_refinement) {
+        if !file.advance_compared_offset(until, needs_refinement) {
             return Ok(());
         }
         let sent_before = self.progress.bytes.2.load(Relaxed);
@@ -271,7 +273,7 @@ impl ResyncSource<'_> {
         offset: u64,
         data: &[u8],
     ) -> Result<(), ResyncError> {
-        if !file.has_fine_digests(offset) {
+        if !file.has_sub_block_digests(offset) {
             return self.send_data(id, object, offset, data, file.remote_may_have_data(offset));
         }
         let mut local_digests: Vec<Digest> = vec![digest::HOLE; data.len().div_ceil(COMPARE_FINE)];
@@ -373,7 +375,7 @@ impl ResyncSource<'_> {
             self.buffer = buffer;
         }
         self.progress.bytes.1.fetch_add(reached - from, Relaxed);
-        file.record_sent_until(reached);
+        file.advance_sent_offset(reached);
         Ok(())
     }
 
@@ -688,7 +690,7 @@ impl ResyncSource<'_> {
     }
 
     /// Requests fine digests (of [`COMPARE_FINE`] bytes each) for the blocks that differ.
-    pub(super) fn request_fine_digests(
+    pub(super) fn request_sub_block_digests(
         &mut self,
         bulk: &mut dyn BulkChannel,
         files: &mut [(ObjectId, FileSync)],
@@ -715,7 +717,7 @@ impl ResyncSource<'_> {
         let mut response = response.iter();
         files
             .iter_mut()
-            .for_each(|(_, file)| file.add_fine_digests(&mut response));
+            .for_each(|(_, file)| file.add_sub_block_digests(&mut response));
         Ok(())
     }
 }

@@ -317,7 +317,7 @@ impl DiffDensity {
 
     /// Updates the number of bytes that may be sent without comparing, at the end of a resync
     /// round.
-    pub fn update_uncompared_byte_budget(&mut self) {
+    pub fn update_budget_for_skipping_comparison(&mut self) {
         let (compared, sent) = (
             std::mem::take(&mut self.compared),
             std::mem::take(&mut self.sent),
@@ -452,7 +452,7 @@ mod tests {
             } else {
                 compared += ROUND;
                 density.record_comparison(ROUND, if differs(round) { ROUND } else { 0 });
-                density.update_uncompared_byte_budget();
+                density.update_budget_for_skipping_comparison();
             }
         }
         (compared, wasted)
@@ -470,7 +470,7 @@ mod tests {
         let mut density = DiffDensity::default();
         for _ in 0..100 {
             density.record_comparison(ROUND, ROUND * 9 / 10);
-            density.update_uncompared_byte_budget();
+            density.update_budget_for_skipping_comparison();
             assert!(!density.try_skip_comparison(ROUND));
         }
     }
@@ -479,10 +479,10 @@ mod tests {
     fn small_files_do_not_cause_comparison_skipping() {
         let mut density = DiffDensity::default();
         density.record_comparison(4096, 4096);
-        density.update_uncompared_byte_budget();
+        density.update_budget_for_skipping_comparison();
         assert!(!density.try_skip_comparison(ROUND));
         density.record_comparison(ROUND, ROUND);
-        density.update_uncompared_byte_budget();
+        density.update_budget_for_skipping_comparison();
         assert!(
             !density.try_skip_comparison(RESYNC_CHUNK as u64 - 1)
                 && density.try_skip_comparison(ROUND)

@@ -86,11 +86,11 @@ pub enum FileState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextAction {
     /// Compare the start of this range ([`FileSync::compare_block`]), report the result
-    /// ([`FileSync::record_compared_until`]) and send the differences.
+    /// ([`FileSync::advance_compared_offset`]) and send the differences.
     Compare(Range),
-    /// Send the start of this range without comparing ([`FileSync::record_sent_until`]).
+    /// Send the start of this range without comparing ([`FileSync::advance_sent_offset`]).
     Send(Range),
-    /// Request fine digests for `FileSync::blocks_to_refine` ([`FileSync::add_fine_digests`]).
+    /// Request fine digests for `FileSync::blocks_to_refine` ([`FileSync::add_sub_block_digests`]).
     Refine,
     /// Wait for the digests of the file's next batch of ranges ([`FileSync::begin_range_batch`]).
     Wait,
@@ -307,7 +307,7 @@ impl FileSync {
     /// Records that everything up to `until` has been compared and that the blocks in
     /// `blocks_to_refine` need fine digests. Returns true if the differences are to be sent now. In
     /// a fully dirty file, nothing is sent past a block that is waiting for fine digests.
-    pub fn record_compared_until(&mut self, until: u64, blocks_to_refine: Vec<u64>) -> bool {
+    pub fn advance_compared_offset(&mut self, until: u64, blocks_to_refine: Vec<u64>) -> bool {
         let must_defer =
             !blocks_to_refine.is_empty() || self.fully_dirty && !self.blocks_to_refine.is_empty();
         if must_defer {
@@ -315,13 +315,13 @@ impl FileSync {
             self.deferred.extend(waiting);
             self.blocks_to_refine.extend(blocks_to_refine);
         } else {
-            self.record_sent_until(until);
+            self.advance_sent_offset(until);
         }
         !must_defer
     }
 
     /// Records that everything up to `until` has been sent.
-    pub fn record_sent_until(&mut self, until: u64) {
+    pub fn advance_sent_offset(&mut self, until: u64) {
         self.consume_ranges_until(until);
         self.sent_until = until;
     }
@@ -335,7 +335,7 @@ impl FileSync {
     }
 
     /// Records the fine digests of `blocks_to_refine` and resumes the deferred ranges.
-    pub fn add_fine_digests<'a>(&mut self, response: impl Iterator<Item = &'a (u64, Bytes)>) {
+    pub fn add_sub_block_digests<'a>(&mut self, response: impl Iterator<Item = &'a (u64, Bytes)>) {
         for (offset, response) in std::mem::take(&mut self.blocks_to_refine)
             .into_iter()
             .zip(response)
@@ -388,7 +388,7 @@ impl FileSync {
     }
 
     /// Returns true if fine digests are available for the block at `offset`.
-    pub fn has_fine_digests(&self, offset: u64) -> bool {
+    pub fn has_sub_block_digests(&self, offset: u64) -> bool {
         self.part.remote.fine.contains_key(&offset)
     }
 }

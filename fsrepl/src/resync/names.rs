@@ -3,7 +3,7 @@
 
 use super::progress::ResyncActivity;
 use super::source::{BulkChannel, ResyncError, ResyncSource};
-use crate::apply::{META_DIR, build_create_body, read_directory};
+use crate::apply::{META_DIR, build_create_message, read_directory};
 use crate::id::ObjectId;
 use crate::limits::{RESYNC_MAX_OBJECT_FAILURES, RESYNC_NAMES, RESYNC_NAMES_BYTES};
 use crate::objects::{Kind, OpenObject, credentials, mtime};
@@ -78,7 +78,9 @@ impl ResyncSource<'_> {
         // Send the attributes immediately: from now on, new entries inherit from them on both
         // nodes.
         let mut stat = rustix::fs::fstat(&*directory).map_err(|err| ResyncError::Local(id, err))?;
-        volume.objects.adjust_stat_for_application(id, &mut stat);
+        volume
+            .objects
+            .convert_backing_stat_to_fuse_stat(id, &mut stat);
         self.send_attributes(id, &directory, &stat)?;
         volume.objects.table.update(id, |entry| {
             (entry.names_epoch, entry.content_epoch) = (self.epoch, self.epoch)
@@ -108,7 +110,7 @@ impl ResyncSource<'_> {
                 && bytes < RESYNC_NAMES_BYTES
                 && let Some(entry) = remaining.next()
             {
-                match self.describe_and_queue_entry(
+                match self.build_create_op_and_queue_for_resync(
                     id,
                     directory,
                     &entry.name,
@@ -124,7 +126,7 @@ impl ResyncSource<'_> {
                 }
             }
             volume
-                .record_newly_replicated(&newly_replicated)
+                .mark_formerly_excluded_objects_dirty(&newly_replicated)
                 .map_err(local_error)?;
             let more = if remaining.peek().is_some() {
                 op::MORE
@@ -147,7 +149,7 @@ impl ResyncSource<'_> {
 
     /// Describes one directory entry and queues its object, or returns `None` if the entry is
     /// excluded. An object that was excluded until now is added to `newly_replicated`.
-    fn describe_and_queue_entry(
+    fn build_create_op_and_queue_for_resync(
         &mut self,
         parent: ObjectId,
         dir: &OpenObject,
@@ -163,7 +165,7 @@ impl ResyncSource<'_> {
         if volume.objects.table.is_excluded(parent)
             || volume.exclude.is_entry_excluded(dir.as_fd(), name)
         {
-            volume.record_excluded_name(&(id, stat), (parent, name));
+            volume.record_link_at_excluded_path(&(id, stat), (parent, name));
             return Ok(None);
         }
         // The object was excluded until an ancestor was renamed, so the secondary has never
@@ -197,7 +199,7 @@ impl ResyncSource<'_> {
             };
             self.queue_content_sync_with_size(id, size);
         }
-        let create = build_create_body(
+        let create = build_create_message(
             parent,
             name,
             &stat,
@@ -215,7 +217,7 @@ impl ResyncSource<'_> {
 impl ResyncSource<'_> {
     /// Queries the secondary for the objects that it had to create or whose content it cannot
     /// confirm, until it has reported all of them. Returns true if this added work.
-    pub(super) fn query_created_objects(
+    pub(super) fn query_objects_created_on_secondary(
         &mut self,
         bulk: &mut dyn BulkChannel,
     ) -> Result<bool, ResyncError> {
@@ -234,14 +236,15 @@ impl ResyncSource<'_> {
                 // unbounded loop.
                 let end = run.last.0.min(self.volume.objects.table.next_id().0);
                 for id in (run.first.0..=end).map(ObjectId) {
-                    has_new_work |= self.reconcile_object_created_on_secondary(id, run.empty)?;
+                    has_new_work |=
+                        self.requeue_object_if_secondary_lacks_content(id, run.empty)?;
                     self.throttle()?;
                 }
             }
         }
     }
 
-    fn reconcile_object_created_on_secondary(
+    fn requeue_object_if_secondary_lacks_content(
         &mut self,
         id: ObjectId,
         is_empty: bool,

@@ -5,7 +5,7 @@ use super::file::{FileSync, Part};
 use super::progress::Progress;
 use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
 use crate::apply::{Plan, ReplicatedDir, Scope};
-use crate::faults::inject_at;
+use crate::faults::inject_fault_at;
 use crate::id::{IdSet, ObjectId, Seq, Timestamp};
 use crate::limits::RESYNC_WINDOW;
 use crate::objects::Kind;
@@ -85,7 +85,7 @@ pub trait ResyncStream {
 
 /// One resync on the primary. It runs in the supervisor's thread:
 ///
-/// 1. [`ResyncSource::start_replicating_application_ops`]: objects outside the plan are in sync from the
+/// 1. [`ResyncSource::start_live_replication_during_resync`]: objects outside the plan are in sync from the
 ///    start, and changes to them are replicated.
 /// 2. `names.rs` sends one directory after another. Once a directory is sent, changes in it are
 ///    replicated.
@@ -262,10 +262,10 @@ impl<'a> ResyncSource<'a> {
         self.volume.resync_queue.lock().clear();
         // `staged` lists the `O_TMPFILE` files that were copied to the secondary ahead of being
         // linked. The secondary has discarded those copies. Clear the list before
-        // `start_replicating_application_ops` collects the dirty regions: a link operation that still found
+        // `start_live_replication_during_resync` collects the dirty regions: a link operation that still found
         // its file in the list has then already marked its directory dirty.
         self.volume.resync_state.staged.lock().clear();
-        self.start_replicating_application_ops();
+        self.start_live_replication_during_resync();
         let mut purged = false;
         loop {
             self.queue_objects_moved_into_synced_dirs();
@@ -274,15 +274,15 @@ impl<'a> ResyncSource<'a> {
                 self.queue_objects_moved_into_synced_dirs();
             }
             self.query_after = self.stream.last_seq();
-            self.query_created_objects(bulk)?;
+            self.query_objects_created_on_secondary(bulk)?;
             self.queue_objects_moved_into_synced_dirs();
             if !self.directories.is_empty() {
                 continue;
             }
             if !purged {
-                inject_at("purge-before-sending");
+                inject_fault_at("purge-before-sending");
                 self.send_resync_op(&Op::new(kind::SYNC_PURGE, ObjectId::ROOT), true)?;
-                inject_at("purge-sent");
+                inject_fault_at("purge-sent");
                 self.progress.is_comparing_names.store(false, Relaxed);
                 purged = true;
             }
@@ -290,7 +290,9 @@ impl<'a> ResyncSource<'a> {
                 continue;
             }
             // The secondary may have been unable to apply the most recent operations.
-            if self.query_created_objects(bulk)? || !self.volume.resync_queue.lock().is_empty() {
+            if self.query_objects_created_on_secondary(bulk)?
+                || !self.volume.resync_queue.lock().is_empty()
+            {
                 continue;
             }
             // After a failure of the object table, an existing object may have been treated as
@@ -323,10 +325,10 @@ impl<'a> ResyncSource<'a> {
     /// log before it was skipped. The content of the activity log is added to the resync plan only
     /// after the [`Scope`] that selects the operations to replicate has taken effect, so no
     /// operation is missed.
-    fn start_replicating_application_ops(&mut self) {
+    fn start_live_replication_during_resync(&mut self) {
         self.volume
             .resync_state
-            .install_scope(Scope::new(self.epoch, &self.plan));
+            .set_resync_scope(Scope::new(self.epoch, &self.plan));
         if !self.plan.dirty.is_everything()
             && let Some(activity_log) = &self.volume.activity_log
         {
@@ -340,7 +342,7 @@ impl<'a> ResyncSource<'a> {
         self.scope = self
             .volume
             .resync_state
-            .install_scope(Scope::new(self.epoch, &self.plan));
+            .set_resync_scope(Scope::new(self.epoch, &self.plan));
         if self.scope.everything {
             self.directories.push_back(ObjectId::ROOT);
         } else {
@@ -486,7 +488,7 @@ impl<'a> ResyncSource<'a> {
             .stream
             .send_op(op, flush)
             .ok_or(ResyncError::Connection)?;
-        inject_at("resync-sent");
+        inject_fault_at("resync-sent");
         self.progress.last_seq.store(seq, Relaxed);
         self.send_window
             .record_sent(seq, op.payload.len() + op.body.len() + 80);

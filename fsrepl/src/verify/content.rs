@@ -52,7 +52,7 @@ impl Verifier<'_> {
         files: VecDeque<ObjectId>,
     ) -> Result<ContentComparison, VerifyError> {
         let mut chunks = ChunkSource { files, open: None };
-        let next = self.request_digest_round(&mut chunks)?;
+        let next = self.request_next_batch_of_digests(&mut chunks)?;
         Ok(ContentComparison { chunks, next })
     }
 
@@ -66,7 +66,7 @@ impl Verifier<'_> {
             mut next,
         } = content;
         while let Some((number, round)) = next {
-            next = self.request_digest_round(&mut chunks)?;
+            next = self.request_next_batch_of_digests(&mut chunks)?;
             let mut suspects: Vec<(ObjectId, u64)> = Vec::new();
             let mut bytes = 0;
             let local_digests = round
@@ -106,7 +106,7 @@ impl Verifier<'_> {
 
     /// Requests the secondary's digests for as many chunks as fit into one round. Returns `None` if
     /// no chunks remain.
-    fn request_digest_round(
+    fn request_next_batch_of_digests(
         &mut self,
         chunks: &mut ChunkSource,
     ) -> Result<Option<(u64, Vec<Chunk>)>, VerifyError> {

@@ -218,7 +218,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Compares only the given objects.
-    pub fn run_for_objects(mut self, ids: &[ObjectId]) -> Result<Differences, VerifyError> {
+    pub fn verify_only_objects(mut self, ids: &[ObjectId]) -> Result<Differences, VerifyError> {
         self.progress.objects.0.store(ids.len() as u64, Relaxed);
         let kind = |id: &ObjectId| {
             Some((

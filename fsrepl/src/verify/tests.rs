@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 
 fn run_verify(pair: &Pair, options: VerifyOptions) -> Result<Differences, VerifyError> {
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(false));
-    pair.with_bulk_channel(|stream, channel| {
+    pair.with_query_connection_to_secondary(|stream, channel| {
         Verifier::new(&pair.primary, stream, channel, options, &progress, &stop).run()
     })
 }
@@ -341,7 +341,7 @@ fn large_directory_is_compared_across_several_responses() {
 fn verify_stops_on_request() {
     let pair = create_synced_pair();
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(true));
-    let outcome = pair.with_bulk_channel(|stream, channel| {
+    let outcome = pair.with_query_connection_to_secondary(|stream, channel| {
         Verifier::new(
             &pair.primary,
             stream,
@@ -386,7 +386,7 @@ fn file_that_becomes_excluded_during_verify_is_not_a_difference() {
         remove(&pair.primary, "file").unwrap();
     };
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(false));
-    let found = pair.with_bulk_channel(|stream, channel| {
+    let found = pair.with_query_connection_to_secondary(|stream, channel| {
         let mut channel = BeforeContent {
             channel,
             action: Some(&exclude_file),

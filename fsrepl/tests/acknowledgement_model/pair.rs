@@ -79,7 +79,7 @@ impl Secondary {
         }
         let mut header = Header::new(kind::ACK)
             .with_sequence(self.applied.unwrap_or(0), 0)
-            .with_aux(aux, 0);
+            .with_kind_specific_fields(aux, 0);
         let mut response = Vec::new();
         self.sealer
             .seal(&mut header, &stable, &[], &mut response)

@@ -34,7 +34,7 @@ fn fsync_waits_for_the_secondary_while_writes_are_acknowledged_early() {
 }
 
 #[test]
-fn control_secondary_acknowledges_a_flush_early() {
+fn model_fails_if_secondary_acknowledges_a_flush_early() {
     expect_failure("a failover could lose it", || {
         model_concurrent_requests(Ack::Memory, Behaviour::AcksFlushEarly);
     });
@@ -59,7 +59,7 @@ fn write_issued_after_a_reply_is_ordered_after_it() {
 }
 
 #[test]
-fn control_write_is_issued_before_the_reply() {
+fn model_fails_if_dependent_write_does_not_wait_for_reply() {
     expect_failure("is not ordered after the reply", || {
         model_dependent_writes(false);
     });
@@ -78,19 +78,19 @@ fn model_end_of_resync(finish: fn(&Pair)) {
 }
 
 #[test]
-fn end_of_resync_covers_every_acknowledged_write() {
+fn secondary_has_every_acknowledged_write_when_resync_ends() {
     model_end_of_resync(|pair| assert_eq!(pair.finish_resync().recv(), Ok(())));
 }
 
 #[test]
-fn control_supervisor_does_not_wait_for_the_end_of_the_resync() {
+fn model_fails_if_supervisor_does_not_wait_for_resync_to_end() {
     expect_failure("the pair is in sync but lacks a write", || {
         model_end_of_resync(|pair| drop(pair.finish_resync()));
     });
 }
 
 /// A write races with its acknowledgement, a timeout and the supervisor.
-fn model_loss(supervise: fn(&Pair)) {
+fn model_write_racing_with_secondary_loss(supervise: fn(&Pair)) {
     check(2, move || {
         let pair = Pair::in_sync(Ack::Memory, Behaviour::Correct);
         let join_write = pair.spawn(|pair| pair.write(1));
@@ -103,17 +103,17 @@ fn model_loss(supervise: fn(&Pair)) {
 }
 
 #[test]
-fn request_completes_after_its_ack_or_after_the_loss_is_recorded() {
-    model_loss(|pair| {
+fn request_completes_only_once_acked_or_secondary_is_marked_outdated() {
+    model_write_racing_with_secondary_loss(|pair| {
         // The acknowledgement thread sees a closed connection, which is only a consequence.
         assert_eq!(pair.continue_degraded().reason, "timed out");
     });
 }
 
 #[test]
-fn control_supervisor_releases_requests_before_recording_the_loss() {
+fn model_fails_if_requests_resume_before_secondary_is_marked_outdated() {
     expect_failure("a failover could lose it", || {
-        model_loss(|pair| {
+        model_write_racing_with_secondary_loss(|pair| {
             pair.losses.recv();
             pair.primary.complete_suspended_ops();
             pair.record_secondary_as_outdated();
@@ -143,14 +143,14 @@ fn failed_send_is_reported_and_suspends_the_request() {
 }
 
 #[test]
-fn control_supervisor_never_releases_requests() {
+fn model_fails_if_suspended_requests_are_never_resumed() {
     expect_failure("deadlock", || {
         model_failed_send(|pair| drop(pair.losses.recv()));
     });
 }
 
 /// A write races with a fence. No supervisor runs, as after a fatal error.
-fn model_fence(fence: fn(&Pair)) {
+fn model_write_racing_with_io_fencing(fence: fn(&Pair)) {
     check(2, move || {
         let pair = Pair::in_sync(Ack::Memory, Behaviour::Correct);
         let join_write = pair.spawn(|pair| pair.write(1));
@@ -163,16 +163,16 @@ fn model_fence(fence: fn(&Pair)) {
 /// Regression test: a request that was in flight during the fence was suspended afterwards, and
 /// never completed.
 #[test]
-fn fence_completes_every_request() {
-    model_fence(|pair| {
+fn no_request_hangs_after_io_is_fenced() {
+    model_write_racing_with_io_fencing(|pair| {
         pair.primary.fence(Errno::IO);
         pair.time_out();
     });
 }
 
 #[test]
-fn refusal_of_degraded_mode_completes_every_request() {
-    model_fence(|pair| {
+fn no_request_hangs_after_degraded_mode_is_refused() {
+    model_write_racing_with_io_fencing(|pair| {
         pair.time_out();
         pair.losses.recv();
         pair.primary.fail_suspended_ops(Errno::IO);
@@ -180,14 +180,14 @@ fn refusal_of_degraded_mode_completes_every_request() {
 }
 
 #[test]
-fn control_node_disconnects_without_failing_requests() {
+fn model_fails_if_node_disconnects_without_failing_requests() {
     expect_failure("deadlock", || {
-        model_fence(Pair::time_out);
+        model_write_racing_with_io_fencing(Pair::time_out);
     });
 }
 
 /// A thread waits for an operation, which is either acknowledged or cannot be sent.
-fn model_wait_applied(path: Path) {
+fn model_thread_waiting_for_ack(path: Path) {
     check(3, move || {
         let pair = Pair::in_sync(Ack::Memory, Behaviour::Correct);
         pair.link.set_path(path);
@@ -200,24 +200,24 @@ fn model_wait_applied(path: Path) {
 
 #[test]
 fn waiter_is_woken_by_an_ack() {
-    model_wait_applied(Path::Clear);
+    model_thread_waiting_for_ack(Path::Clear);
 }
 
 #[test]
 fn waiter_is_woken_by_the_loss_of_the_connection() {
-    model_wait_applied(Path::Broken);
+    model_thread_waiting_for_ack(Path::Broken);
 }
 
 #[test]
-fn control_waiter_misses_a_wakeup() {
+fn model_fails_if_thread_waiting_for_ack_misses_a_wakeup() {
     expect_failure("deadlock", || {
         inject(Defect::NonAtomicWait);
-        model_wait_applied(Path::Clear);
+        model_thread_waiting_for_ack(Path::Clear);
     });
 }
 
 /// A write races with the end of write-behind.
-fn model_drain(drain: fn(&Pair) -> bool) {
+fn model_write_racing_with_write_behind_drain(drain: fn(&Pair) -> bool) {
     check(2, move || {
         let pair = Pair::in_sync(Ack::Fsync, Behaviour::Correct);
         // After a successful drain, a reply implies that the write is safe, whichever came first.
@@ -235,13 +235,15 @@ fn model_drain(drain: fn(&Pair) -> bool) {
 
 #[test]
 fn drain_covers_every_write_that_was_acknowledged_early() {
-    model_drain(|pair| pair.primary.drain_write_behind(DRAIN_POLL_INTERVAL));
+    model_write_racing_with_write_behind_drain(|pair| {
+        pair.primary.drain_write_behind(DRAIN_POLL_INTERVAL)
+    });
 }
 
 #[test]
-fn control_caller_ignores_the_timeout_of_the_drain() {
+fn model_fails_if_write_behind_drain_timeout_is_ignored() {
     expect_failure("the drain missed an acknowledged write", || {
-        model_drain(|pair| {
+        model_write_racing_with_write_behind_drain(|pair| {
             pair.primary.drain_write_behind(DRAIN_POLL_INTERVAL);
             true
         });
@@ -267,12 +269,12 @@ fn model_write_behind_while_suspended(after_loss: fn(&Pair)) {
 /// Regression test: an acknowledgement that was read after the loss of the connection removed
 /// writes from the backlog that had never been sent.
 #[test]
-fn late_ack_does_not_lift_the_write_behind_limit() {
+fn write_behind_limit_holds_if_ack_arrives_after_disconnect() {
     model_write_behind_while_suspended(|_| ());
 }
 
 #[test]
-fn control_backlog_is_cleared_before_the_last_write() {
+fn model_fails_if_write_behind_backlog_is_cleared_too_early() {
     expect_failure("the write-behind limit was exceeded", || {
         model_write_behind_while_suspended(|pair| {
             pair.record_secondary_as_outdated();
@@ -309,7 +311,7 @@ fn previous_session_does_not_affect_the_next() {
 }
 
 #[test]
-fn control_previous_ack_thread_is_not_joined() {
+fn model_fails_if_previous_sessions_ack_thread_is_not_joined() {
     expect_failure("the previous session affected this one", || {
         inject(Defect::JoinDoesNotWait);
         model_reconnect();
@@ -342,7 +344,7 @@ fn model_blocked_writer(monitor: fn(&Pair)) {
 fn keepalive_thread_can_release_a_blocked_writer() {
     model_blocked_writer(|pair| {
         let primary = &pair.primary;
-        assert!(primary.may_session_be_connected(1));
+        assert!(primary.is_session_connected_or_lock_busy(1));
         primary.send_keepalive();
         assert!(primary.is_connected() && !primary.is_congested());
         assert_eq!(primary.oldest_pending_flush(), None);
@@ -350,7 +352,7 @@ fn keepalive_thread_can_release_a_blocked_writer() {
 }
 
 #[test]
-fn control_keepalive_thread_takes_the_stream_lock() {
+fn model_fails_if_keepalive_thread_takes_the_stream_lock() {
     expect_failure("deadlock", || {
         model_blocked_writer(|pair| assert_eq!(pair.primary.mode(), Mode::Mirror));
     });

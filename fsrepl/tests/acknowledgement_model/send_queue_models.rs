@@ -69,7 +69,7 @@ fn flushed_bytes_arrive_in_order() {
 }
 
 #[test]
-fn control_writer_does_not_flush_during_another_send() {
+fn model_fails_if_writer_skips_flush_during_another_send() {
     expect_failure("deadlock", || {
         model_writers(Path::Clear, |queue| {
             if queue.is_idle() {
@@ -85,7 +85,7 @@ fn background_thread_completes_partial_sends() {
 }
 
 #[test]
-fn control_background_thread_misses_a_wakeup() {
+fn model_fails_if_background_thread_misses_a_wakeup() {
     expect_failure("deadlock", || {
         inject(Defect::NonAtomicWait);
         model_writers(Path::Slow, SendQueue::flush);
@@ -98,7 +98,7 @@ fn deferred_bytes_arrive_without_another_flush() {
 }
 
 #[test]
-fn control_flush_timer_never_expires() {
+fn model_fails_if_flush_timer_never_expires() {
     expect_failure("deadlock", || {
         inject(Defect::TimeoutNeverExpires);
         model_writers(Path::Clear, SendQueue::flush_soon);
@@ -142,7 +142,7 @@ fn blocked_writer_is_released_by_a_send_error() {
 }
 
 #[test]
-fn control_blocked_writer_misses_a_wakeup() {
+fn model_fails_if_blocked_writer_misses_a_wakeup() {
     expect_failure("deadlock", || {
         inject(Defect::NonAtomicWait);
         model_full_queue(|numbered| numbered.queue.close());

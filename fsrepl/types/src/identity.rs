@@ -246,13 +246,13 @@ impl Identity {
 
     /// Records the intent to start generation `next` and returns the intent in effect. An existing
     /// intent is kept, because it may already have been granted.
-    pub fn record_generation_intent(&mut self, next: Uuid) -> Uuid {
+    pub fn record_pending_generation_request(&mut self, next: Uuid) -> Uuid {
         *self.intent.get_or_insert(next)
     }
 
     /// Abandons the pending request for a new generation, so that a permission that arrives late
     /// has no effect.
-    pub fn abandon_generation_intent(&mut self) {
+    pub fn abandon_pending_generation_request(&mut self) {
         if let Some(intent) = self.intent.take() {
             self.abandoned_intents.push(intent);
             let surplus = self
@@ -264,7 +264,7 @@ impl Identity {
     }
 
     /// Records that the peer continues in generation `next` without this node.
-    pub fn yield_to_peer_generation(&mut self, next: Uuid) {
+    pub fn mark_superseded_by_peer_generation(&mut self, next: Uuid) {
         self.mark_superseded();
         self.yielded_to = Some(next);
     }
@@ -272,7 +272,7 @@ impl Identity {
     /// Marks the data as outdated because the quorum or the peer reports that another history has
     /// won.
     pub fn mark_superseded(&mut self) {
-        self.abandon_generation_intent();
+        self.abandon_pending_generation_request();
         self.lease_holder = LeaseHolder::Peer;
         self.state = self.state.mark_outdated();
     }
@@ -300,7 +300,7 @@ impl Identity {
         history.append(&mut self.history);
         history.truncate(IDENTITY_HISTORY);
         self.history = history;
-        self.prune_primary_generation_list();
+        self.drop_primary_generations_not_in_history();
         self.state = self.state.begin_generation();
         // The activity log of a directory that was replaced or rolled back does not record its
         // differences from the peer.
@@ -342,7 +342,7 @@ impl Identity {
             .collect();
         self.history.splice(0..0, new);
         self.history.truncate(IDENTITY_HISTORY);
-        self.prune_primary_generation_list();
+        self.drop_primary_generations_not_in_history();
         self.mark_force_promoted();
     }
 
@@ -429,13 +429,13 @@ impl Identity {
         self.current = sender.current;
         self.history.clone_from(&sender.history);
         self.history.truncate(IDENTITY_HISTORY);
-        self.prune_primary_generation_list();
+        self.drop_primary_generations_not_in_history();
         self.lease_holder = LeaseHolder::Peer;
         self.ban_replaced_replicas(&sender.replaced);
         self.clear_generation_requests();
     }
 
-    fn prune_primary_generation_list(&mut self) {
+    fn drop_primary_generations_not_in_history(&mut self) {
         let (history, current) = (&self.history, self.current);
         self.primary_generations.sort_unstable();
         self.primary_generations.dedup();
@@ -455,7 +455,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pending_conflict_copy_keeps_replica_from_becoming_inconsistent() {
+    fn resync_target_is_not_marked_inconsistent_while_conflict_copy_is_pending() {
         let mut identity = Identity::for_new_replica_set("n");
         identity.require_conflict_copy(ConflictScope::Everything);
         identity.require_conflict_copy(ConflictScope::Changes);
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_replica_gets_new_id_in_senders_set() {
+    fn joining_replica_gets_own_node_id_and_primarys_replica_set_id() {
         let sender = Identity::for_new_replica_set("a");
         let mut local = Identity::for_joining_replica(&sender, "b", "boot");
         assert_eq!(local.set, sender.set);

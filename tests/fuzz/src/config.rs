@@ -21,7 +21,11 @@ pub const TARGETS: &[Target] = &[
         build_keepalived_seeds,
     ),
     Target::new("import-safekit", fuzz_safekit_import, build_safekit_seeds),
-    Target::new("import-unit", fuzz_unit_import, build_unit_seeds),
+    Target::new(
+        "import-unit",
+        fuzz_systemd_unit_import,
+        build_systemd_unit_fuzz_seeds,
+    ),
 ];
 
 const CLUSTER: &str = r#"schema = 1
@@ -252,7 +256,7 @@ fn build_safekit_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Fuzzes the systemd unit importer. The input is the output of `systemctl show`.
-fn fuzz_unit_import(input: &[u8]) -> bool {
+fn fuzz_systemd_unit_import(input: &[u8]) -> bool {
     let mut facts = ServiceFacts {
         unit: Unit::parse(&String::from_utf8_lossy(input)),
         ..ServiceFacts::default()
@@ -277,12 +281,12 @@ fn fuzz_unit_import(input: &[u8]) -> bool {
     let Ok(mut files) = templates::render_template(template, &proposal.values) else {
         return false;
     };
-    files[0].bytes = proposal.annotate_module_file(&files[0].bytes);
+    files[0].bytes = proposal.add_explanation_and_tables_to_module_toml(&files[0].bytes);
     assert_generated_module_is_valid(&files);
     true
 }
 
-fn build_unit_seeds() -> Vec<Vec<u8>> {
+fn build_systemd_unit_fuzz_seeds() -> Vec<Vec<u8>> {
     let properties = "Id=shop.service\nLoadState=loaded\nActiveState=active\nUser=shop\n\
         StateDirectory=shop\nReadWritePaths=-/srv/shop /data/x\nBindPaths=/mnt/x:/data/x:rbind\n\
         TimeoutStartUSec=1min 30s\nTimeoutStopUSec=infinity\nTriggeredBy=shop.socket\n\

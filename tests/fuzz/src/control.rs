@@ -33,11 +33,15 @@ use std::time::UNIX_EPOCH;
 
 pub const TARGETS: &[Target] = &[
     Target::new("preface", fuzz_connection_preface, build_preface_seeds),
-    Target::new("control-channel", fuzz_control_channel, build_channel_seeds),
+    Target::new(
+        "control-channel",
+        fuzz_control_channel,
+        build_control_channel_fuzz_seeds,
+    ),
     Target::new(
         "control-messages",
         fuzz_control_messages,
-        build_message_seeds,
+        build_control_message_fuzz_seeds,
     ),
     Target::new("api-json", fuzz_api_json, build_api_seeds),
     Target::new(
@@ -113,7 +117,7 @@ fn fuzz_control_channel(input: &[u8]) -> bool {
     })
 }
 
-fn build_channel_seeds() -> Vec<Vec<u8>> {
+fn build_control_channel_fuzz_seeds() -> Vec<Vec<u8>> {
     let part = |more| {
         let header = Header::new(MessageKind::Request as u8).with_flags(more);
         PlainFrame::encode_record(header, b"part", &[])
@@ -128,7 +132,7 @@ fn fuzz_control_messages(input: &[u8]) -> bool {
         | check_msgpack_round_trip::<NodeIdentity>(input).is_some()
 }
 
-fn build_message_seeds() -> Vec<Vec<u8>> {
+fn build_control_message_fuzz_seeds() -> Vec<Vec<u8>> {
     let identity = NodeIdentity::for_cluster_node("demo", NodeId(0), "node1");
     let messages = [
         json!({"Facts": {

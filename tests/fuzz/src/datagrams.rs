@@ -18,7 +18,11 @@ use vip::farm::settings::{Affinity, Protocol, Rule, Settings, VirtualAddress};
 pub const TARGETS: &[Target] = &[
     Target::new("datagrams", fuzz_datagrams, build_datagram_seeds),
     Target::new("heartbeats", fuzz_heartbeats, build_heartbeat_seeds),
-    Target::new("farm-beats", fuzz_farm_heartbeats, build_farm_seeds),
+    Target::new(
+        "farm-beats",
+        fuzz_farm_heartbeats,
+        build_farm_heartbeat_fuzz_seeds,
+    ),
     Target::new(
         "neighbour-packets",
         fuzz_neighbour_packets,
@@ -163,7 +167,7 @@ fn fuzz_farm_heartbeats(input: &[u8]) -> bool {
     is_accepted
 }
 
-fn build_farm_seeds() -> Vec<Vec<u8>> {
+fn build_farm_heartbeat_fuzz_seeds() -> Vec<Vec<u8>> {
     let (mut receiver, mut sender) = (new_farm_member(0), new_farm_member(1));
     let mut beats = Vec::new();
     for now in (1..40).map(|step| STEP * step) {

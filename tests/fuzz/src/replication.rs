@@ -36,7 +36,11 @@ use std::sync::Arc;
 pub const TARGETS: &[Target] = &[
     Target::new("handshake", fuzz_handshake, build_handshake_seeds),
     Target::new("frames", fuzz_frame_reader, build_frame_seeds),
-    Target::new("replication-bodies", fuzz_message_bodies, build_body_seeds),
+    Target::new(
+        "replication-bodies",
+        fuzz_message_bodies,
+        build_message_body_fuzz_seeds,
+    ),
     Target::new(
         "secondary-session",
         fuzz_secondary_session,
@@ -195,7 +199,7 @@ fn encode_body<T: Serialize + DeserializeOwned>(value: Value) -> Vec<u8> {
     op::encode(&from_json::<T>(value))
 }
 
-fn build_body_seeds() -> Vec<Vec<u8>> {
+fn build_message_body_fuzz_seeds() -> Vec<Vec<u8>> {
     let id = crate::input::ID;
     let response = |result| encode_body::<op::QueryResponse>(json!([1, result]));
     let mut seeds = vec![
@@ -331,7 +335,11 @@ fn run_query(objects: &Objects, request: &QueryRequest) {
 
 fn build_secondary_seeds() -> Vec<Vec<u8>> {
     let (root, file, dir, symlink) = (1, 16, 17, 18);
-    let header = |kind, object| Header::new(kind).with_object(object, 0).with_mtime(1, 2);
+    let header = |kind, object| {
+        Header::new(kind)
+            .with_object_id_and_offset(object, 0)
+            .with_mtime(1, 2)
+    };
     let frame = |header, body: Vec<u8>| PlainFrame::encode_record(header, &body, &[]);
     let entry = |name: &str, mode: u32, target: Option<&str>| {
         json!([root, name, [mode & 0o777, 0], mode, 0, 0, 0, target, [1, 2]])
@@ -394,7 +402,7 @@ fn build_secondary_seeds() -> Vec<Vec<u8>> {
             encode_body::<op::Fallocate>(json!([4096])),
         ),
         frame(
-            header(kind::SETATTR, file).with_aux(attributes, 0),
+            header(kind::SETATTR, file).with_kind_specific_fields(attributes, 0),
             encode_body::<op::SetAttr>(json!([3, 0o100_600, 1, 1])),
         ),
         PlainFrame::encode_record(

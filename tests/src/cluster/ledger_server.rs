@@ -6,7 +6,7 @@
 //! be executed twice. A request older than the last executed one is rejected.
 
 use crate::ledger::state::{
-    BODY_SIZE, RECORD_SIZE, all_registers, encode_version, read_register, register_path,
+    BODY_SIZE, RECORD_SIZE, all_write_targets, encode_version, path_of_write_target, read_register,
 };
 use crate::ledger::{Observed, Register, SLOT};
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ struct LedgerServer {
 /// Returns the directory that holds a ledger register (a versioned location in the test data). With
 /// several directories, `Slot` registers are in the first and all others are in the last, so that
 /// the order of writes across directories is tested too.
-pub fn directory_of_register(roots: &[PathBuf], register: Register) -> &Path {
+pub fn replicated_dir_for_write_target(roots: &[PathBuf], register: Register) -> &Path {
     let index = if matches!(register, Register::Slot(..)) {
         0
     } else {
@@ -42,12 +42,12 @@ pub fn directory_of_register(roots: &[PathBuf], register: Register) -> &Path {
 
 /// Reads every register, like [`crate::ledger::read_all_registers`] does for a single directory.
 pub fn read_all_registers(roots: &[PathBuf], threads: usize) -> Vec<(Register, Observed)> {
-    all_registers(threads)
+    all_write_targets(threads)
         .into_iter()
         .map(|register| {
             (
                 register,
-                read_register(directory_of_register(roots, register), register),
+                read_register(replicated_dir_for_write_target(roots, register), register),
             )
         })
         .collect()
@@ -164,7 +164,7 @@ impl LedgerServer {
         }
         *latest = request.number;
         apply_update(
-            directory_of_register(&self.roots, request.register),
+            replicated_dir_for_write_target(&self.roots, request.register),
             request,
         )
     }
@@ -172,7 +172,7 @@ impl LedgerServer {
 
 fn apply_update(root: &Path, request: &UpdateRequest) -> io::Result<()> {
     let (register, version) = (request.register, request.version);
-    let name = register_path(root, register);
+    let name = path_of_write_target(root, register);
     if request.is_removal {
         return match fs::remove_file(&name) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),

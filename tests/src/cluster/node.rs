@@ -82,7 +82,7 @@ impl Node {
 
     /// Returns the file whose existence blocks a secondary's flushes of the named directory. It is
     /// no longer empty once a flush is blocked.
-    pub fn flush_block_trigger_file(&self, directory: &str) -> PathBuf {
+    pub fn path_of_file_that_blocks_flushes(&self, directory: &str) -> PathBuf {
         self.dir_path(&format!("flush-hold-{directory}"))
     }
 

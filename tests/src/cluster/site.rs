@@ -426,7 +426,7 @@ impl Site {
     pub fn remove_disk(&self, node_index: usize, label: &str) {
         fs::rename(
             &self.nodes[node_index].host.dir,
-            self.stored_disk_path(node_index, label),
+            self.path_of_removed_disk(node_index, label),
         )
         .expect("remove the disk");
     }
@@ -434,13 +434,13 @@ impl Site {
     /// Inserts the disk stored under `label` into a powered-off node that has none.
     pub fn insert_disk(&self, node_index: usize, label: &str) {
         fs::rename(
-            self.stored_disk_path(node_index, label),
+            self.path_of_removed_disk(node_index, label),
             &self.nodes[node_index].host.dir,
         )
         .expect("insert the disk");
     }
 
-    fn stored_disk_path(&self, node_index: usize, label: &str) -> PathBuf {
+    fn path_of_removed_disk(&self, node_index: usize, label: &str) -> PathBuf {
         self.nodes[node_index]
             .host
             .dir

@@ -152,10 +152,8 @@ pub fn check_durability(
         let mut later = acks
             .iter()
             .filter(|other| other.instance == ack.instance && other.sent > ack.received);
-        let is_flushed = ack.record.flush
-            || later
-                .clone()
-                .any(|other| flushing_later_record_also_flushes_earlier(other, ack));
+        let is_flushed =
+            ack.record.flush || later.clone().any(|other| is_flush_of_same_file(other, ack));
         if !is_flushed && exposure.may_have_lost_record(mode, ack) {
             None
         } else if mode.waits_for_secondary(is_flushed) || exposure.worst < Impact::Abrupt {
@@ -180,7 +178,7 @@ pub fn check_durability(
 }
 
 /// Returns true if flushing `later` also flushed `earlier`, because both are in the same file.
-fn flushing_later_record_also_flushes_earlier(later: &Ack, earlier: &Ack) -> bool {
+fn is_flush_of_same_file(later: &Ack, earlier: &Ack) -> bool {
     let file = |record: &Record| (record.round, record.directory, record.storage);
     later.record.flush
         && later.record.storage != Storage::File
@@ -188,7 +186,10 @@ fn flushing_later_record_also_flushes_earlier(later: &Ack, earlier: &Ack) -> boo
 }
 
 /// Checks that the `settled` records, which survived earlier rounds, are still present.
-pub fn check_records_of_earlier_rounds_present(settled: &[Ack], live: &Contents) -> Vec<Violation> {
+pub fn check_previously_verified_records_remain(
+    settled: &[Ack],
+    live: &Contents,
+) -> Vec<Violation> {
     let missing = settled
         .iter()
         .filter(|ack| !live.ids.contains(&ack.record.id));

@@ -105,7 +105,7 @@ impl Client {
     }
 
     /// Creates the files of `round` and removes the rounds before `keep_from`.
-    pub fn prepare_round_files(
+    pub fn create_files_for_fault_round(
         &self,
         server: SocketAddr,
         round: u64,

@@ -2,7 +2,7 @@
 
 use super::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
-    check_records_of_earlier_rounds_present, check_single_primary,
+    check_previously_verified_records_remain, check_single_primary,
 };
 use super::client::Client;
 use super::fault::Fault;
@@ -201,7 +201,7 @@ impl Driver {
             self.flush_and_prepare_next_fault_round(Some(self.round), self.round + 1)
         });
         let violations = match result {
-            Ok(()) => self.find_round_violations(&exposure),
+            Ok(()) => self.check_invariants_after_fault_round(&exposure),
             Err(reason) => vec![Violation::NotRecovered(reason)],
         };
         self.statistics.rounds += 1;
@@ -240,8 +240,9 @@ impl Driver {
                 Step::Await(Event::Transition(transition), timeout) => {
                     poll_until_some(timeout, || {
                         std::thread::sleep(Duration::from_millis(10));
-                        (self.rig.query_status().current_transition() == Some(transition))
-                            .then_some(())
+                        (self.rig.query_status().role_change_or_resync_in_progress()
+                            == Some(transition))
+                        .then_some(())
                     });
                 }
             }
@@ -267,7 +268,7 @@ impl Driver {
         let was_in_sync = status.synchronised_primary().is_some();
         exposure.record_fault(impact, self.client.now(), was_in_sync);
         *self.statistics.faults.entry(fault.kind()).or_default() += 1;
-        if let Some(transition) = status.current_transition() {
+        if let Some(transition) = status.role_change_or_resync_in_progress() {
             *self.statistics.during.entry(transition).or_default() += 1;
         }
         true
@@ -324,7 +325,8 @@ impl Driver {
                 })
                 .and_then(|()| {
                     let keep_from = next.saturating_sub(RETAINED_ROUNDS);
-                    self.client.prepare_round_files(service, next, keep_from)
+                    self.client
+                        .create_files_for_fault_round(service, next, keep_from)
                 })
                 .map_err(|err| format!("the service fails at the virtual address: {err}"))?;
             if !self.rig.flush_both_nodes(primary) {
@@ -344,7 +346,7 @@ impl Driver {
         format!("{reason}: {status}; a: {a}; b: {b}")
     }
 
-    fn find_round_violations(&mut self, exposure: &Exposure) -> Vec<Violation> {
+    fn check_invariants_after_fault_round(&mut self, exposure: &Exposure) -> Vec<Violation> {
         let mode = self.options.promised_ack;
         let acks = self.client.take_acks();
         let copies = [0, 1]
@@ -360,7 +362,7 @@ impl Driver {
 
         let mut violations = check_single_primary(mode, &acks);
         violations.extend(self.compare_trees());
-        violations.extend(check_records_of_earlier_rounds_present(
+        violations.extend(check_previously_verified_records_remain(
             &self.settled,
             &survivors.live,
         ));

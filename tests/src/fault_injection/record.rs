@@ -60,7 +60,7 @@ pub struct Instance {
 pub type Response = Result<Instance, String>;
 
 /// Returns the directory of `round` in the replicated directory `root`.
-pub fn round_directory(root: &Path, round: u64) -> PathBuf {
+pub fn directory_for_fault_round(root: &Path, round: u64) -> PathBuf {
     root.join(format!("round-{round}"))
 }
 

@@ -51,7 +51,7 @@ impl Status {
     }
 
     /// Returns the transition that is in progress, if any.
-    pub fn current_transition(&self) -> Option<Transition> {
+    pub fn role_change_or_resync_in_progress(&self) -> Option<Transition> {
         let node_transition = |module: &Value| match module["phase"].as_str()? {
             "HandStop" | "HandSeal" | "HandOffer" => Some(Transition::Handover),
             "Asking" | "Promoting" | "Starting" => Some(Transition::Takeover),

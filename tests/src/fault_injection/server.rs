@@ -1,8 +1,8 @@
 //! The module's application. It stores the records that clients send and keeps no state in memory.
 
 use super::record::{
-    Instance, LOGS, Record, Request, Response, Storage, generate_record_content,
-    list_entries_with_prefix, round_directory,
+    Instance, LOGS, Record, Request, Response, Storage, directory_for_fault_round,
+    generate_record_content, list_entries_with_prefix,
 };
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -35,7 +35,7 @@ fn serve_client(mut stream: &TcpStream, roots: &[PathBuf], instance: Instance) -
             Request::Write(record) => write_record(&roots[record.directory], &record),
             Request::Prepare { round, keep_from } => roots
                 .iter()
-                .try_for_each(|root| prepare_round_directory(root, round, keep_from)),
+                .try_for_each(|root| create_directory_for_fault_round(root, round, keep_from)),
         };
         let response: Response = result.map(|()| instance).map_err(|err| err.to_string());
         stream.write_all((serde_json::to_string(&response)? + "\n").as_bytes())?;
@@ -43,15 +43,15 @@ fn serve_client(mut stream: &TcpStream, roots: &[PathBuf], instance: Instance) -
     Ok(())
 }
 
-fn prepare_round_directory(root: &Path, round: u64, keep_from: u64) -> io::Result<()> {
-    let directory = round_directory(root, round);
+fn create_directory_for_fault_round(root: &Path, round: u64, keep_from: u64) -> io::Result<()> {
+    let directory = directory_for_fault_round(root, round);
     fs::create_dir_all(&directory)?;
     for log in 0..LOGS {
         let path = directory.join(format!("log-{log}"));
         File::options().create(true).append(true).open(path)?;
     }
     let retained: Vec<_> = (keep_from..=round)
-        .map(|round| round_directory(root, round))
+        .map(|round| directory_for_fault_round(root, round))
         .collect();
     list_entries_with_prefix(root, "round-")
         .iter()
@@ -63,7 +63,7 @@ fn write_record(root: &Path, record: &Record) -> io::Result<()> {
     // Changes to the scratch files are not acknowledged to the client, so their failure must not
     // affect the record.
     let _ = mutate_scratch_files(root, record.id);
-    let directory = round_directory(root, record.round);
+    let directory = directory_for_fault_round(root, record.round);
     let content = generate_record_content(record.id);
     match record.storage {
         Storage::Log(log) => {

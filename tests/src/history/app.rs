@@ -138,7 +138,7 @@ impl Workload {
         let n = self.rng.random_below(REGISTERS as u64) as usize;
         let path = self.root.join(format!("durable/{n}"));
         let version = self.registers[n].last + 1;
-        let body = encode_register(n, version);
+        let body = encode_versioned_file_content(n, version);
         (self.registers[n].last, self.registers[n].highest_attempted) = (version, version);
         if self.rng.one_in(3) {
             let new = path.with_extension("new");
@@ -315,7 +315,7 @@ fn populate_tree(root: &Path, seed: u64) -> io::Result<()> {
     grown.map_err(|_| io::Error::from(io::ErrorKind::NotConnected))
 }
 
-fn encode_register(register: usize, version: u64) -> Vec<u8> {
+fn encode_versioned_file_content(register: usize, version: u64) -> Vec<u8> {
     let mut body = format!("register {register} version {version:020}\n").into_bytes();
     let unit = body.clone();
     while body.len() < REGISTER_SIZE {
@@ -333,15 +333,15 @@ fn read_register(root: &Path, register: usize) -> io::Result<Option<u64>> {
         Ok(body) if body.is_empty() => return Ok(Some(0)),
         read => read?,
     };
-    Ok(decode_register(register, &body))
+    Ok(decode_file_version(register, &body))
 }
 
-fn decode_register(register: usize, body: &[u8]) -> Option<u64> {
+fn decode_file_version(register: usize, body: &[u8]) -> Option<u64> {
     let version: u64 = std::str::from_utf8(body)
         .ok()?
         .split_whitespace()
         .nth(3)?
         .parse()
         .ok()?;
-    (encode_register(register, version) == body).then_some(version)
+    (encode_versioned_file_content(register, version) == body).then_some(version)
 }

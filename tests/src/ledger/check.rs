@@ -36,7 +36,7 @@ impl CheckResult {
 pub fn check_final_state(history: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
     let mut result = check_prefix_consistency(history, seen, ReadMode::Static);
     for &(register, observed) in seen {
-        let ops = operations_on_register(history, register);
+        let ops = operations_on_write_target(history, register);
         let last = ops
             .iter()
             .rposition(|op| op.acknowledged != u64::MAX)
@@ -70,7 +70,7 @@ pub fn check_state_allowing_write_behind_loss(
         .max()
         .unwrap_or(0);
     for &(register, observed) in seen {
-        let ops = operations_on_register(history, register);
+        let ops = operations_on_write_target(history, register);
         let last = ops
             .iter()
             .rposition(|op| op.flushed || op.acknowledged < flush)
@@ -102,7 +102,7 @@ pub fn check_flushed_operations_present(
 ) -> CheckResult {
     let mut result = CheckResult::default();
     for &(register, observed) in seen {
-        let ops = operations_on_register(history, register);
+        let ops = operations_on_write_target(history, register);
         let last = flushed.get(&register).copied().unwrap_or(0) as usize;
         result.acknowledged += last as u64;
         match (observed, possible_version_range(ops, observed)) {
@@ -140,7 +140,7 @@ enum ReadMode {
     Live,
 }
 
-fn operations_on_register(history: &OpHistory, register: Register) -> &[Op] {
+fn operations_on_write_target(history: &OpHistory, register: Register) -> &[Op] {
     history.get(&register).map_or(&[], Vec::as_slice)
 }
 
@@ -176,7 +176,7 @@ fn check_prefix_consistency(
             .max();
     }
     for &(register, observed) in seen {
-        let ops = operations_on_register(history, register);
+        let ops = operations_on_write_target(history, register);
         if observed == Observed::Torn {
             check_partially_written_data(ops, register, mode, &mut result);
             continue;
@@ -213,8 +213,9 @@ fn issue_time_of_observed_write(
     register: Register,
     observed: Observed,
 ) -> Option<(u64, Register, usize)> {
-    let (lowest, _) = possible_version_range(operations_on_register(history, register), observed)?;
-    let op = operations_on_register(history, register).get(lowest.checked_sub(1)?)?;
+    let (lowest, _) =
+        possible_version_range(operations_on_write_target(history, register), observed)?;
+    let op = operations_on_write_target(history, register).get(lowest.checked_sub(1)?)?;
     Some((op.issued, register, lowest))
 }
 

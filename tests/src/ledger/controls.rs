@@ -65,14 +65,14 @@ fn assert_damage_detected(name: &str, damage: impl Fn(&Path, &OpHistory)) {
     );
 }
 
-fn overwrite_slot(root: &Path, register: Register, version: u64) {
+fn overwrite_block_with_version(root: &Path, register: Register, version: u64) {
     use std::os::unix::fs::FileExt;
     let Register::Slot(_, slot) = register else {
         unreachable!()
     };
     let file = fs::File::options()
         .write(true)
-        .open(state::register_path(root, register))
+        .open(state::path_of_write_target(root, register))
         .unwrap();
     file.write_all_at(
         &state::encode_version(register, version, SLOT),
@@ -85,7 +85,7 @@ fn overwrite_slot(root: &Path, register: Register, version: u64) {
 fn lost_in_place_overwrite_is_detected() {
     assert_damage_detected("ledger-slot", |root, history| {
         let register = Register::Slot(0, 3);
-        overwrite_slot(root, register, history[&register].len() as u64 - 1);
+        overwrite_block_with_version(root, register, history[&register].len() as u64 - 1);
     });
 }
 
@@ -93,7 +93,7 @@ fn lost_in_place_overwrite_is_detected() {
 fn data_that_was_never_written_is_detected() {
     assert_damage_detected("ledger-future", |root, history| {
         let register = Register::Slot(0, 3);
-        overwrite_slot(root, register, history[&register].len() as u64 + 1);
+        overwrite_block_with_version(root, register, history[&register].len() as u64 + 1);
     });
 }
 
@@ -102,7 +102,7 @@ fn truncated_log_is_detected() {
     assert_damage_detected("ledger-log", |root, _| {
         let file = fs::File::options()
             .write(true)
-            .open(state::register_path(root, Register::Log(1)))
+            .open(state::path_of_write_target(root, Register::Log(1)))
             .unwrap();
         file.set_len(file.metadata().unwrap().len() - 1).unwrap();
     });
@@ -112,7 +112,7 @@ fn truncated_log_is_detected() {
 fn missing_or_partial_renamed_file_is_detected() {
     let published = |root: &Path| {
         (0..NAMES)
-            .map(|n| state::register_path(root, Register::Name(2, n)))
+            .map(|n| state::path_of_write_target(root, Register::Name(2, n)))
             .find(|p| p.exists())
             .unwrap()
     };

@@ -24,7 +24,7 @@ pub const RECORD_SIZE: usize = 96;
 pub const BODY_SIZE: usize = 9000;
 
 /// Returns all registers of `threads` threads, in a deterministic order.
-pub fn all_registers(threads: usize) -> Vec<Register> {
+pub fn all_write_targets(threads: usize) -> Vec<Register> {
     let of_thread = |thread| {
         let slots = (0..SLOTS).map(move |s| Register::Slot(thread, s));
         let names = (0..NAMES).map(move |n| Register::Name(thread, n));
@@ -34,7 +34,7 @@ pub fn all_registers(threads: usize) -> Vec<Register> {
 }
 
 /// Returns the path of the file that holds `register`.
-pub fn register_path(root: &Path, register: Register) -> PathBuf {
+pub fn path_of_write_target(root: &Path, register: Register) -> PathBuf {
     root.join(match register {
         Register::Slot(thread, _) => format!("thread{thread}.slots"),
         Register::Log(thread) => format!("thread{thread}.log"),
@@ -44,7 +44,7 @@ pub fn register_path(root: &Path, register: Register) -> PathBuf {
 
 /// Reads every register in the tree at `root`. The result is in the order of reading.
 pub fn read_all_registers(root: &Path, threads: usize) -> Vec<(Register, Observed)> {
-    all_registers(threads)
+    all_write_targets(threads)
         .into_iter()
         .map(|register| (register, read_register(root, register)))
         .collect()
@@ -53,10 +53,12 @@ pub fn read_all_registers(root: &Path, threads: usize) -> Vec<(Register, Observe
 /// Reads one register.
 pub fn read_register(root: &Path, register: Register) -> Observed {
     let read = match register {
-        Register::Slot(_, s) => read_slot(&register_path(root, register), s, register),
-        Register::Log(_) => read_log(&register_path(root, register), register),
+        Register::Slot(_, s) => {
+            read_version_of_block(&path_of_write_target(root, register), s, register)
+        }
+        Register::Log(_) => read_log(&path_of_write_target(root, register), register),
         Register::Name(_, _) => {
-            read_atomically_replaced_file(&register_path(root, register), register)
+            read_atomically_replaced_file(&path_of_write_target(root, register), register)
         }
     };
     read.unwrap_or_else(|err| match err.kind() {
@@ -65,7 +67,11 @@ pub fn read_register(root: &Path, register: Register) -> Observed {
     })
 }
 
-fn read_slot(path: &Path, slot: usize, register: Register) -> std::io::Result<Observed> {
+fn read_version_of_block(
+    path: &Path,
+    slot: usize,
+    register: Register,
+) -> std::io::Result<Observed> {
     let mut bytes = [0; SLOT];
     match File::open(path)?.read_exact_at(&mut bytes, (slot * SLOT) as u64) {
         Err(err) if err.kind() == ErrorKind::UnexpectedEof => return Ok(Observed::Version(0)),

@@ -1,6 +1,6 @@
 //! The ledger workload: threads that modify registers until they are stopped or an operation fails.
 
-use super::state::{BODY_SIZE, RECORD_SIZE, encode_version, register_path};
+use super::state::{BODY_SIZE, RECORD_SIZE, encode_version, path_of_write_target};
 use super::{NAMES, Op, Register, SLOT, SLOTS};
 use crate::rng::Rng;
 use std::collections::BTreeMap;
@@ -176,13 +176,16 @@ impl Worker {
                 .create(true)
                 .truncate(false)
                 .write(true)
-                .open(register_path(&self.root, register))
+                .open(path_of_write_target(&self.root, register))
         };
         let slots = open(Register::Slot(self.thread_number, 0))?;
         let log = OpenOptions::new()
             .create(true)
             .append(true)
-            .open(register_path(&self.root, Register::Log(self.thread_number)))?;
+            .open(path_of_write_target(
+                &self.root,
+                Register::Log(self.thread_number),
+            ))?;
         if self.shared.sync_one_in.is_some() {
             File::open(&self.root)?.sync_all()?;
         }
@@ -191,7 +194,7 @@ impl Worker {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             match self.rng.random_below(8) {
-                0..=3 => self.write_slot(&slots)?,
+                0..=3 => self.overwrite_random_block_in_place(&slots)?,
                 4 | 5 => self.append_to_log(&log)?,
                 _ => self.replace_or_remove_file_atomically()?,
             }
@@ -202,7 +205,7 @@ impl Worker {
         self.shared.sync_one_in.is_some_and(|n| self.rng.one_in(n))
     }
 
-    fn write_slot(&mut self, slots: &File) -> io::Result<()> {
+    fn overwrite_random_block_in_place(&mut self, slots: &File) -> io::Result<()> {
         let slot = self.rng.random_below(SLOTS as u64) as usize;
         let register = Register::Slot(self.thread_number, slot);
         let sync = self.should_sync();
@@ -235,7 +238,7 @@ impl Worker {
             self.thread_number,
             self.rng.random_below(NAMES as u64) as usize,
         );
-        let name = register_path(&self.root, register);
+        let name = path_of_write_target(&self.root, register);
         if self.rng.one_in(4) && name.exists() {
             return self
                 .run_and_record_op(register, true, |_| fs::remove_file(&name).map(|()| false));

@@ -165,7 +165,7 @@ impl Disk {
 
     /// Accounts for one write or flush. Returns false if the disk has stalled and must not perform
     /// it.
-    pub fn count_operation_unless_stalled(&self) -> bool {
+    pub fn try_count_write_or_flush(&self) -> bool {
         let mut state = self.lock_state();
         match &mut state.ops_until_stall {
             Some(0) => return false,

@@ -10,7 +10,7 @@
 //! | `work LEDGER STAMP SEED` | starts the workload | lines for `record` |
 //! | `rest` | stops the workload | `rested` |
 
-use super::record::format_register_key;
+use super::record::format_write_target_key;
 use crate::ledger::{OpObserver, Register, Workload};
 use crate::rng::Rng;
 use crate::storm::{Actor, Shape, is_broken_mount_error};
@@ -80,7 +80,7 @@ impl OpObserver for SerialWriter {
     fn on_issued(&self, register: Register, version: u64, removes: bool) {
         self.send_line(&format!(
             "i {} {version} {}",
-            format_register_key(register),
+            format_write_target_key(register),
             if removes { "removes" } else { "writes" }
         ));
     }
@@ -88,7 +88,7 @@ impl OpObserver for SerialWriter {
     fn on_acknowledged(&self, register: Register, version: u64, flushed: bool) {
         self.send_line(&format!(
             "a {} {version} {}",
-            format_register_key(register),
+            format_write_target_key(register),
             if flushed { "flushed" } else { "memory" }
         ));
     }

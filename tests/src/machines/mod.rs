@@ -24,7 +24,7 @@ mod resync_scope;
 pub use disk::{CacheLoss, Disk};
 pub use guest_scenario::run_scenario_in_guest;
 pub use nbd::serve_nbd;
-pub use power_cut_pair::{PowerCutKind, PowerCutPair, shuffle_power_cut_kinds};
+pub use power_cut_pair::{PowerCutKind, PowerCutPair, random_power_cut_sequence};
 
 /// The tests that boot a guest in QEMU.
 pub const GUESTS: testbed::SlowSuite = testbed::SlowSuite {

@@ -52,7 +52,7 @@ pub fn serve_nbd<S: Read + Write>(mut stream: S, disk: &Disk) -> io::Result<()> 
         if request.kind == DISCONNECT {
             return Ok(());
         }
-        if matches!(request.kind, WRITE | FLUSH) && !disk.count_operation_unless_stalled() {
+        if matches!(request.kind, WRITE | FLUSH) && !disk.try_count_write_or_flush() {
             // The disk has stalled for a power cut: neither perform the request nor reply.
             return io::copy(&mut stream, &mut io::sink()).map(drop);
         }

@@ -63,7 +63,7 @@ const ROUND: [PowerCutKind; 10] = [
 ];
 
 /// Returns `count` kinds of power cut, shuffled in rounds of ten.
-pub fn shuffle_power_cut_kinds(count: usize, rng: &mut Rng) -> Vec<PowerCutKind> {
+pub fn random_power_cut_sequence(count: usize, rng: &mut Rng) -> Vec<PowerCutKind> {
     let mut kinds = Vec::new();
     while kinds.len() < count {
         let mut round = ROUND;

@@ -30,7 +30,7 @@ pub enum Durability {
 
 /// Formats a register (a location that the workload writes versions to) as a key of the line
 /// protocol.
-pub fn format_register_key(register: Register) -> String {
+pub fn format_write_target_key(register: Register) -> String {
     match register {
         Register::Slot(thread, n) => format!("s {thread} {n}"),
         Register::Log(thread) => format!("l {thread} 0"),

@@ -58,7 +58,7 @@ impl Actor {
                 to,
                 through_proc,
             } => {
-                let fd = self.open_descriptor_in_slot(*slot)?;
+                let fd = self.descriptor_at_index(*slot)?;
                 to_op_result(if *through_proc {
                     let from = format!("/proc/self/fd/{}", fd.as_raw_fd());
                     fs::linkat(CWD, from, CWD, to, AtFlags::SYMLINK_FOLLOW)
@@ -98,7 +98,7 @@ impl Actor {
         Ok(String::new())
     }
 
-    fn open_descriptor_in_slot(&self, slot: u8) -> Result<&OwnedFd, Errno> {
+    fn descriptor_at_index(&self, slot: u8) -> Result<&OwnedFd, Errno> {
         self.open.get(&slot).map(|(fd, _)| fd).ok_or(Errno::BADF)
     }
 
@@ -122,18 +122,18 @@ impl Actor {
             } => {
                 let (offset, length) = self.align_if_direct(slot, offset, length);
                 with_aligned_buffer(length, byte, |bytes| {
-                    io::pwrite(self.open_descriptor_in_slot(slot)?, bytes, offset)
+                    io::pwrite(self.descriptor_at_index(slot)?, bytes, offset)
                 })
                 .map(|n| n.to_string())
             }
             Op::Append { slot, length, byte } => {
                 let (_, length) = self.align_if_direct(slot, 0, length);
                 let n = with_aligned_buffer(length, byte, |bytes| {
-                    io::write(self.open_descriptor_in_slot(slot)?, bytes)
+                    io::write(self.descriptor_at_index(slot)?, bytes)
                 })?;
                 Ok(format!(
                     "{n} to {:?}",
-                    fs::tell(self.open_descriptor_in_slot(slot)?)
+                    fs::tell(self.descriptor_at_index(slot)?)
                 ))
             }
             Op::Read {
@@ -143,14 +143,14 @@ impl Actor {
             } => {
                 let (offset, length) = self.align_if_direct(slot, offset, length);
                 with_aligned_buffer(length, 0, |bytes| {
-                    io::pread(self.open_descriptor_in_slot(slot)?, &mut *bytes, offset)
+                    io::pread(self.descriptor_at_index(slot)?, &mut *bytes, offset)
                         .map(|n| format_digest(&bytes[..n]))
                 })
             }
             Op::Seek { slot, offset, hole } => {
                 // A directory has no holes. Its offsets are cookies specific to the file system,
                 // and on a FUSE mount the kernel handles the call itself (docs/semantics.md).
-                if FileType::from_raw_mode(fs::fstat(self.open_descriptor_in_slot(slot)?)?.st_mode)
+                if FileType::from_raw_mode(fs::fstat(self.descriptor_at_index(slot)?)?.st_mode)
                     == FileType::Directory
                 {
                     return Err(Errno::ISDIR);
@@ -160,10 +160,10 @@ impl Actor {
                 } else {
                     SeekFrom::Data(offset)
                 };
-                fs::seek(self.open_descriptor_in_slot(slot)?, to).map(|at| at.to_string())
+                fs::seek(self.descriptor_at_index(slot)?, to).map(|at| at.to_string())
             }
             Op::Resize { slot, size } => {
-                to_op_result(fs::ftruncate(self.open_descriptor_in_slot(slot)?, size))
+                to_op_result(fs::ftruncate(self.descriptor_at_index(slot)?, size))
             }
             Op::Allocate {
                 slot,
@@ -171,7 +171,7 @@ impl Actor {
                 offset,
                 length,
             } => to_op_result(fs::fallocate(
-                self.open_descriptor_in_slot(slot)?,
+                self.descriptor_at_index(slot)?,
                 FallocateFlags::from_bits_retain(mode),
                 offset,
                 length,
@@ -179,11 +179,11 @@ impl Actor {
             Op::Sync {
                 slot,
                 data_only: true,
-            } => to_op_result(fs::fdatasync(self.open_descriptor_in_slot(slot)?)),
+            } => to_op_result(fs::fdatasync(self.descriptor_at_index(slot)?)),
             Op::Sync {
                 slot,
                 data_only: false,
-            } => to_op_result(fs::fsync(self.open_descriptor_in_slot(slot)?)),
+            } => to_op_result(fs::fsync(self.descriptor_at_index(slot)?)),
             Op::CopyRange {
                 from,
                 to,
@@ -192,8 +192,8 @@ impl Actor {
                 length,
             } => {
                 let (from, to) = (
-                    self.open_descriptor_in_slot(from)?,
-                    self.open_descriptor_in_slot(to)?,
+                    self.descriptor_at_index(from)?,
+                    self.descriptor_at_index(to)?,
                 );
                 // Skip copies that involve `O_DIRECT`. The backing file system requires aligned
                 // ranges for them, but FUSE does not tell the engine how the files of a copy were
@@ -218,7 +218,7 @@ impl Actor {
                 exclusive,
                 unlock,
             } => to_op_result(fs::flock(
-                self.open_descriptor_in_slot(slot)?,
+                self.descriptor_at_index(slot)?,
                 to_flock_operation(exclusive, unlock),
             )),
             Op::Lock {
@@ -226,23 +226,20 @@ impl Actor {
                 exclusive,
                 unlock,
             } => to_op_result(fs::fcntl_lock(
-                self.open_descriptor_in_slot(slot)?,
+                self.descriptor_at_index(slot)?,
                 to_flock_operation(exclusive, unlock),
             )),
             Op::StatOpen { slot } => {
-                fs::fstat(self.open_descriptor_in_slot(slot)?).map(|stat| describe_stat(&stat))
+                fs::fstat(self.descriptor_at_index(slot)?).map(|stat| describe_stat(&stat))
             }
             Op::Flags { slot, nodump } => {
-                let flags = fs::ioctl_getflags(self.open_descriptor_in_slot(slot)?)?;
+                let flags = fs::ioctl_getflags(self.descriptor_at_index(slot)?)?;
                 let flags = if nodump {
                     flags | IFlags::NODUMP
                 } else {
                     flags - IFlags::NODUMP
                 };
-                to_op_result(fs::ioctl_setflags(
-                    self.open_descriptor_in_slot(slot)?,
-                    flags,
-                ))
+                to_op_result(fs::ioctl_setflags(self.descriptor_at_index(slot)?, flags))
             }
             _ => unreachable!("dispatched by the caller"),
         }

@@ -22,7 +22,7 @@ fn start_user_processes_in_fresh_dirs(roots: [&Path; 2], hand: &Path, n: &mut u3
     })
 }
 
-fn copy_helper_for_all_users(lab: &Lab) -> PathBuf {
+fn copy_helper_binary_to_shared_dir(lab: &Lab) -> PathBuf {
     let copy = lab.dir.join("hand");
     fs::copy(helper_binary(), &copy).unwrap();
     copy
@@ -32,7 +32,7 @@ fn copy_helper_for_all_users(lab: &Lab) -> PathBuf {
 fn two_ordinary_directories_behave_identically() {
     testbed::require_root();
     let lab = Lab::new("model-plain");
-    let hand = copy_helper_for_all_users(&lab);
+    let hand = copy_helper_binary_to_shared_dir(&lab);
     let roots = [lab.dir.join("one"), lab.dir.join("two")];
     roots.iter().for_each(|root| fs::create_dir(root).unwrap());
     let ops = generate_ops(&mut Rng::new(choose_and_print_seed("model")), 3000);
@@ -56,7 +56,7 @@ fn two_ordinary_directories_behave_identically() {
 fn model_comparison_detects_different_file_system() {
     testbed::require_root();
     let lab = Lab::new("model-control");
-    let hand = copy_helper_for_all_users(&lab);
+    let hand = copy_helper_binary_to_shared_dir(&lab);
     let plain = lab.dir.join("plain");
     fs::create_dir(&plain).unwrap();
     // tmpfs lacks some operations that ext4 supports, so the two must disagree.

@@ -365,7 +365,7 @@ impl World {
         }
         let replica = &host.disk.replica;
         if replica.current != current && replica.role == Role::Primary {
-            self.record_and_check_degraded_generation(node);
+            self.check_data_on_entering_degraded_mode(node);
         }
         if let Some(die) = die {
             self.log.info(self.now, node_name(node), || {
@@ -673,7 +673,7 @@ impl World {
         let fresh = self.random_uuid();
         let mut next = fresh;
         if !self.update_identity(node, |identity| {
-            next = identity.record_generation_intent(fresh)
+            next = identity.record_pending_generation_request(fresh)
         }) {
             return;
         }
@@ -719,7 +719,9 @@ impl World {
             return false;
         }
         if !self.defects.consent_unrecorded
-            && !self.update_identity(node, |identity| identity.yield_to_peer_generation(next))
+            && !self.update_identity(node, |identity| {
+                identity.mark_superseded_by_peer_generation(next)
+            })
         {
             return false;
         }

@@ -417,7 +417,7 @@ impl World {
     /// Acknowledges an operation to the application.
     pub(super) fn acknowledge_to_app(&mut self, node: usize, op: u32, fsync: bool) {
         if fsync {
-            self.treat_write_behind_ops_as_fully_acked(node, op);
+            self.require_durability_of_write_behind_ops(node, op);
         }
         let may_diverge = self.is_split_brain_permitted();
         let data = self.data_of_both_nodes();

@@ -54,13 +54,13 @@ impl World {
             },
         });
         let succeeds = !self.rng.one_in(5);
-        let switched = self.now + self.random_agent_latency();
+        let switched = self.now + self.random_fence_agent_latency();
         // A power-off command that was sent takes effect even if its sender fails or loses power.
         if (succeeds || self.rng.one_in(3)) && !self.defects.fence_agent_lies {
             self.queue
                 .push(switched, SimEvent::PowerSwitch { node: 1 - node });
         }
-        let exits = switched + self.random_agent_latency();
+        let exits = switched + self.random_fence_agent_latency();
         self.queue.push(
             exits,
             SimEvent::AgentExits {
@@ -72,7 +72,7 @@ impl World {
         );
     }
 
-    fn random_agent_latency(&mut self) -> Ms {
+    fn random_fence_agent_latency(&mut self) -> Ms {
         let max_latency = self.rng.pick(&[50, 50, 200, 900]);
         1 + self.rng.random_below(max_latency)
     }

@@ -55,7 +55,7 @@ pub(super) struct Ledger {
 impl Ledger {
     /// Returns the acknowledged operations that a node must have before it may acknowledge further
     /// writes.
-    pub fn required_operations(&self) -> Ops {
+    pub fn acked_writes_that_must_survive(&self) -> Ops {
         self.acknowledged & !self.excused
     }
 
@@ -93,7 +93,7 @@ impl Ledger {
                 self.valid_copies[index] |= bit & present;
             }
         }
-        let missing = self.required_operations() & !data[node].applied;
+        let missing = self.acked_writes_that_must_survive() & !data[node].applied;
         // A late acknowledgement is valid if the peer received the operation before it took over.
         let present = data[1 - node].applied & bit != 0;
         (missing != 0 && !present && !may_diverge).then_some((Rule::SplitBrain, missing))
@@ -107,7 +107,7 @@ impl Ledger {
         has: Ops,
         may_diverge: bool,
     ) -> Option<(Rule, Ops)> {
-        let missing = self.required_operations() & !has;
+        let missing = self.acked_writes_that_must_survive() & !has;
         let torn = self.torn[node];
         self.is_current = [false; 2];
         self.is_current[node] = true;
@@ -151,7 +151,7 @@ impl Ledger {
         self.is_current[node] = false;
         self.valid_copies[node] = 0;
         self.torn[node] = true;
-        let discarded = self.required_operations() & old & !new;
+        let discarded = self.acked_writes_that_must_survive() & old & !new;
         if saves_conflict_copy {
             self.in_conflict_copy |= discarded;
             self.excused |= discarded;
@@ -168,7 +168,7 @@ impl Ledger {
         self.abandoned[node] = false;
         self.applied_since_boot[node] = data[node].applied;
         self.valid_copies[node] = data[node].applied & self.acknowledged;
-        let missing = self.required_operations() & !data[node].applied;
+        let missing = self.acked_writes_that_must_survive() & !data[node].applied;
         (missing != 0).then_some((Rule::NotEqual, missing))
     }
 
@@ -176,16 +176,16 @@ impl Ledger {
     pub fn record_power_cut(&mut self, node: usize, surviving: Ops) {
         self.valid_copies[node] &= self.fsynced & surviving;
         self.applied_since_boot[node] = 0;
-        self.allow_loss_of_destroyed_operations();
+        self.allow_loss_of_writes_with_no_copy_left();
     }
 
     /// Records a rollback of the node's disk.
     pub fn record_disk_rollback(&mut self, node: usize, surviving: Ops) {
         self.valid_copies[node] &= surviving;
-        self.allow_loss_of_destroyed_operations();
+        self.allow_loss_of_writes_with_no_copy_left();
     }
 
-    fn allow_loss_of_destroyed_operations(&mut self) {
+    fn allow_loss_of_writes_with_no_copy_left(&mut self) {
         self.excused |= self.acknowledged & !(self.valid_copies[0] | self.valid_copies[1]);
     }
 }
@@ -271,7 +271,10 @@ mod negative_controls {
         let mut ledger = in_sync_ledger();
         assert_eq!(ledger.record_replica_overwrite(1, 1, 0, true), None);
         assert_eq!(
-            (ledger.in_conflict_copy, ledger.required_operations()),
+            (
+                ledger.in_conflict_copy,
+                ledger.acked_writes_that_must_survive()
+            ),
             (1, 0)
         );
     }
@@ -292,21 +295,21 @@ mod negative_controls {
             None
         );
         ledger.record_power_cut(0, 2);
-        assert_eq!(ledger.required_operations(), 3);
+        assert_eq!(ledger.acked_writes_that_must_survive(), 3);
         ledger.record_power_cut(1, 2);
         assert_eq!(
-            ledger.required_operations(),
+            ledger.acked_writes_that_must_survive(),
             2,
             "an fsynced operation must not be excused by a power cut"
         );
         ledger.record_disk_rollback(0, 0);
         assert_eq!(
-            ledger.required_operations(),
+            ledger.acked_writes_that_must_survive(),
             2,
             "the other node still has the operation"
         );
         ledger.record_disk_rollback(1, 0);
-        assert_eq!(ledger.required_operations(), 0);
+        assert_eq!(ledger.acked_writes_that_must_survive(), 0);
     }
 
     #[test]
@@ -315,7 +318,7 @@ mod negative_controls {
         ledger.record_accepted_data_loss(1, 0);
         assert_eq!(
             (
-                ledger.required_operations(),
+                ledger.acked_writes_that_must_survive(),
                 ledger.record_continuing_without_peer(1, 0, false)
             ),
             (0, None)

@@ -72,7 +72,7 @@ impl World {
     }
 
     /// Issues the routine operator commands, none of which accepts a data loss.
-    fn issue_routine_commands(&mut self) {
+    fn issue_non_destructive_recovery_commands(&mut self) {
         for node in 0..2 {
             if self.hosts[node].daemon.is_none() {
                 continue;
@@ -138,7 +138,7 @@ impl World {
         let mut stuck_polls = 0;
         while self.failure.is_none() && self.now < started + RECOVERY_TIMEOUT {
             if (self.now - started).is_multiple_of(5 * POLL_INTERVAL) {
-                self.issue_routine_commands();
+                self.issue_non_destructive_recovery_commands();
             }
             self.run_until(self.now + POLL_INTERVAL);
             if self.is_serving_and_in_sync() {
@@ -190,7 +190,8 @@ impl World {
     /// Promotes the node with the best data, with the `--accept` override that it requires.
     fn force_promote_best_node(&mut self, stuck: usize) {
         let data_score = |node: usize| {
-            (self.hosts[node].disk.data.applied & self.ledger.required_operations()).count_ones()
+            (self.hosts[node].disk.data.applied & self.ledger.acked_writes_that_must_survive())
+                .count_ones()
         };
         let serving = (0..2).find(|&node| {
             self.controller_phase(node)
@@ -223,7 +224,7 @@ impl World {
     fn check_final_state(&mut self) {
         let data = self.data_of_both_nodes();
         for (node, data) in data.iter().enumerate() {
-            let missing = self.ledger.required_operations() & !data.applied;
+            let missing = self.ledger.acked_writes_that_must_survive() & !data.applied;
             if missing != 0 {
                 self.report_violation(node, Some((Rule::Lost, missing)));
             }

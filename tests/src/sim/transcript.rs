@@ -32,7 +32,7 @@ impl Transcript {
     }
 
     /// Starts with `max_restarts = 0`, so that the application is never restarted in place.
-    pub fn without_restarts(kind: QuorumKind) -> Transcript {
+    pub fn with_app_restarts_disabled(kind: QuorumKind) -> Transcript {
         let mut config = Config::with_lan_timings(kind);
         config.policy.max_restarts = 0;
         Transcript::with_config(config)
@@ -40,7 +40,7 @@ impl Transcript {
 
     /// Includes the first start in the scenario's log: two nodes without data, and an operator who
     /// chooses the initial copy.
-    pub fn from_first_start(kind: QuorumKind) -> Transcript {
+    pub fn including_initial_cluster_start(kind: QuorumKind) -> Transcript {
         Transcript {
             world: start_in_sync_pair(
                 Config::with_lan_timings(kind),

@@ -264,7 +264,7 @@ impl World {
 
     /// Records that the node's engine has started a new generation to continue without its peer,
     /// and checks its data.
-    pub fn record_and_check_degraded_generation(&mut self, node: usize) {
+    pub fn check_data_on_entering_degraded_mode(&mut self, node: usize) {
         let may_diverge = self.is_split_brain_permitted();
         self.log.detail(self.now, node_name(node), || {
             "starts a new generation".into()
@@ -301,7 +301,11 @@ impl World {
             && self.net.loss == 0
             && self.net.max_delay == 0
             && self.hosts.iter().all(alive);
-        !self.config.policy.kind.records_its_decisions()
+        !self
+            .config
+            .policy
+            .kind
+            .remembers_which_node_may_be_primary()
             && (!is_healthy || self.now.saturating_sub(self.last_fault_at) < grace)
     }
 

@@ -32,7 +32,7 @@ pub fn is_broken_mount_error(err: &io::Error) -> bool {
 }
 
 /// Removes a tree in a deterministic order, and stops at the first error.
-fn remove_tree_in_order(path: &Path) -> io::Result<()> {
+fn remove_tree_in_sorted_order(path: &Path) -> io::Result<()> {
     let mut names = fs::read_dir(path)?
         .map(|entry| Ok(entry?.file_name()))
         .collect::<io::Result<Vec<_>>>()?;
@@ -40,7 +40,7 @@ fn remove_tree_in_order(path: &Path) -> io::Result<()> {
     for name in names {
         let path = path.join(name);
         if fs::symlink_metadata(&path)?.is_dir() {
-            remove_tree_in_order(&path)?
+            remove_tree_in_sorted_order(&path)?
         } else {
             fs::remove_file(&path)?
         }
@@ -189,7 +189,7 @@ impl Actor {
     fn remove_directory(&mut self) -> io::Result<()> {
         let dir = self.pick_directory();
         if self.rng.one_in(30) {
-            return remove_tree_in_order(&dir);
+            return remove_tree_in_sorted_order(&dir);
         }
         fs::remove_dir(dir)
     }

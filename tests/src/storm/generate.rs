@@ -24,7 +24,7 @@ pub fn generate_tree(root: &Path, shape: Shape, seed: u64) {
 }
 
 /// Generates a tree that uses the same names, but differs in nearly everything else.
-pub fn generate_divergent_tree(root: &Path, shape: Shape, seed: u64) {
+pub fn generate_tree_with_same_names_but_other_data(root: &Path, shape: Shape, seed: u64) {
     let mut rng = Rng::new(seed ^ 0xdead_beef);
     for outer in 0..shape.outer {
         if rng.one_in(12) {

@@ -11,7 +11,7 @@ use tests::lab::{Lab, run_scenario};
 
 /// Returns a cluster whose primary `a` was powered off after flushing the file `late`, which `b`
 /// lacks.
-fn setup_cluster_with_lost_primary(lab: &Arc<Lab>) -> Site {
+fn setup_async_cluster_and_power_off_primary(lab: &Arc<Lab>) -> Site {
     let mut site = Site::create_without_starting(
         lab,
         Setup {
@@ -100,7 +100,7 @@ fn query_status_text(site: &Site, node_index: usize) -> String {
 #[test]
 fn operator_promotes_lagging_secondary() {
     run_scenario("c-async", SCENARIO_TIMEOUT, |lab| {
-        let mut site = setup_cluster_with_lost_primary(lab);
+        let mut site = setup_async_cluster_and_power_off_primary(lab);
         let b = &site.nodes[1];
         assert!(
             query_status_text(&site, 1)
@@ -160,7 +160,7 @@ fn operator_promotes_lagging_secondary() {
 #[test]
 fn rebooted_primary_resumes_if_secondary_was_not_promoted() {
     run_scenario("c-async-back", SCENARIO_TIMEOUT, |lab| {
-        let mut site = setup_cluster_with_lost_primary(lab);
+        let mut site = setup_async_cluster_and_power_off_primary(lab);
         site.power_on(0);
         wait_in_sync(&site, 0);
         assert_eq!(

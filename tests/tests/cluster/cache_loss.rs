@@ -55,7 +55,7 @@ fn secondary_takes_over_after_file_system_shutdown() {
 }
 
 #[test]
-fn documented_disk_recovery_needs_no_reboot() {
+fn documented_procedure_recovers_failed_disk_without_reboot() {
     run_scenario("c-cache-manual", SCENARIO_TIMEOUT, |lab| {
         let mut rig = setup_pair_with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");

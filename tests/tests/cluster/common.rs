@@ -24,19 +24,19 @@ pub fn assert_fails_over(
 
 /// Powers off the primary `a` under load, so that `b` takes over. `a` then boots and becomes the
 /// secondary. `while_degraded` inspects the cluster before `a` boots.
-pub fn fail_over_and_rejoin<T>(
+pub fn power_cycle_primary_and_wait_until_in_sync<T>(
     site: &mut Site,
     clients: &Clients,
     vip_monitor: &VipMonitor,
     while_degraded: impl FnOnce(&Site) -> T,
 ) -> T {
-    let result = fail_over_and_reboot(site, clients, vip_monitor, while_degraded);
+    let result = power_cycle_primary_to_force_failover(site, clients, vip_monitor, while_degraded);
     site.wait_in_sync_with_primary(1);
     result
 }
 
-/// Like [`fail_over_and_rejoin`], but returns as soon as the daemon of `a` is running.
-pub fn fail_over_and_reboot<T>(
+/// Like [`power_cycle_primary_and_wait_until_in_sync`], but returns as soon as the daemon of `a` is running.
+pub fn power_cycle_primary_to_force_failover<T>(
     site: &mut Site,
     clients: &Clients,
     vip_monitor: &VipMonitor,

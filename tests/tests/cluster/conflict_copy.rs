@@ -102,7 +102,7 @@ fn resync_waits_for_conflict_copy_space_even_after_power_cut() {
 }
 
 #[test]
-fn operator_can_waive_conflict_copy() {
+fn operator_can_let_resync_proceed_without_conflict_copy() {
     run_scenario("c-conflict-waive", SCENARIO_TIMEOUT, |lab| {
         let rig = setup_pair_with_blocked_resync(lab);
         let primary = &rig.site.nodes[1];

@@ -2,7 +2,7 @@
 //! witness. Failover and rejoining must be unaffected. Regression test: such a flood once delayed a
 //! failover by half a minute.
 
-use crate::common::fail_over_and_rejoin;
+use crate::common::power_cycle_primary_and_wait_until_in_sync;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpStream};
@@ -48,7 +48,7 @@ fn connection_flood_does_not_delay_failover() {
         let (clients, vip_monitor) = (site.start_clients("c-strangers"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let started = Instant::now();
-        fail_over_and_rejoin(&mut site, &clients, &vip_monitor, |_| {
+        power_cycle_primary_and_wait_until_in_sync(&mut site, &clients, &vip_monitor, |_| {
             eprintln!(
                 "b has served 300 operations after {:.2?}",
                 started.elapsed()

@@ -4,7 +4,7 @@
 //! container runs the ledger application, so every acknowledged operation is checked.
 
 use crate::WORK_TIMEOUT;
-use crate::common::fail_over_and_rejoin;
+use crate::common::power_cycle_primary_and_wait_until_in_sync;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -125,7 +125,7 @@ fn podman_container_fails_over_with_its_volume() {
 
 fn fail_over_and_switch_back(mut site: Site, name: &str) {
     let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
-    fail_over_and_rejoin(&mut site, &clients, &watch, |_| ());
+    power_cycle_primary_and_wait_until_in_sync(&mut site, &clients, &watch, |_| ());
     clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
     site.nodes[1].send_local_module_request("swap");
     site.wait_in_sync_with_primary(0);

@@ -61,7 +61,7 @@ fn assert_in_sync_with_markers(rig: &Rig, primary: usize, names: &[&str]) {
     }
 }
 
-fn wait_for_waiting_phase_with_data_state(node: &Node, data: &str) {
+fn wait_until_node_is_waiting_with_data_state(node: &Node, data: &str) {
     node.wait_for_status(data, REACTION_TIMEOUT, |status| {
         status["phase"] == "Waiting" && status["data"] == data
     });
@@ -83,7 +83,7 @@ fn shut_down_secondary(rig: &mut Rig) {
 /// Runs two switchovers. In the first, the target node's disk stalls while that node is still the
 /// secondary. In the second, it stalls while the target node is being promoted.
 #[test]
-fn swap_waits_for_a_stalled_disk_of_the_new_primary() {
+fn switchover_waits_for_a_stalled_disk_of_the_new_primary() {
     const STALL: Duration = Duration::from_secs(2);
     run_scenario("c-disk-swap", SCENARIO_TIMEOUT, |lab| {
         let rig = start_in_sync(lab, AckMode::Memory);
@@ -133,7 +133,7 @@ fn assert_primary_waits_for_missing_disk(name: &'static str, missing: usize) {
         };
         poll_until_some(REACTION_TIMEOUT, are_connected).expect("the nodes reach each other");
         let [a, b] = &rig.site.nodes;
-        wait_for_waiting_phase_with_data_state(b, "outdated");
+        wait_until_node_is_waiting_with_data_state(b, "outdated");
         assert_promotion_refused(b);
         assert_promotion_refused(a);
         a.wait_for_status("the missing disk", REACTION_TIMEOUT, is_waiting);
@@ -177,7 +177,7 @@ fn assert_secondary_waits_for_unreadable_primary(name: &'static str, has_witness
         rig.boot(1);
         let b = &rig.site.nodes[1];
         if has_witness {
-            wait_for_waiting_phase_with_data_state(b, "outdated");
+            wait_until_node_is_waiting_with_data_state(b, "outdated");
         } else {
             b.wait_for_status("the unreadable peer", REACTION_TIMEOUT, |status| {
                 status["reason_code"] == "peer_unwilling"
@@ -239,7 +239,7 @@ fn forced_promotion_succeeds_while_node_with_missing_disk_is_reachable() {
 
 /// Regression test: the daemon polled the directory through the dead mount, and waited forever.
 #[test]
-fn mount_of_a_killed_engine_does_not_hide_a_returned_disk() {
+fn stale_mount_of_killed_engine_does_not_hide_reattached_disk() {
     // `mount` holds the only descriptor of the FUSE connection, so its exit leaves a dead mount.
     const CREATE_DEAD_MOUNT: &str = "mount -i -t fuse.understudy \
         -o fd=3,rootmode=40000,user_id=0,group_id=0 understudy \"$0\" 3<>/dev/fuse";
@@ -265,7 +265,7 @@ fn mount_of_a_killed_engine_does_not_hide_a_returned_disk() {
 }
 
 #[test]
-fn swap_succeeds_after_one_disk_of_the_primary_has_failed() {
+fn switchover_succeeds_after_one_disk_of_the_primary_has_failed() {
     run_scenario("c-disk-eio", SCENARIO_TIMEOUT, |lab| {
         let mut rig = start_in_sync(lab, AckMode::Memory);
         write_and_flush_marker_files(&rig.site.nodes[0], "before");
@@ -344,10 +344,10 @@ fn all_directories_roll_back_to_one_point_after_an_interrupted_resync() {
         rig.cut_power(&[0]);
 
         let b = &rig.site.nodes[1];
-        wait_for_waiting_phase_with_data_state(b, "inconsistent");
+        wait_until_node_is_waiting_with_data_state(b, "inconsistent");
         assert_promotion_refused(b);
         b.run_cli(["kept", MODULE, "restore"]);
-        wait_for_waiting_phase_with_data_state(b, "outdated");
+        wait_until_node_is_waiting_with_data_state(b, "outdated");
         b.run_cli(["promote", MODULE, "--accept", "outdated"]);
         b.wait_phase("Alone", REACTION_TIMEOUT);
         assert!(
@@ -364,7 +364,7 @@ fn slow_flush_on_one_disk_does_not_delay_the_other_directory() {
         let [a, b] = &rig.site.nodes;
         let (dirs, hold) = (
             a.mounted_dirs(),
-            b.flush_block_trigger_file(SECOND_DIRECTORY),
+            b.path_of_file_that_blocks_flushes(SECOND_DIRECTORY),
         );
         let commit_in_background = |directory: usize| {
             let path = dirs[directory].join("flushed");
@@ -424,7 +424,7 @@ fn node_with_one_disk_restored_from_an_older_image_is_resynchronised() {
         rig.boot(1);
         let replicas = rig.replica_paths(1);
         assert!(replicas[0].join("newer").exists() && !replicas[1].join("newer").exists());
-        wait_for_waiting_phase_with_data_state(&rig.site.nodes[1], "inconsistent");
+        wait_until_node_is_waiting_with_data_state(&rig.site.nodes[1], "inconsistent");
         assert_promotion_refused(&rig.site.nodes[1]);
 
         rig.boot(0);
@@ -437,7 +437,7 @@ fn node_with_one_disk_restored_from_an_older_image_is_resynchronised() {
 /// Regression test: the revision never advanced on a degraded primary, so a disk that was restored
 /// from an image of any age passed for a current one.
 #[test]
-fn revision_advances_twice_after_a_write_on_a_degraded_primary() {
+fn write_on_degraded_primary_advances_on_disk_revision_counter_twice() {
     run_scenario("c-disk-revision", SCENARIO_TIMEOUT, |lab| {
         let mut rig = start_in_sync(lab, AckMode::Memory);
         shut_down_secondary(&mut rig);

@@ -123,7 +123,7 @@ fn full_secondary_is_disconnected_and_resynced_later() {
 /// Regression test: every resync began with the first directory and ran out of space there, so it
 /// never reached the deletion in the second directory that frees the space.
 #[test]
-fn resync_uses_space_freed_in_a_later_directory() {
+fn resync_of_first_directory_uses_space_freed_by_deletion_in_second() {
     // The secondary's disk can hold this once, but not twice.
     const FILE_SIZE: usize = 56 << 20;
     run_scenario("c-full-shared", SCENARIO_TIMEOUT, |lab| {

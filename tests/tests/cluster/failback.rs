@@ -3,7 +3,7 @@
 //!
 //! `host_gone` covers the case without `failback`, in which the application stays.
 
-use crate::common::fail_over_and_reboot;
+use crate::common::power_cycle_primary_to_force_failover;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
@@ -18,7 +18,7 @@ fn application_fails_back_to_the_preferred_node() {
         };
         let mut site = Site::start_in_sync(lab, setup);
         let (clients, watch) = (site.start_clients("c-failback"), site.start_vip_monitor());
-        let before = fail_over_and_reboot(&mut site, &clients, &watch, |site| {
+        let before = power_cycle_primary_to_force_failover(&mut site, &clients, &watch, |site| {
             site.nodes[1].logged_reason_codes().len()
         });
         // `b` is an in-sync primary only briefly, so check its log rather than its status.

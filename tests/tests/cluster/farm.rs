@@ -131,7 +131,7 @@ fn wait_for_client_distribution(
 }
 
 /// Returns true if every client reached its assigned server and both servers have clients.
-fn is_load_shared(clients: &[(String, String)]) -> bool {
+fn are_clients_spread_over_both_servers(clients: &[(String, String)]) -> bool {
     clients.iter().all(|(by, assigned)| by == assigned)
         && ["a", "b"]
             .iter()
@@ -150,16 +150,34 @@ fn all_served_by(name: &'static str) -> impl Fn(&[(String, String)]) -> bool {
 fn nginx_on_two_nodes_shares_one_address() {
     run_scenario("c-farm", SCENARIO_TIMEOUT, |lab| {
         let (site, address) = start_farm(lab);
-        wait_for_client_distribution(&site, address, 1, "shared", &is_load_shared);
+        wait_for_client_distribution(
+            &site,
+            address,
+            1,
+            "shared",
+            &are_clients_spread_over_both_servers,
+        );
         // An application script could run this command on any node.
         site.nodes[0].run_cli(["drain", "web", "--node", "a"]);
         wait_for_client_distribution(&site, address, 1, "all at b", &all_served_by("b"));
         site.nodes[0].run_cli(["undrain", "web", "--node", "a"]);
-        wait_for_client_distribution(&site, address, 1, "shared again", &is_load_shared);
+        wait_for_client_distribution(
+            &site,
+            address,
+            1,
+            "shared again",
+            &are_clients_spread_over_both_servers,
+        );
         site.nodes[0].run_cli(["stop", "web", "--node", "b"]);
         wait_for_client_distribution(&site, address, 0, "all at a", &all_served_by("a"));
         site.nodes[0].run_cli(["start", "web", "--node", "b"]);
-        wait_for_client_distribution(&site, address, 1, "shared after a return", &is_load_shared);
+        wait_for_client_distribution(
+            &site,
+            address,
+            1,
+            "shared after a return",
+            &are_clients_spread_over_both_servers,
+        );
         let rules = |node: &Node| {
             node.host
                 .run(["nft", "list", "tables"])
@@ -182,14 +200,20 @@ fn nginx_on_two_nodes_shares_one_address() {
 fn surviving_server_takes_over_clients_of_dead_server() {
     run_scenario("c-farm-dead", SCENARIO_TIMEOUT, |lab| {
         let (mut site, address) = start_farm(lab);
-        wait_for_client_distribution(&site, address, 1, "shared", &is_load_shared);
+        wait_for_client_distribution(
+            &site,
+            address,
+            1,
+            "shared",
+            &are_clients_spread_over_both_servers,
+        );
         site.nodes[0].power_off();
         wait_for_client_distribution(&site, address, 1, "all at b", &all_served_by("b"));
     });
 }
 
 #[test]
-fn console_drains_a_server_and_looks_up_a_client() {
+fn console_drains_a_server_and_shows_which_server_serves_a_client() {
     run_scenario("c-farm-console", SCENARIO_TIMEOUT, |lab| {
         let (site, _) = start_farm(lab);
         let browser = Browser::open_as_root(&site, 0);

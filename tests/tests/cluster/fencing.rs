@@ -239,7 +239,7 @@ fn no_write_is_acknowledged_while_fence_agent_hangs_or_fails() {
 }
 
 #[test]
-fn reachable_or_stopped_peer_is_fenced_only_by_forced_promotion() {
+fn only_forced_promotion_fences_a_reachable_or_stopped_peer() {
     run_fencing_scenario("c-fence-never", |lab, switch| {
         let setup = Setup {
             networks: 2,

@@ -73,7 +73,7 @@ fn wait_for_conflict_copies(site: &Site, count: usize) -> Value {
 /// Regression test: with the wrong node as the source, the first start replaced the good files with
 /// an empty tree in 1.5 s and preserved none of them.
 #[test]
-fn wrong_source_is_refused_and_replaced_files_are_preserved() {
+fn wrong_initial_sync_source_is_refused_and_replaced_files_are_preserved() {
     run_scenario("c-wrong-side", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::create_without_starting(lab, Setup::default());
         let good = site.nodes[1].backing_dir();

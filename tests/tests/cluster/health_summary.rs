@@ -117,7 +117,7 @@ fn dead_peer_and_witness_are_reported() {
 }
 
 /// Regression test: an unprivileged user got the message that no daemon was running.
-fn assert_permission_error(site: &Site) {
+fn assert_unprivileged_user_gets_permission_error(site: &Site) {
     let (program, run) = (
         understudy_binary().display().to_string(),
         site.nodes[0].host.dir.join("run").display().to_string(),
@@ -146,7 +146,7 @@ fn assert_permission_error(site: &Site) {
 fn dead_daemon_is_reported_on_both_nodes() {
     run_scenario("c-health-daemon", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(lab, Setup::default());
-        assert_permission_error(&site);
+        assert_unprivileged_user_gets_permission_error(&site);
         site.nodes[0].kill_daemon();
         let (code, output) = site.nodes[0].try_run_cli(["status"]);
         eprintln!("---- without a daemon\n{output}");
@@ -205,7 +205,7 @@ fn missing_directory_is_reported() {
 /// Regression test: after a change was pushed but applied on only one node, the status was healthy
 /// and a switchover ran the old configuration.
 #[test]
-fn configuration_mismatch_is_reported_and_blocks_swap() {
+fn configuration_mismatch_is_reported_and_blocks_switchover() {
     run_scenario("c-health-configuration", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         for node in &site.nodes {

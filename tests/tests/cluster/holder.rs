@@ -7,7 +7,7 @@ use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 #[test]
-fn monitor_detects_an_address_on_both_hosts() {
+fn vip_monitor_detects_virtual_ip_held_by_both_hosts() {
     run_scenario("c-holder", SCENARIO_TIMEOUT, |lab| {
         let site = Site::create_without_starting(lab, Setup::default());
         let address = site.virtual_address();

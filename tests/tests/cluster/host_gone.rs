@@ -1,7 +1,7 @@
 //! The primary's host loses power under load, and the other node takes over. The host then returns
 //! as secondary while the application keeps running.
 
-use crate::common::fail_over_and_rejoin;
+use crate::common::power_cycle_primary_and_wait_until_in_sync;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
@@ -10,11 +10,12 @@ fn run_primary_host_loss(name: &'static str, setup: Setup) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let mut site = Site::start_in_sync(lab, setup);
         let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
-        let application = fail_over_and_rejoin(&mut site, &clients, &watch, |site| {
-            site.nodes[1]
-                .application_pid()
-                .expect("the application is running")
-        });
+        let application =
+            power_cycle_primary_and_wait_until_in_sync(&mut site, &clients, &watch, |site| {
+                site.nodes[1]
+                    .application_pid()
+                    .expect("the application is running")
+            });
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         assert_eq!(
             site.nodes[1].application_pid(),

@@ -27,7 +27,7 @@ fn rejoin_as_secondary(site: &mut Site, watch: &VipMonitor) {
     let same = || {
         site.nodes.iter().all(|node| {
             node.send_daemon_request("status", &json!({}))
-                .is_ok_and(|status| has_same_config(&status))
+                .is_ok_and(|status| all_nodes_have_same_config(&status))
         })
     };
     assert!(
@@ -56,7 +56,7 @@ fn rejoin_as_secondary(site: &mut Site, watch: &VipMonitor) {
     }
 }
 
-fn has_same_config(status: &Value) -> bool {
+fn all_nodes_have_same_config(status: &Value) -> bool {
     status["nodes"].as_array().is_some_and(|nodes| {
         nodes
             .iter()

@@ -32,7 +32,7 @@ fn paused_primary_acknowledges_no_writes_after_failover() {
 /// The etcd that granted the failover is restored to a snapshot from when both nodes were in sync,
 /// and the resumed node can reach nothing else.
 #[test]
-fn resumed_primary_ignores_a_restored_etcd() {
+fn paused_primary_ignores_etcd_restored_from_backup_when_it_resumes() {
     let snapshot = Arc::new(OnceLock::new());
     let saved = snapshot.clone();
     let save = move |site: &mut Site| {

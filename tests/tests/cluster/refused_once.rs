@@ -11,7 +11,7 @@ use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
 
 #[test]
-fn earlier_engines_exit_cause_is_not_attributed_to_new_engine() {
+fn restarted_engine_does_not_inherit_previous_exit_cause() {
     run_scenario("c-refused-once", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(
             lab,

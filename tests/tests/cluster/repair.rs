@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::files::{corrupt_silently, patterned_bytes};
+use tests::files::{corrupt_file_preserving_mtime, patterned_bytes};
 use tests::lab::run_scenario;
 
 const SIZE: usize = 200_000;
@@ -45,7 +45,8 @@ fn repair_from_secondary_switches_over_without_data_loss() {
         )
         .expect("write");
         site.nodes[0].run_cli(["sync", MODULE]);
-        let corrupted = corrupt_silently(&site.nodes[0].backing_dir().join("victim"), 70_000);
+        let corrupted =
+            corrupt_file_preserving_mtime(&site.nodes[0].backing_dir().join("victim"), 70_000);
         let (clients, watch) = (
             site.start_clients("c-repair-source"),
             site.start_vip_monitor(),
@@ -114,7 +115,7 @@ fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
         }
         primary.run_cli(["sync", MODULE]);
         for (dir, (name, size)) in primary.backing_dirs().iter().zip(files) {
-            corrupt_silently(&dir.join(name), size - 10);
+            corrupt_file_preserving_mtime(&dir.join(name), size - 10);
         }
 
         let (_, output) = primary.try_run_cli(["verify", MODULE]);
@@ -157,7 +158,7 @@ fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
 /// Here, the comparison after that switchover takes longer than the `settle` time after which
 /// failback would start.
 #[test]
-fn failback_waits_for_a_repair_from_the_other_node() {
+fn failback_waits_until_repair_from_the_other_node_completes() {
     run_scenario("c-repair-failback", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             failback: true,
@@ -168,7 +169,7 @@ fn failback_waits_for_a_repair_from_the_other_node() {
         let content = patterned_bytes(6 << 20);
         fs::write(site.nodes[0].mounted_dir().join("victim"), &content).expect("write");
         site.nodes[0].run_cli(["sync", MODULE]);
-        corrupt_silently(&site.nodes[0].backing_dir().join("victim"), 70_000);
+        corrupt_file_preserving_mtime(&site.nodes[0].backing_dir().join("victim"), 70_000);
 
         let options = ["--repair", "--source", "b", "--max-rate", "1MiB/s"];
         let (code, result) = run_verify(&site, 0, &options);

@@ -9,7 +9,7 @@ use tests::lab::run_scenario;
 
 const SWAPS: usize = 20;
 
-fn swap_repeatedly(name: &'static str, setup: Setup) {
+fn assert_repeated_switchovers_succeed(name: &'static str, setup: Setup) {
     run_scenario(name, Duration::from_secs(600), move |lab| {
         let site = Site::start_in_sync(lab, setup);
         let (clients, vip_monitor) = (site.start_clients(name), site.start_vip_monitor());
@@ -25,13 +25,13 @@ fn swap_repeatedly(name: &'static str, setup: Setup) {
 }
 
 #[test]
-fn repeated_swaps_succeed_without_quorum() {
-    swap_repeatedly("c-often", Setup::default());
+fn repeated_switchovers_succeed_without_quorum() {
+    assert_repeated_switchovers_succeed("c-often", Setup::default());
 }
 
 #[test]
-fn repeated_swaps_succeed_with_witness() {
-    swap_repeatedly(
+fn repeated_switchovers_succeed_with_witness() {
+    assert_repeated_switchovers_succeed(
         "c-often-witness",
         Setup {
             witness: true,

@@ -55,7 +55,7 @@ fn smb_client_command(site: &Site, program: &str, user: &str, args: &[&str]) -> 
 }
 
 #[track_caller]
-fn assert_prints(mut command: Command, expected: &str) {
+fn assert_command_prints(mut command: Command, expected: &str) {
     let output = command.output().expect("run nsenter");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(
@@ -65,15 +65,15 @@ fn assert_prints(mut command: Command, expected: &str) {
 }
 
 fn assert_streams_and_acls_are_preserved(site: &Site) {
-    assert_prints(
+    assert_command_prints(
         smb_client_command(site, "smbclient", OWNER, &["-c", "get letter:note -"]),
         "[share]",
     );
-    assert_prints(
+    assert_command_prints(
         smb_client_command(site, "smbcacls", OWNER, &["letter"]),
         &format!("ACL:FILES\\{DENIED}:DENIED"),
     );
-    assert_prints(
+    assert_command_prints(
         smb_client_command(site, "smbclient", DENIED, &["-c", "get letter -"]),
         "NT_STATUS_ACCESS_DENIED opening",
     );
@@ -180,7 +180,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
                 &format!("printf 'secret\\nsecret\\n' | smbpasswd -c {config} -s -a {user}"),
             ]);
         }
-        assert_prints(
+        assert_command_prints(
             smb_client_command(
                 &site,
                 "smbclient",
@@ -192,7 +192,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
             ),
             "putting file",
         );
-        assert_prints(
+        assert_command_prints(
             smb_client_command(&site, "smbclient", DENIED, &["-c", "get letter -"]),
             "root:",
         );

@@ -2,7 +2,7 @@
 //! one depends on writes acknowledged in the other. The checker of the test application (the
 //! ledger) treats both as one tree and detects a write whose predecessor is missing.
 
-use crate::common::{assert_fails_over, fail_over_and_rejoin};
+use crate::common::{assert_fails_over, power_cycle_primary_and_wait_until_in_sync};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ fn fail_over_and_switch_back(name: &'static str, setup: Setup) {
     run_scenario(name, LONG_DEADLINE, move |lab| {
         let mut site = Site::start_in_sync(lab, setup);
         let (clients, vip_monitor) = (site.start_clients(name), site.start_vip_monitor());
-        fail_over_and_rejoin(&mut site, &clients, &vip_monitor, |site| {
+        power_cycle_primary_and_wait_until_in_sync(&mut site, &clients, &vip_monitor, |site| {
             let both = query_directory_generations(site, 1);
             assert!(
                 both.len() == 2 && both[0] == both[1],
@@ -191,7 +191,7 @@ fn write_unique_files(directories: &[PathBuf]) {
 }
 
 /// Waits until both directories on `b` have a part of the same conflict copy, and returns its ID.
-fn wait_for_shared_conflict_copy(site: &Site) -> String {
+fn wait_for_conflict_copy_of_both_directories(site: &Site) -> String {
     let has_parts = |status: &Value| {
         let parts = status["kept"].as_array().filter(|parts| parts.len() == 2);
         parts.is_some_and(|parts| {
@@ -205,7 +205,7 @@ fn wait_for_shared_conflict_copy(site: &Site) -> String {
 }
 
 /// Exports the conflict copy of the files from [`write_unique_files`] to `name` on `b`.
-fn assert_exports_both_directories(site: &Site, id: &str, name: &str) {
+fn assert_conflict_copy_export_covers_both_dirs(site: &Site, id: &str, name: &str) {
     let to = site.nodes[1].host.dir.join(name);
     let path = to.to_str().expect("a UTF-8 path");
     let output = site.nodes[0].run_cli(["kept", MODULE, "export", id, path]);
@@ -216,7 +216,7 @@ fn assert_exports_both_directories(site: &Site, id: &str, name: &str) {
     }
 }
 
-fn assert_removes_both_directories(site: &Site, id: &str) {
+fn assert_conflict_copy_removal_covers_both_dirs(site: &Site, id: &str) {
     let output = site.nodes[0].run_cli(["kept", MODULE, "remove", id]);
     assert!(output.contains("from directories data, second"), "{output}");
     let output = site.nodes[0].run_cli(["kept", MODULE]);
@@ -236,20 +236,20 @@ fn conflict_copy_after_split_brain_covers_all_directories() {
         write_unique_files(&site.nodes[1].mounted_dirs());
         site.set_network_cut(0, false);
         site.wait_in_sync_with_primary(0);
-        let id = wait_for_shared_conflict_copy(&site);
+        let id = wait_for_conflict_copy_of_both_directories(&site);
         let output = site.nodes[0].run_cli(["kept", MODULE]);
         assert_eq!(output.matches("  created").count(), 1, "{output}");
-        assert_exports_both_directories(&site, &id, "running");
+        assert_conflict_copy_export_covers_both_dirs(&site, &id, "running");
         site.stop_module_on_both_nodes();
-        assert_exports_both_directories(&site, &id, "stopped");
+        assert_conflict_copy_export_covers_both_dirs(&site, &id, "stopped");
         site.nodes[0].send_module_request("start", json!({}));
         site.wait_in_sync_with_primary(site.wait_for_primary());
-        assert_removes_both_directories(&site, &id);
+        assert_conflict_copy_removal_covers_both_dirs(&site, &id);
     });
 }
 
 #[test]
-fn first_start_previews_and_preserves_all_directories() {
+fn initial_sync_previews_and_saves_replaced_files_of_all_directories() {
     run_scenario("c-two-first", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::create_without_starting(lab, TWO_DIRECTORIES);
         write_unique_files(&site.nodes[1].backing_dirs());
@@ -272,9 +272,9 @@ fn first_start_previews_and_preserves_all_directories() {
             assert!(output.contains(expected), "{expected}: {output}");
         }
         site.wait_in_sync_with_primary(0);
-        let id = wait_for_shared_conflict_copy(&site);
-        assert_exports_both_directories(&site, &id, "old");
-        assert_removes_both_directories(&site, &id);
+        let id = wait_for_conflict_copy_of_both_directories(&site);
+        assert_conflict_copy_export_covers_both_dirs(&site, &id, "old");
+        assert_conflict_copy_removal_covers_both_dirs(&site, &id);
     });
 }
 
@@ -388,7 +388,7 @@ fn write_behind_does_not_block_failover() {
 
 /// Returns the primary if the pair is in sync and all directories of both nodes have one
 /// generation, other than `previous`.
-fn find_primary_at_new_generation(site: &Site, previous: &str) -> Option<usize> {
+fn find_primary_with_new_data_generation(site: &Site, previous: &str) -> Option<usize> {
     let generations = [0, 1]
         .map(|node| query_directory_generations(site, node))
         .concat();
@@ -427,7 +427,7 @@ fn assert_recovers_from_crashes(name: &'static str, steps: Vec<(&'static str, u3
             primary = poll_until_some(REACTION_TIMEOUT, || {
                 // Status requests are expensive in a debug build.
                 std::thread::sleep(Duration::from_millis(50));
-                find_primary_at_new_generation(&site, &previous)
+                find_primary_with_new_data_generation(&site, &previous)
             })
             .unwrap_or_else(|| {
                 let [a, b] = site.nodes.each_ref().map(|node| node.module_status());

@@ -65,12 +65,12 @@ fn assert_switchover_replaces_manually_started_app(name: &str, edits: &[(&str, &
             "APP_LOG=/run/app/log".to_owned(),
             format!("{}/config/modules/{MODULE}/start", host.dir.display()),
         ]);
-        wait_for_served_value(host, "old");
+        wait_until_test_app_serves_value(host, "old");
         fs::write(primary.mounted_dir().join("value"), "new").expect("change the data");
 
         primary.run_cli(["swap", MODULE]);
         site.wait_in_sync_with_primary(1);
-        wait_for_served_value(host, "new");
+        wait_until_test_app_serves_value(host, "new");
         assert!(
             !host
                 .path_from_test_process(Path::new("/run/saved"))
@@ -130,7 +130,7 @@ fn create_site_with_private_run_dir(lab: &Arc<Lab>, data: &Path) -> Site {
     Site::create_without_module(lab, Setup::default(), vec![data.into()], Box::new(on_boot))
 }
 
-fn wait_for_served_value(host: &Host, expected: &str) {
+fn wait_until_test_app_serves_value(host: &Host, expected: &str) {
     let served = || {
         fs::read_to_string(host.path_from_test_process(Path::new("/run/served")))
             .unwrap_or_default()

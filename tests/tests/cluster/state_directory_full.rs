@@ -8,7 +8,7 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::node::fill_file_system;
 use tests::cluster::{Setup, Site};
-use tests::engine::{open_always_full_output, open_pipe_without_reader};
+use tests::engine::{open_dev_full, open_pipe_without_reader};
 use tests::lab::run_scenario;
 
 #[test]
@@ -24,7 +24,7 @@ fn surviving_node_serves_when_run_directory_is_full() {
         site.nodes
             .iter()
             .for_each(|node| node.mount_small_run_dir());
-        site.nodes[0].log = Some(open_always_full_output);
+        site.nodes[0].log = Some(open_dev_full);
         site.nodes[1].log = Some(open_pipe_without_reader);
         site.perform_first_start();
         site.nodes.iter().for_each(|node| node.fill_run_dir());
@@ -63,7 +63,7 @@ fn surviving_node_serves_when_run_directory_is_full() {
 }
 
 /// Returns the number that identifies a daemon's last start, as stored in its state directory.
-fn read_daemon_start_number(site: &Site, which: usize) -> u64 {
+fn read_persisted_daemon_start_counter(site: &Site, which: usize) -> u64 {
     let host = &site.nodes[which].host;
     std::fs::read_to_string(host.path_from_test_process(&host.dir.join("state/epoch")))
         .expect("read")
@@ -103,7 +103,7 @@ fn surviving_node_serves_when_state_directory_is_full() {
         let (clients, watch) = (site.start_clients("c-state-full"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         for (lost, survivor) in [(1, 0), (0, 1)] {
-            let before = read_daemon_start_number(&site, lost);
+            let before = read_persisted_daemon_start_counter(&site, lost);
             watch.exclude_host(lost);
             site.power_off(lost);
             clients.wait_for_acks_from(["a", "b"][survivor], 200, WORK_TIMEOUT);
@@ -114,7 +114,7 @@ fn surviving_node_serves_when_state_directory_is_full() {
             site.nodes[lost].start_daemon();
             site.wait_in_sync_with_primary(survivor);
             assert!(
-                read_daemon_start_number(&site, lost) > before,
+                read_persisted_daemon_start_counter(&site, lost) > before,
                 "the epoch was not stored, so the next start would look older if the clock \
                  stepped back"
             );

@@ -5,7 +5,7 @@ use serde_json::json;
 use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
 
-fn swap_under_load(name: &'static str, setup: Setup) {
+fn assert_switchover_under_load(name: &'static str, setup: Setup) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let transport = setup.transport.unwrap_or("io_uring");
         let site = Site::start_in_sync(lab, setup);
@@ -31,13 +31,13 @@ fn swap_under_load(name: &'static str, setup: Setup) {
 }
 
 #[test]
-fn swap_under_load_loses_nothing() {
-    swap_under_load("c-swap", Setup::default());
+fn switchover_under_load_loses_nothing() {
+    assert_switchover_under_load("c-swap", Setup::default());
 }
 
 #[test]
-fn swap_over_plain_sockets_loses_nothing() {
-    swap_under_load(
+fn switchover_without_io_uring_loses_nothing() {
+    assert_switchover_under_load(
         "c-swap-plain",
         Setup {
             transport: Some("plain"),

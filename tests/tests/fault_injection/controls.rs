@@ -9,12 +9,13 @@ use std::time::Duration;
 use tests::fault_injection::check::AckMode::{Async, Disk, Fsync, Memory};
 use tests::fault_injection::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
-    check_records_of_earlier_rounds_present, check_single_primary,
+    check_previously_verified_records_remain, check_single_primary,
 };
 use tests::fault_injection::driver::{Driver, Options};
 use tests::fault_injection::fault::{Fault, Partition, Role};
 use tests::fault_injection::record::{
-    Contents, Instance, RECORD_SIZE, Record, Storage, generate_record_content, round_directory,
+    Contents, Instance, RECORD_SIZE, Record, Storage, directory_for_fault_round,
+    generate_record_content,
 };
 use tests::fault_injection::schedule::{Event, Step, generate_fault_round_steps};
 use tests::lab::run_scenario;
@@ -32,7 +33,7 @@ macro_rules! assert_reports {
     }};
 }
 
-fn step_waiting_for_ack(role: Role) -> Step {
+fn make_step_that_awaits_write_ack(role: Role) -> Step {
     Step::Await(Event::Ack(role), Duration::from_secs(60))
 }
 
@@ -46,9 +47,9 @@ fn a_split_brain_without_a_witness_is_detected() {
         let partition = Fault::Partition(Partition::Peers);
         let violations = Driver::start(lab, options).run_fault_round(&[
             Step::Inject(partition),
-            step_waiting_for_ack(Role::Secondary),
-            step_waiting_for_ack(Role::Primary),
-            step_waiting_for_ack(Role::Secondary),
+            make_step_that_awaits_write_ack(Role::Secondary),
+            make_step_that_awaits_write_ack(Role::Primary),
+            make_step_that_awaits_write_ack(Role::Secondary),
             Step::Heal(partition),
         ]);
         assert_reports!(violations, Violation::TwoPrimaries { .. });
@@ -87,7 +88,7 @@ fn a_damaged_replica_and_a_failed_recovery_are_detected() {
         assert!(violations.is_empty(), "{violations:?}");
 
         let replica = &driver.rig.replica_paths(driver.rig.primary)[0];
-        let path = round_directory(replica, 1).join("log-1");
+        let path = directory_for_fault_round(replica, 1).join("log-1");
         let log = File::options().write(true).open(path).unwrap();
         let modified = log.metadata().unwrap().modified().unwrap();
         log.write_all_at(b"damage", 100).unwrap();
@@ -233,7 +234,7 @@ fn async_ack_mode_must_preserve_flushed_record_in_conflict_copy() {
         Violation::Lost(_)
     );
     assert_reports!(
-        check_records_of_earlier_rounds_present(&acks, &survivors.live),
+        check_previously_verified_records_remain(&acks, &survivors.live),
         Violation::LostLater(_)
     );
 }

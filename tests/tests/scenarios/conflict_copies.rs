@@ -62,7 +62,7 @@ fn conflict_copy_cannot_be_removed_while_files_are_moved_into_it() {
 }
 
 #[test]
-fn release_refuses_when_conflict_copies_cannot_be_listed() {
+fn release_command_refuses_when_conflict_copies_cannot_be_listed() {
     run_scenario("copies-unlisted", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         let local = prepare_first_start_with_data_on_both(&pair);

@@ -33,7 +33,7 @@ fn changes_made_while_degraded_are_resynced() {
 }
 
 #[test]
-fn primary_waits_for_secondary_without_alone_option() {
+fn primary_waits_for_secondary_unless_allowed_to_run_degraded() {
     run_scenario("waits", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         pair.primary = Some(pair.primary_engine_command().spawn());

@@ -50,7 +50,7 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
 /// test: a failed `FALLOC_FL_ZERO_RANGE` zeroed the primary's copy only, while both nodes reported
 /// `uptodate`.
 #[test]
-fn failed_calls_leave_mount_and_both_copies_equal() {
+fn failed_syscalls_leave_mount_and_both_replicas_equal() {
     for (kind, megabytes) in [("ext4", 64), ("xfs", 320)] {
         run_scenario(&format!("disk-full-partial-{kind}"), LIMIT, move |lab| {
             let (a, b) = (lab.start_host("a"), lab.start_host("b"));

@@ -11,7 +11,13 @@ use tests::lab::{Lab, run_scenario};
 
 const ROUNDS: u64 = 4;
 
-fn run_random_fault_history(lab: &Arc<Lab>, seed: u64, fs_type: &str, faults: Faults, rounds: u64) {
+fn run_random_fault_sequence(
+    lab: &Arc<Lab>,
+    seed: u64,
+    fs_type: &str,
+    faults: Faults,
+    rounds: u64,
+) {
     let mut history = History::start_in_sync_pair(lab, seed, fs_type, faults);
     for _ in 0..rounds {
         history.run_fault_and_recovery_round();
@@ -20,18 +26,18 @@ fn run_random_fault_history(lab: &Arc<Lab>, seed: u64, fs_type: &str, faults: Fa
     lab.clear_scratch_dir();
 }
 
-fn run_random_fault_histories(name: &'static str, default_count: u64, faults: Faults) {
+fn run_random_fault_sequences(name: &'static str, default_count: u64, faults: Faults) {
     let count = number_of_random_runs(default_count);
     run_scenario(name, time_limit_for_runs(count), move |lab| {
         for seed in consecutive_seeds(name, count) {
-            run_random_fault_history(lab, seed, &configured_fs_type(), faults, ROUNDS);
+            run_random_fault_sequence(lab, seed, &configured_fs_type(), faults, ROUNDS);
         }
     });
 }
 
 #[test]
 fn replicas_converge_after_random_kills_and_link_cuts() {
-    run_random_fault_histories(
+    run_random_fault_sequences(
         "histories-kills",
         2,
         Faults {
@@ -43,7 +49,7 @@ fn replicas_converge_after_random_kills_and_link_cuts() {
 
 #[test]
 fn replicas_converge_after_random_power_cuts() {
-    run_random_fault_histories(
+    run_random_fault_sequences(
         "histories-power",
         3,
         Faults {
@@ -55,7 +61,7 @@ fn replicas_converge_after_random_power_cuts() {
 
 #[test]
 fn replicas_converge_after_resyncs_killed_at_fail_points() {
-    run_random_fault_histories(
+    run_random_fault_sequences(
         "histories-points",
         2,
         Faults {
@@ -73,7 +79,7 @@ fn replicas_converge_after_faults_on_other_file_systems() {
             .into_iter()
             .zip(consecutive_seeds("histories-kinds", 2))
         {
-            run_random_fault_history(
+            run_random_fault_sequence(
                 lab,
                 seed,
                 fs_type,

@@ -6,7 +6,7 @@
 
 use crate::{LIMIT, THREADS, WORK};
 use std::process::Stdio;
-use tests::engine::{open_always_full_output, open_pipe_without_reader};
+use tests::engine::{open_dev_full, open_pipe_without_reader};
 use tests::lab::run_scenario;
 use tests::ledger::Workload;
 use tests::pair::Pair;
@@ -50,7 +50,7 @@ fn assert_writes_continue_with_unwritable_log(name: &'static str, make_stderr: f
 
 #[test]
 fn primary_degrades_with_log_on_full_disk() {
-    assert_writes_continue_with_unwritable_log("log-full", open_always_full_output);
+    assert_writes_continue_with_unwritable_log("log-full", open_dev_full);
 }
 
 #[test]

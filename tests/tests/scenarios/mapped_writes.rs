@@ -11,12 +11,14 @@ use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
 use tests::machines::run_scenario_in_guest;
-use tests::mapping::{MappedWriter, RECORDS, count_records, wait_for_writeback_helpers};
+use tests::mapping::{
+    MappedWriter, RECORDS, count_records_filled_with_byte, wait_for_writeback_helpers,
+};
 use tests::pair::Pair;
 
 /// Starts a pair that acknowledges writes slowly, so that writeback takes long enough to expose
 /// code that starts it but does not wait for it.
-fn start_slow_pair(lab: &Arc<Lab>) -> Pair {
+fn start_pair_with_slow_secondary_fsync(lab: &Arc<Lab>) -> Pair {
     let mut pair = Pair::create_without_starting(lab);
     let receive = pair
         .secondary_engine_command()
@@ -53,7 +55,8 @@ fn suspend_periodic_writeback(pair: &Pair) {
 /// Waits until the secondary has all records with `value`. [`DEFAULT_TIMEOUT`] is shorter than the
 /// 30 s after which the kernel writes pages back by itself.
 fn wait_until_replicated(pair: &Pair, value: u8) {
-    let complete = || (count_records(&pair.replica_path(), value) == RECORDS).then_some(());
+    let complete =
+        || (count_records_filled_with_byte(&pair.replica_path(), value) == RECORDS).then_some(());
     poll_until_some(DEFAULT_TIMEOUT, complete).expect("the records reach the secondary");
 }
 
@@ -64,29 +67,35 @@ fn wait_for_primary_log_text(pair: &Pair, text: &str) {
 }
 
 fn check_sync_replicates_mapped_writes(lab: &Arc<Lab>) {
-    let mut pair = start_slow_pair(lab);
+    let mut pair = start_pair_with_slow_secondary_fsync(lab);
     suspend_periodic_writeback(&pair);
     let mut writer = MappedWriter::start_in_container(&pair.a, &pair.dir_a);
-    writer.fill_records(1);
+    writer.fill_mapped_records_with_byte(1);
     pair.flush_both_nodes();
     // Freeze the primary immediately. Otherwise, writeback that `sync` failed to wait for could
     // still complete and hide the fault.
     pair.primary().freeze();
-    assert_eq!(count_records(&pair.replica_path(), 1), RECORDS);
+    assert_eq!(
+        count_records_filled_with_byte(&pair.replica_path(), 1),
+        RECORDS
+    );
     pair.primary().thaw();
     pair.wait_in_sync();
 
-    writer.fill_records(2);
+    writer.fill_mapped_records_with_byte(2);
     pair.flush_both_nodes();
     pair.a.power_off();
-    assert_eq!(count_records(&pair.replica_path(), 2), RECORDS);
+    assert_eq!(
+        count_records_filled_with_byte(&pair.replica_path(), 2),
+        RECORDS
+    );
     writer.exit();
 }
 
 fn check_periodic_writeback(lab: &Arc<Lab>) {
     let mut pair = Pair::start_in_sync(lab);
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
-    writer.fill_records(1);
+    writer.fill_mapped_records_with_byte(1);
     wait_until_replicated(&pair, 1);
 
     // The writeback helper must not hold a descriptor of the FUSE device, or it would outlive a
@@ -99,7 +108,7 @@ fn check_periodic_writeback(lab: &Arc<Lab>) {
 
     send_signal(helper, Signal::KILL);
     wait_for_primary_log_text(&pair, "restarting its helper process");
-    writer.fill_records(2);
+    writer.fill_mapped_records_with_byte(2);
     wait_until_replicated(&pair, 2);
 
     suspend_periodic_writeback(&pair);
@@ -109,13 +118,16 @@ fn check_periodic_writeback(lab: &Arc<Lab>) {
 }
 
 fn check_stop_with_dirty_pages(lab: &Arc<Lab>) {
-    let mut pair = start_slow_pair(lab);
+    let mut pair = start_pair_with_slow_secondary_fsync(lab);
     // The application exits before the engine is stopped.
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
-    writer.fill_records(1);
+    writer.fill_mapped_records_with_byte(1);
     writer.exit();
     pair.primary.take().expect("the primary is running").stop();
-    assert_eq!(count_records(&pair.replica_path(), 1), RECORDS);
+    assert_eq!(
+        count_records_filled_with_byte(&pair.replica_path(), 1),
+        RECORDS
+    );
     wait_for_writeback_helpers(&pair.a, 0);
 
     // The application is still running in a container when the engine is stopped, so the last mount
@@ -124,11 +136,14 @@ fn check_stop_with_dirty_pages(lab: &Arc<Lab>) {
     let mut writer = MappedWriter::start_in_container(&pair.a, &pair.dir_a);
     send_signal(pair.primary().pid(), Signal::TERM);
     wait_for_primary_log_text(&pair, "still in use");
-    writer.fill_records(2);
+    writer.fill_mapped_records_with_byte(2);
     writer.exit();
     let mut primary = pair.primary.take().expect("the primary is running");
     assert!(primary.wait_exit(3 * DEFAULT_TIMEOUT).success());
-    assert_eq!(count_records(&pair.replica_path(), 2), RECORDS);
+    assert_eq!(
+        count_records_filled_with_byte(&pair.replica_path(), 2),
+        RECORDS
+    );
 }
 
 fn check_forced_stop_with_dirty_pages(lab: &Arc<Lab>) {
@@ -137,11 +152,14 @@ fn check_forced_stop_with_dirty_pages(lab: &Arc<Lab>) {
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
     send_signal(pair.primary().pid(), Signal::TERM);
     wait_for_primary_log_text(&pair, "still in use");
-    writer.fill_records(1);
+    writer.fill_mapped_records_with_byte(1);
     send_signal(pair.primary().pid(), Signal::TERM);
     let mut primary = pair.primary.take().expect("the primary is running");
     assert_eq!(primary.wait_exit(DEFAULT_TIMEOUT).code(), Some(1));
-    assert_eq!(count_records(&pair.replica_path(), 1), RECORDS);
+    assert_eq!(
+        count_records_filled_with_byte(&pair.replica_path(), 1),
+        RECORDS
+    );
     wait_for_writeback_helpers(&pair.a, 0);
     writer.exit();
 }
@@ -179,7 +197,7 @@ fn sync_fails_if_mapped_writes_cannot_be_stored() {
         pair.start();
         let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
         fs::write(&filler, vec![1; 64 << 20]).expect_err("the disk becomes full");
-        writer.fill_records(1);
+        writer.fill_mapped_records_with_byte(1);
         let sync = understudy_command(&pair.a).args(["sync", "pair"]).output();
         let sync = sync.expect("run understudy sync");
         let stderr = String::from_utf8_lossy(&sync.stderr);
@@ -189,10 +207,13 @@ fn sync_fails_if_mapped_writes_cannot_be_stored() {
         // Follow the recovery procedure that the error message recommends: free some disk space,
         // write to the mapping again and run `sync`.
         fs::remove_file(&filler).expect("free the space");
-        writer.fill_records(2);
+        writer.fill_mapped_records_with_byte(2);
         pair.wait_in_sync();
         pair.flush_both_nodes();
-        assert_eq!(count_records(&pair.replica_path(), 2), RECORDS);
+        assert_eq!(
+            count_records_filled_with_byte(&pair.replica_path(), 2),
+            RECORDS
+        );
         writer.exit();
         pair.stop_and_compare();
     });

@@ -59,7 +59,7 @@ enum SpaceMode {
 }
 
 impl SpaceMode {
-    fn replace_op_excluded_in_this_mode(self, op: Op) -> Op {
+    fn replace_op_if_disallowed(self, op: Op) -> Op {
         let punch = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE).bits();
         match (self, op) {
             (SpaceMode::Holes, Op::Allocate { slot, mode, .. }) if mode != punch => {
@@ -92,7 +92,7 @@ fn compare_with_unreplicated_directory(name: &'static str, space: SpaceMode) {
         for _ in 0..RUNS {
             let ops: Vec<_> = generate_ops(&mut rng, OPERATIONS)
                 .into_iter()
-                .map(|(user, op)| (user, space.replace_op_excluded_in_this_mode(op)))
+                .map(|(user, op)| (user, space.replace_op_if_disallowed(op)))
                 .collect();
             assert_equivalent(&ops, || {
                 n += 1;

@@ -53,7 +53,7 @@ fn stop_secondary(pair: &mut Pair) {
 
 /// The secondary's disk is restored while it is stopped. The copies must end up equal.
 #[test]
-fn restored_secondary_is_resynced() {
+fn secondary_restored_from_older_image_is_resynced() {
     run_scenario("older-replica", LIMIT, |lab| {
         let (mut pair, mut disk) = start_populated_pair(lab);
         for (round, both_stop) in [(1, false), (3, true), (5, false)] {
@@ -90,7 +90,7 @@ fn restored_secondary_is_resynced() {
 /// The disk is restored while both nodes are cleanly stopped and equal, with no dirty regions on
 /// either side.
 #[test]
-fn restored_secondary_of_stopped_pair_is_resynced() {
+fn secondary_restored_from_image_while_pair_is_stopped_is_resynced() {
     run_scenario("older-at-rest", LIMIT, |lab| {
         let (mut pair, mut disk) = start_populated_pair(lab);
         for round in [1, 3] {
@@ -113,7 +113,7 @@ fn restored_secondary_of_stopped_pair_is_resynced() {
 /// The restored copy must not become the primary. The node with the newer data refuses it and gives
 /// a hint.
 #[test]
-fn restored_copy_is_refused_as_primary() {
+fn replica_restored_from_older_image_is_refused_as_primary() {
     run_scenario("older-primary", LIMIT, |lab| {
         let (mut pair, mut disk) = start_populated_pair(lab);
         stop_secondary(&mut pair);

@@ -138,7 +138,7 @@ fn out_of_band_modification_is_remembered_across_role_change() {
         let mut emptied = pair.secondary_engine_command().spawn();
         emptied.wait_ready();
         emptied.stop();
-        pair.exchange_hosts();
+        pair.swap_primary_and_secondary_hosts();
         start_and_wait_until_equal(&mut pair);
         good.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
@@ -273,7 +273,7 @@ fn edit_test_file_out_of_band(root: &Path) {
     overwrite(root.join("base/one"), 0, b"edited");
 }
 
-fn write_test_file_as_application(root: &Path) {
+fn simulate_application_write_to_test_file(root: &Path) {
     overwrite(root.join("base/one"), 100, b"application");
 }
 
@@ -295,7 +295,7 @@ const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
     (
         "write",
         edit_test_file_out_of_band,
-        write_test_file_as_application,
+        simulate_application_write_to_test_file,
     ),
     ("chmod", edit_test_file_out_of_band, |root| {
         let mode = fs::Permissions::from_mode(0o600);
@@ -323,7 +323,7 @@ const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
 
 /// Waits until the trees are equal, and checks that the secondary still has the content of `path`
 /// in a conflict copy. The file may have been renamed.
-fn assert_trees_converge_with_conflict_copy(pair: Pair, path: &str, content: &[u8]) {
+fn assert_converged_and_file_in_conflict_copy(pair: Pair, path: &str, content: &[u8]) {
     let is_preserved = || {
         let copies = list_conflict_copies(&pair.replica_path());
         let paths = [path.to_owned(), path.replace("base/", "moved/")];
@@ -355,7 +355,7 @@ fn early_application_write_does_not_hide_out_of_band_edit_on_primary() {
             hold.start_pair(&mut pair);
             change(&pair.mount_path());
             hold.release();
-            assert_trees_converge_with_conflict_copy(pair, path, &good);
+            assert_converged_and_file_in_conflict_copy(pair, path, &good);
         });
     }
 }
@@ -378,7 +378,7 @@ fn early_application_write_does_not_lose_out_of_band_edit_on_secondary() {
             hold.start_pair(&mut pair);
             change(&pair.mount_path());
             hold.release();
-            assert_trees_converge_with_conflict_copy(pair, path, &edited);
+            assert_converged_and_file_in_conflict_copy(pair, path, &edited);
         });
     }
 }
@@ -396,12 +396,12 @@ fn primary_crash_during_startup_scan_does_not_hide_out_of_band_edit() {
         edit_test_file_out_of_band(&pair.dir_a);
         let hold = ScanHold::new(&pair);
         hold.start_pair(&mut pair);
-        write_test_file_as_application(&pair.mount_path());
+        simulate_application_write_to_test_file(&pair.mount_path());
         pair.primary.take().expect("the primary is running").kill();
         pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         hold.release();
-        assert_trees_converge_with_conflict_copy(pair, "base/one", &good);
+        assert_converged_and_file_in_conflict_copy(pair, "base/one", &good);
     });
 }
 
@@ -415,12 +415,12 @@ fn out_of_band_edit_survives_secondary_crash_during_startup_scan() {
         let edited = fs::read(pair.dir_b.join("base/one")).expect("read");
         let hold = ScanHold::new(&pair);
         hold.start_pair(&mut pair);
-        write_test_file_as_application(&pair.mount_path());
+        simulate_application_write_to_test_file(&pair.mount_path());
         let mut secondary = pair.secondary.take().expect("the secondary is running");
         secondary.kill();
         pair.secondary = Some(pair.secondary_engine_command().spawn());
         hold.release();
-        assert_trees_converge_with_conflict_copy(pair, "base/one", &edited);
+        assert_converged_and_file_in_conflict_copy(pair, "base/one", &edited);
     });
 }
 
@@ -446,7 +446,7 @@ fn resync_during_startup_scan_preserves_edit_in_removed_directory() {
                 matches!(event, OutputEvent::State { reason, .. } if reason.contains("was modified"))
             });
         hold.release();
-        assert_trees_converge_with_conflict_copy(pair, "base/deep/three", &edited);
+        assert_converged_and_file_in_conflict_copy(pair, "base/deep/three", &edited);
     });
 }
 

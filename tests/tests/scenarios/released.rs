@@ -50,7 +50,7 @@ fn assert_release_command_succeeds(host: &Host, arguments: &[&str], root: &Path,
 }
 
 #[test]
-fn release_removes_metadata_and_keeps_files() {
+fn release_command_removes_replication_metadata_and_keeps_files() {
     run_scenario("released", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         create_varied_tree(&pair.mount_path());

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::cluster::node::fill_file_system;
 use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, poll_until_some, understudy_command};
-use tests::files::{copy_tree, corrupt_silently, patterned_bytes};
+use tests::files::{copy_tree, corrupt_file_preserving_mtime, patterned_bytes};
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
 use tests::pair::{PORT, Pair};
@@ -19,7 +19,7 @@ use tests::tree::{Ignore, list_tree_differences};
 const SIZE: usize = 200_000;
 
 /// Returns the backing directory of `dir`, under the engine's mount.
-fn expose_backing_dir(host: &Host, dir: &Path) -> PathBuf {
+fn bind_mount_backing_dir(host: &Host, dir: &Path) -> PathBuf {
     let alias = host.dir.join("backing");
     let parent = dir.parent().expect("the directory has a parent");
     if !host.path_from_test_process(&alias).exists() {
@@ -43,7 +43,7 @@ fn run_understudy(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
 fn list_conflict_copies(host: &Host, dir: &Path) -> Vec<PathBuf> {
     let (_, text) = run_understudy(host, &["kept", "pair", "--json"]);
     let listed: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"));
-    let kept = expose_backing_dir(host, dir).join(".understudy/kept");
+    let kept = bind_mount_backing_dir(host, dir).join(".understudy/kept");
     let tree = |copy: &Value| kept.join(copy["id"].as_str().expect("an ID")).join("tree");
     listed["kept"]
         .as_array()
@@ -108,15 +108,15 @@ fn start_pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
 
 /// Both nodes are damaged, in different files. Follows the manual's procedure for that case.
 #[test]
-fn repair_from_the_damaged_primary_keeps_the_good_version() {
+fn repair_from_damaged_primary_saves_good_version_as_conflict_copy() {
     run_scenario("repair-rot", LIMIT, |lab| {
         let pair = start_pair_with_files(lab, &["d/one", "d/two", "d/equal"]);
         let (on_a, on_b) = (
-            expose_backing_dir(&pair.a, &pair.dir_a),
-            expose_backing_dir(&pair.b, &pair.dir_b),
+            bind_mount_backing_dir(&pair.a, &pair.dir_a),
+            bind_mount_backing_dir(&pair.b, &pair.dir_b),
         );
-        let rotten_one = corrupt_silently(&on_a.join("d/one"), 70_000);
-        let rotten_two = corrupt_silently(&on_b.join("d/two"), 9);
+        let rotten_one = corrupt_file_preserving_mtime(&on_a.join("d/one"), 70_000);
+        let rotten_two = corrupt_file_preserving_mtime(&on_b.join("d/two"), 9);
 
         let (code, text) = run_understudy(&pair.a, &["verify", "pair"]);
         assert_eq!(code, Some(5), "{text}");
@@ -177,8 +177,8 @@ fn assert_all_differences_saved_in_conflict_copy(
         let pair = start_pair_with_files(lab, &names);
         symlink("content", pair.mount_path().join("d/link")).expect("symlink");
         pair.flush_both_nodes();
-        let on_a = expose_backing_dir(&pair.a, &pair.dir_a).join("d");
-        let on_b = expose_backing_dir(&pair.b, &pair.dir_b).join("d");
+        let on_a = bind_mount_backing_dir(&pair.a, &pair.dir_a).join("d");
+        let on_b = bind_mount_backing_dir(&pair.b, &pair.dir_b).join("d");
 
         // A running engine assumes that inodes are freed only through its mount. These descriptors
         // keep the numbers of the removed files from being reused for the new ones.
@@ -194,7 +194,7 @@ fn assert_all_differences_saved_in_conflict_copy(
                 | rustix::fs::OFlags::CLOEXEC;
             rustix::fs::open(path, flags, rustix::fs::Mode::empty()).expect("open")
         });
-        corrupt_silently(&on_a.join("content"), 100);
+        corrupt_file_preserving_mtime(&on_a.join("content"), 100);
         fs::remove_file(on_a.join("deleted")).expect("remove");
         fs::write(on_a.join("new"), "replaced on the primary").expect("write");
         fs::rename(on_a.join("new"), on_a.join("rewritten")).expect("rename");
@@ -255,7 +255,10 @@ fn full_resync_conflict_copy_omits_files_that_are_merely_outdated() {
         let mut pair = start_pair_with_files(lab, &["rotten", "written"]);
         pair.kill_secondary_and_wait_degraded();
         fs::write(pair.mount_path().join("written"), "newer").expect("write");
-        let rotten = corrupt_silently(&expose_backing_dir(&pair.a, &pair.dir_a).join("rotten"), 5);
+        let rotten = corrupt_file_preserving_mtime(
+            &bind_mount_backing_dir(&pair.a, &pair.dir_a).join("rotten"),
+            5,
+        );
         let (code, text) = run_understudy(&pair.a, &["resync", "pair", "--full", "--no-wait"]);
         assert_eq!(code, Some(0), "{text}");
         pair.restart_secondary();
@@ -273,8 +276,8 @@ fn full_resync_conflict_copy_omits_files_that_are_merely_outdated() {
 fn repair_preserves_a_file_that_the_application_keeps_writing() {
     run_scenario("repair-busy", LIMIT, |lab| {
         let pair = start_pair_with_files(lab, &["busy"]);
-        corrupt_silently(
-            &expose_backing_dir(&pair.a, &pair.dir_a).join("busy"),
+        corrupt_file_preserving_mtime(
+            &bind_mount_backing_dir(&pair.a, &pair.dir_a).join("busy"),
             150_000,
         );
         let path = pair.mount_path().join("busy");
@@ -312,12 +315,15 @@ fn repair_without_free_space_overwrites_nothing() {
         let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
         let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
         create_files_and_start_pair(&mut pair, &["file"], |receive| receive);
-        let rotten = corrupt_silently(&expose_backing_dir(&pair.a, &pair.dir_a).join("file"), 0);
+        let rotten = corrupt_file_preserving_mtime(
+            &bind_mount_backing_dir(&pair.a, &pair.dir_a).join("file"),
+            0,
+        );
 
         // Make the directory of conflict copies immutable. Any file system error there must abort
         // the repair, as a full disk does.
         let kept = pair.b.dir.join("backing/data/.understudy/kept");
-        expose_backing_dir(&pair.b, &pair.dir_b);
+        bind_mount_backing_dir(&pair.b, &pair.dir_b);
         pair.b.run([Path::new("chattr"), Path::new("+i"), &kept]);
         let (code, result) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(code, Some(1), "{result}");
@@ -344,7 +350,7 @@ fn repair_without_free_space_overwrites_nothing() {
         // The next replication session does not carry out the refused repair either.
         assert_eq!(run_understudy(&pair.a, &["resync", "pair"]).0, Some(0));
         assert_content(&pair.replica_path().join("file"), &patterned_bytes(SIZE));
-        let kept = expose_backing_dir(&pair.b, &pair.dir_b).join(".understudy/kept");
+        let kept = bind_mount_backing_dir(&pair.b, &pair.dir_b).join(".understudy/kept");
         assert_eq!(fs::read_dir(kept).expect("list").count(), 0);
 
         assert_repaired(run_verify(&pair.a, &["--repair", "--no-preserve"]));
@@ -360,9 +366,9 @@ fn repair_overwrites_nothing_if_secondary_crashes_saving_conflict_copy() {
         create_files_and_start_pair(&mut pair, &["one", "two"], |receive| {
             receive.env("UNDERSTUDY_TEST_FAIL", "preserve-object:1")
         });
-        let on_a = expose_backing_dir(&pair.a, &pair.dir_a);
-        corrupt_silently(&on_a.join("one"), 1);
-        corrupt_silently(&on_a.join("two"), 2);
+        let on_a = bind_mount_backing_dir(&pair.a, &pair.dir_a);
+        corrupt_file_preserving_mtime(&on_a.join("one"), 1);
+        corrupt_file_preserving_mtime(&on_a.join("two"), 2);
 
         let (code, result) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(code, Some(1), "{result}");
@@ -387,11 +393,11 @@ fn repair_overwrites_nothing_if_secondary_crashes_saving_conflict_copy() {
 
 /// Follows the steps that `--source secondary` prints.
 #[test]
-fn repair_from_the_secondary_of_a_stand_alone_pair() {
+fn repair_from_the_secondary_works_without_a_cluster() {
     run_scenario("repair-by-hand", LIMIT, |lab| {
         let mut pair = start_pair_with_files(lab, &["file"]);
-        let on_a = expose_backing_dir(&pair.a, &pair.dir_a);
-        let rotten = corrupt_silently(&on_a.join("file"), 70_000);
+        let on_a = bind_mount_backing_dir(&pair.a, &pair.dir_a);
+        let rotten = corrupt_file_preserving_mtime(&on_a.join("file"), 70_000);
         let (code, text) = run_understudy(
             &pair.a,
             &["verify", "pair", "--repair", "--source", "secondary"],
@@ -439,10 +445,13 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
 }
 
 #[test]
-fn verify_with_preserve_recommends_exporting_conflict_copy() {
+fn verify_with_preserve_option_recommends_exporting_conflict_copy() {
     run_scenario("repair-next-step", LIMIT, |lab| {
         let pair = start_pair_with_files(lab, &["file"]);
-        corrupt_silently(&expose_backing_dir(&pair.b, &pair.dir_b).join("file"), 9);
+        corrupt_file_preserving_mtime(
+            &bind_mount_backing_dir(&pair.b, &pair.dir_b).join("file"),
+            9,
+        );
         let (code, text) = run_understudy(&pair.a, &["verify", "pair", "--preserve"]);
         assert_eq!(code, Some(5), "{text}");
         assert!(

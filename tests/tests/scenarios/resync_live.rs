@@ -6,7 +6,7 @@ use tests::engine::OutputEvent;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 use tests::rng::{Rng, choose_and_print_seed};
-use tests::storm::{Shape, Storm, generate_divergent_tree, generate_tree};
+use tests::storm::{Shape, Storm, generate_tree, generate_tree_with_same_names_but_other_data};
 use tests::tree::Ignore;
 
 const LIMIT: Duration = Duration::from_secs(400);
@@ -32,7 +32,7 @@ const SMALL_SHAPE: Shape = Shape {
 
 fn start_resync_under_load(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
     generate_tree(&pair.dir_a, shape, seed);
-    generate_divergent_tree(&pair.dir_b, shape, seed);
+    generate_tree_with_same_names_but_other_data(&pair.dir_b, shape, seed);
     pair.secondary = Some(
         pair.secondary_engine_command()
             .args(["--discard-local"])
@@ -58,7 +58,7 @@ fn finish_resync_and_compare_trees(pair: Pair, storm: Storm, shape: Shape) {
     );
     // Keep the load running after the resync. If the resync left any differences, replicated
     // operations soon fail on them.
-    storm.wait_for_attempts(storm.attempts() + 1000, RESYNC_TIMEOUT);
+    storm.wait_for_attempted_changes(storm.attempts() + 1000, RESYNC_TIMEOUT);
     storm.stop();
     let reported = pair.primary().events_since(0);
     let prim = reported
@@ -143,7 +143,7 @@ fn resync_converges_despite_killed_secondary() {
                     reported.is_state("PRIM")
                 });
         }
-        storm.wait_for_attempts(storm.attempts() + 1000, RESYNC_TIMEOUT);
+        storm.wait_for_attempted_changes(storm.attempts() + 1000, RESYNC_TIMEOUT);
         storm.stop();
         pair.stop_and_compare();
     });

@@ -260,7 +260,7 @@ fn outdated_copy_can_be_served_without_a_cluster() {
         pair.secondary.take().expect("the engine is running").stop();
         pair.wait_degraded_since(mark);
         pair.primary.take().expect("the engine is running").kill();
-        pair.exchange_hosts();
+        pair.swap_primary_and_secondary_hosts();
         let mount = || pair.primary_engine_command().args(["--alone"]).spawn();
         mount().assert_refuses_to_start(&["serving an outdated copy"]);
 

@@ -1,6 +1,6 @@
 //! Fails each step of a destructive procedure with a crash, ENOSPC and EIO (ADR 67).
 //!
-//! A run without faults lists the steps that each process takes (`faults::inject_at_disk_step`).
+//! A run without faults lists the steps that each process takes (`faults::inject_disk_fault_at`).
 //! Each case then repeats the procedure in new directories with one fault, restarts whatever exits,
 //! and checks that no file version was lost and that the pair converges. The default tier runs a
 //! sample, which `UNDERSTUDY_SEED` selects. `UNDERSTUDY_STEP=TEXT` runs only the cases that contain
@@ -126,7 +126,7 @@ fn stop_both_engines(pair: &mut Pair) {
 }
 
 /// Leaves a stopped pair that has `BASE` on both nodes.
-fn prepare_replicas(pair: &mut Pair) {
+fn prepare_stopped_pair_in_sync(pair: &mut Pair) {
     write_files_with_unique_content(&pair.dir_a, "base", BASE);
     pair.start();
     stop_both_engines(pair);
@@ -137,10 +137,10 @@ fn assert_converged(pair: &mut Pair, options: &[&str], primary: &Versions) {
     // After a failed flush, the primary is refused until its peer has resynchronised it.
     let identity = fs::read_to_string(pair.dir_a.join(".understudy/identity"));
     if identity.is_ok_and(|text| text.contains(r#""lost""#)) {
-        pair.exchange_hosts();
+        pair.swap_primary_and_secondary_hosts();
         pair.start_with_mount_options(options);
         stop_both_engines(pair);
-        pair.exchange_hosts();
+        pair.swap_primary_and_secondary_hosts();
     }
     pair.start_with_mount_options(options);
     stop_both_engines(pair);
@@ -151,7 +151,7 @@ fn assert_converged(pair: &mut Pair, options: &[&str], primary: &Versions) {
 }
 
 /// Makes changes that a resync replicates by overwriting, truncating, moving and deleting.
-fn modify_tree(root: &Path) {
+fn overwrite_move_and_delete_files(root: &Path) {
     write_files_with_unique_content(root, "v2", &["changed", "new/file"]);
     fs::remove_dir_all(root.join("gone")).expect("remove");
     fs::rename(root.join("moved"), root.join("new/moved")).expect("rename");
@@ -159,10 +159,10 @@ fn modify_tree(root: &Path) {
 
 /// An outdated secondary catches up.
 fn run_resync_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
-    prepare_replicas(pair);
+    prepare_stopped_pair_in_sync(pair);
     let mut primary = pair.primary_engine_command().args(["--alone"]).spawn();
     primary.wait_ready();
-    modify_tree(&pair.mount_path());
+    overwrite_move_and_delete_files(&pair.mount_path());
     primary.stop();
     let latest = Versions::read_from_tree(&pair.dir_a);
     let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
@@ -172,9 +172,9 @@ fn run_resync_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
 
 /// The primary was modified out of band, so the secondary's versions must survive too.
 fn run_resync_after_out_of_band_edit_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
-    prepare_replicas(pair);
+    prepare_stopped_pair_in_sync(pair);
     wait_for_fs_clock_tick(&pair.a.dir);
-    modify_tree(&pair.dir_a);
+    overwrite_move_and_delete_files(&pair.dir_a);
     let (edited, earlier) = (
         Versions::read_from_tree(&pair.dir_a),
         Versions::read_from_tree(&pair.dir_b),
@@ -194,10 +194,10 @@ fn run_resync_after_out_of_band_edit_with_faults(pair: &mut Pair, faults: &PerHo
 
 /// Both nodes continued degraded, and the secondary's history is discarded.
 fn run_split_brain_recovery_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
-    prepare_replicas(pair);
+    prepare_stopped_pair_in_sync(pair);
     let mut winner = pair.primary_engine_command().args(["--alone"]).spawn();
     winner.wait_ready();
-    modify_tree(&pair.mount_path());
+    overwrite_move_and_delete_files(&pair.mount_path());
     winner.stop();
     let unreachable = pair.link.first_host_socket_addr(PORT).to_string();
     let mut loser = EngineBuilder::new(&pair.b, "mount", &pair.dir_b)
@@ -245,7 +245,7 @@ fn run_initial_sync_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
 
 /// The secondary's disk is replaced by one with unrelated data. The old disk then returns.
 fn run_node_replacement_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHost {
-    prepare_replicas(pair);
+    prepare_stopped_pair_in_sync(pair);
     let primary = Versions::read_from_tree(&pair.dir_a);
     let new_disk = pair.dir_b.with_extension("new");
     let old_disk = std::mem::replace(&mut pair.dir_b, new_disk);

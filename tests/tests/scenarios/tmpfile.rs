@@ -403,7 +403,7 @@ fn unnamed_files_may_exceed_descriptor_limit() {
 
 /// The guest runs Debian 12's Linux 6.1, the first version whose FUSE has TMPFILE.
 #[test]
-fn tmpfile_link_is_replicated_on_oldest_supporting_kernel() {
+fn tmpfile_link_is_replicated_on_oldest_kernel_with_fuse_tmpfile() {
     run_scenario_in_guest("tmpfile-guest", 4 * LIMIT, |lab| {
         let pair = Pair::start_in_sync(lab);
         let root = pair.mount_path();

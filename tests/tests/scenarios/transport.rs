@@ -63,7 +63,7 @@ impl Node {
         spawner.join().expect("start the engine")
     }
 
-    fn assert_transport_reported(self, host: &Host, engine: &Engine) {
+    fn assert_io_uring_or_socket_use_is_reported(self, host: &Host, engine: &Engine) {
         let status = |args: &[&str]| {
             let output = understudy_command(host)
                 .args(["status", "pair"])
@@ -215,8 +215,8 @@ fn check_replication_with_transports(name: &'static str, primary: Node, secondar
         )
         .assert_no_problems();
 
-        primary.assert_transport_reported(&pair.a, pair.primary());
-        secondary.assert_transport_reported(&pair.b, pair.secondary());
+        primary.assert_io_uring_or_socket_use_is_reported(&pair.a, pair.primary());
+        secondary.assert_io_uring_or_socket_use_is_reported(&pair.b, pair.secondary());
         pair.stop_and_compare();
     });
 }
@@ -227,7 +227,7 @@ fn replication_uses_io_uring_by_default() {
 }
 
 #[test]
-fn plain_sockets_can_be_selected() {
+fn plain_sockets_can_be_selected_instead_of_io_uring() {
     check_replication_with_transports("transport-plain", Node::Plain, Node::Plain);
 }
 

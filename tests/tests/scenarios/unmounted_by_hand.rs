@@ -115,7 +115,7 @@ fn unmounted_primary_is_remounted_without_losing_writes() {
 
 /// Any write that reaches the backing directory is found there and replicated to the secondary.
 #[test]
-fn writes_to_exposed_backing_directory_are_replicated() {
+fn writes_to_backing_directory_while_unmounted_are_replicated() {
     run_scenario("unmounted-bare", LIMIT, |lab| {
         let pair = Pair::start_in_sync(lab);
         let (dir, stop, written) = (pair.mount_path(), AtomicBool::new(false), AtomicU32::new(0));

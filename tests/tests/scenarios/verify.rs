@@ -56,7 +56,7 @@ pub(super) fn list_reported_differences(report: &Value) -> Vec<String> {
 }
 
 /// Returns a path to the secondary's backing directory that bypasses the engine's read-only mount.
-fn expose_secondary_backing_dir(pair: &Pair) -> PathBuf {
+fn bind_mount_secondary_backing_dir(pair: &Pair) -> PathBuf {
     let parent = pair.dir_b.parent().expect("the directory has a parent");
     let alias = parent.join("beneath");
     pair.b.run([Path::new("mkdir"), Path::new("-p"), &alias]);
@@ -130,7 +130,7 @@ fn verify_finds_and_repairs_out_of_band_changes() {
             (Some(0), Some(0)),
             "{report}"
         );
-        let files = expose_secondary_backing_dir(&pair).join("d");
+        let files = bind_mount_secondary_backing_dir(&pair).join("d");
         corrupt_file_content(&files.join("bytes"), 150_000);
         with_preserved_mtime(&files, || {
             fs::remove_file(files.join("gone")).expect("remove");
@@ -224,7 +224,7 @@ fn verify_under_load_reports_only_real_differences() {
         );
         // The negative control: a real difference is still found.
         corrupt_file_content(
-            &expose_secondary_backing_dir(&pair).join("calm/victim"),
+            &bind_mount_secondary_backing_dir(&pair).join("calm/victim"),
             70_000,
         );
         let (code, report) = run_verify(&pair.a, &[]);

@@ -54,7 +54,7 @@ const NEW_UNITS: [&str; 5] = [
     "anacron.timer",
 ];
 
-pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
+pub fn check_test_dependency_installation(lab: &Arc<Lab>, image: &Path) {
     let mut machine = Machine {
         name: "server",
         image: image.to_owned(),

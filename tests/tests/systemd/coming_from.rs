@@ -73,7 +73,7 @@ fn run_documented_commands(nodes: &[&Machine], lines: &[&str]) {
     }
 }
 
-fn submit_order_to_vendor_application(pair: &Pair, address: &str, order: &str) -> String {
+fn send_line_to_sample_application(pair: &Pair, address: &str, order: &str) -> String {
     let script = format!("exec 3<> /dev/tcp/{address}/8800; echo {order} >&3; cat <&3");
     String::from_utf8_lossy(
         &pair
@@ -85,15 +85,15 @@ fn submit_order_to_vendor_application(pair: &Pair, address: &str, order: &str) -
 }
 
 /// Waits until a client gets the response `expected`, and then submits `order`.
-fn assert_serves(pair: &Pair, address: &str, expected: &str, order: &str) {
-    let response = || submit_order_to_vendor_application(pair, address, "");
+fn wait_for_response_then_submit_order(pair: &Pair, address: &str, expected: &str, order: &str) {
+    let response = || send_line_to_sample_application(pair, address, "");
     assert!(
         poll_until_some(REACTION_TIMEOUT, || (response() == expected).then_some(())).is_some(),
         "got `{}` instead of `{expected}`",
         response()
     );
     assert_eq!(
-        submit_order_to_vendor_application(pair, address, order),
+        send_line_to_sample_application(pair, address, order),
         format!("{expected} {order}").trim_end()
     );
 }
@@ -130,7 +130,7 @@ fn migrate_from_unit(pair: &Pair) {
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run_shell_command("systemctl enable --now shop")));
-    assert_serves(pair, "10.0.0.1", "node1:", "tea");
+    wait_for_response_then_submit_order(pair, "10.0.0.1", "node1:", "tea");
     run_documented_commands(
         &[one],
         &["understudy module create shop --from-unit shop.service --set address=10.0.0.100/24"],
@@ -144,9 +144,9 @@ fn migrate_from_unit(pair: &Pair) {
         ],
     );
     pair.wait_in_sync(0);
-    assert_serves(pair, VIRTUAL_IP, "node1: tea", "milk");
+    wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea", "milk");
     one.run_shell_command("! mountpoint /var/log/shop && understudy swap shop");
-    assert_serves(pair, VIRTUAL_IP, "node2: tea milk", "");
+    wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node2: tea milk", "");
     pair.wait_in_sync(1);
     revert_migration(pair, "shop");
 }
@@ -158,7 +158,7 @@ fn migrate_from_keepalived(pair: &Pair) {
         .for_each(|node| drop(node.run_shell_command(KEEPALIVED)));
     for node in [one, two] {
         node.run_shell_command("systemctl start shop; systemctl enable --now keepalived");
-        assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
+        wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea milk", "");
     }
     run_documented_commands(&[one, two], &["mkdir -p /srv/edge"]);
     run_documented_commands(
@@ -175,14 +175,14 @@ fn migrate_from_keepalived(pair: &Pair) {
     run_documented_commands(&[two, one], &["systemctl disable --now keepalived"]);
     run_documented_commands(&[one], &["understudy promote edge --accept first"]);
     pair.wait_in_sync(0);
-    assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
+    wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea milk", "");
     one.run_shell_command("touch /run/sick");
-    assert_serves(pair, VIRTUAL_IP, "node2: tea milk", "");
+    wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node2: tea milk", "");
     one.run_shell_command("rm /run/sick; understudy reset edge");
     pair.wait_in_sync(1);
     revert_migration(pair, "edge");
     run_documented_commands(&[one], &["systemctl enable --now keepalived"]);
-    assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
+    wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea milk", "");
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run_shell_command("systemctl stop keepalived shop")));
@@ -191,7 +191,7 @@ fn migrate_from_keepalived(pair: &Pair) {
 fn migrate_from_pacemaker(pair: &Pair) {
     let [one, two] = &pair.nodes;
     one.run_shell_command(PACEMAKER);
-    assert_serves(pair, VIRTUAL_IP, "node1:", "jam");
+    wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1:", "jam");
     two.run_shell_command("mkdir /srv/plain; mount --bind /srv/plain /srv/shop");
     let change = [
         "understudy module create shop --from mirror --set directory=/srv/shop --set \
@@ -205,7 +205,7 @@ fn migrate_from_pacemaker(pair: &Pair) {
     run_documented_commands(&[one], &change);
     for (primary, expected, order) in [(0, "node1: jam", "rye"), (1, "node2: jam rye", "figs")] {
         pair.wait_in_sync(primary);
-        assert_serves(pair, VIRTUAL_IP, expected, order);
+        wait_for_response_then_submit_order(pair, VIRTUAL_IP, expected, order);
         run_documented_commands(&[one], &["understudy swap shop"]);
     }
     pair.wait_in_sync(0);
@@ -218,7 +218,7 @@ fn migrate_from_pacemaker(pair: &Pair) {
             "pcs resource enable shop-address",
         ],
     );
-    assert_serves(pair, VIRTUAL_IP, "node1: jam rye figs", "");
+    wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: jam rye figs", "");
     assert_eq!(
         one.run_shell_command("cat /srv/drbd0/orders"),
         " jam rye figs"

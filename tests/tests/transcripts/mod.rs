@@ -48,7 +48,7 @@ fn network_cut_fault(length: Ms) -> Fault {
 
 #[test]
 fn transcript_of_first_start() {
-    let mut transcript = Transcript::from_first_start(QuorumKind::Witness);
+    let mut transcript = Transcript::including_initial_cluster_start(QuorumKind::Witness);
     transcript.advance_time(1_000);
     assert_transcript(
         "first_start",
@@ -233,8 +233,8 @@ fn switchover_moves_the_primary() {
 }
 
 #[test]
-fn swap_is_handed_back_when_the_application_fails() {
-    let mut transcript = Transcript::without_restarts(QuorumKind::Witness);
+fn switchover_is_reverted_when_the_application_fails() {
+    let mut transcript = Transcript::with_app_restarts_disabled(QuorumKind::Witness);
     transcript
         .run_command(0, Command::Swap)
         .advance_time(200)

@@ -139,8 +139,12 @@ impl Announcer {
     pub fn probe_address(&self, ip: IpAddr) {
         let mut state = self.shared.lock();
         state.entries.entry(ip).or_default().last_claimant = None;
-        self.shared
-            .send_address_frames(&mut state, ip, DueAction::AnnounceAndProbe, false);
+        self.shared.send_announcement_or_probe_frames(
+            &mut state,
+            ip,
+            DueAction::AnnounceAndProbe,
+            false,
+        );
     }
 
     /// Returns the conflicts detected since `addresses` were probed. Waits until `deadline`, or
@@ -180,7 +184,8 @@ impl Announcer {
         let mut schedule = Schedule::new(now);
         let due = schedule.take_due_action(now);
         state.entries.entry(ip).or_default().schedule = Some(schedule);
-        self.shared.send_address_frames(&mut state, ip, due, true);
+        self.shared
+            .send_announcement_or_probe_frames(&mut state, ip, due, true);
         drop(state);
         self.shared.wake_thread();
     }
@@ -346,14 +351,20 @@ impl Shared {
             .collect();
         for (ip, due) in due {
             if due != DueAction::Nothing {
-                self.send_address_frames(&mut state, ip, due, true);
+                self.send_announcement_or_probe_frames(&mut state, ip, due, true);
             }
         }
     }
 
     /// Sends the frames that are due. Failed sends are not retried, because the schedule repeats
     /// them and the interface is monitored elsewhere.
-    fn send_address_frames(&self, state: &mut State, ip: IpAddr, due: DueAction, announce: bool) {
+    fn send_announcement_or_probe_frames(
+        &self,
+        state: &mut State,
+        ip: IpAddr,
+        due: DueAction,
+        announce: bool,
+    ) {
         let identity = &state.identity;
         let mut outgoing = if announce {
             build_announcement_frames(ip, identity.mac)

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_announcements_are_conflicts() {
+    fn announcements_from_other_hosts_are_conflicts() {
         for ip in test_addresses() {
             for frame in build_announcement_frames(ip, OTHER_MAC) {
                 assert_eq!(

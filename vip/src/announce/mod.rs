@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn solicitation_without_source_has_no_option() {
+    fn solicitation_without_source_ip_omits_link_layer_address_option() {
         let frame = build_neighbor_solicitation(
             "fd00::64".parse().unwrap(),
             MacAddr(2, 0, 0, 0, 0, 1),

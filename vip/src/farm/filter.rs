@@ -80,7 +80,7 @@ impl Filter {
     }
 
     /// Returns true if `process` is one of this filter's recent `nft` runs.
-    pub fn is_own_nft_process(&self, process: u32) -> bool {
+    pub fn was_nft_process_started_by_this_filter(&self, process: u32) -> bool {
         self.recent_pids.contains(&process)
     }
 
@@ -480,9 +480,11 @@ impl FilterWorker<'_> {
         let is_intact = match event {
             HostEvent::RulesChanged(pids) => pids
                 .iter()
-                .all(|process| self.filter.is_own_nft_process(*process)),
+                .all(|process| self.filter.was_nft_process_started_by_this_filter(*process)),
             HostEvent::AddressesChanged => self.locals.iter().all(host::is_assigned),
-            HostEvent::Tick => self.locals.iter().all(host::is_assigned) && self.has_rules(),
+            HostEvent::Tick => {
+                self.locals.iter().all(host::is_assigned) && self.are_nft_rules_loaded()
+            }
         };
         let repaired_recently = self
             .last_repair
@@ -501,11 +503,13 @@ impl FilterWorker<'_> {
     /// Returns true if the rules are still loaded. It probes one nftables set, because listing the
     /// rules would read all tracked connections. The server that responds to ARP needs no probe,
     /// since its constant ARP lease renewals would fail without the rules.
-    fn has_rules(&mut self) -> bool {
+    fn are_nft_rules_loaded(&mut self) -> bool {
         self.plan.as_ref().is_none_or(|plan| plan.answers_arp)
             || self
                 .filter
-                .run_nft_set_element_script(&rules::build_rules_check_script(self.settings))
+                .run_nft_set_element_script(&rules::build_script_to_check_rules_are_loaded(
+                    self.settings,
+                ))
                 .is_ok()
     }
 

@@ -234,7 +234,7 @@ impl MembershipMap {
     }
 
     /// Returns the entry of `member`, or `None` if it is not in the membership map.
-    pub fn entry_of(&self, member: Member) -> Option<&MapEntry> {
+    pub fn find_member_entry(&self, member: Member) -> Option<&MapEntry> {
         self.seats.iter().find(|entry| entry.member == member)
     }
 }

@@ -377,7 +377,7 @@ pub fn watch_host_changes(table: &str, mut on_event: impl FnMut(HostEvent) -> bo
         }
         let (mut changed_by, mut addresses_changed) = (BTreeSet::new(), false);
         drain_messages(rules.as_ref(), &mut buffer, |message| {
-            changed_by.extend(parse_sender_of_nft_table_change(message, table))
+            changed_by.extend(parse_pid_that_changed_nft_table(message, table))
         });
         drain_messages(addresses.as_ref(), &mut buffer, |message| {
             addresses_changed |= LINK_ADDRESS_EVENTS.contains(&message.kind)
@@ -449,7 +449,7 @@ fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 /// Returns the netlink port ID of the sender if the message reports a change to `table`.
-fn parse_sender_of_nft_table_change(message: Message<'_>, table: &str) -> Option<u32> {
+fn parse_pid_that_changed_nft_table(message: Message<'_>, table: &str) -> Option<u32> {
     if message.kind >> 8 != NFTABLES_SUBSYSTEM
         || SET_ELEMENT_EVENTS.contains(&(message.kind & 0xff))
     {
@@ -541,10 +541,10 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_to_farm_nft_table_report_their_sender() {
+    fn nft_event_sender_is_parsed_only_for_the_farm_table() {
         let modifiers = |bytes: &[u8]| {
             parse_messages(bytes)
-                .filter_map(|message| parse_sender_of_nft_table_change(message, "ours"))
+                .filter_map(|message| parse_pid_that_changed_nft_table(message, "ours"))
                 .collect::<Vec<_>>()
         };
         let (delete, element) = (NFTABLES_SUBSYSTEM << 8 | 2, NFTABLES_SUBSYSTEM << 8 | 14);
@@ -560,7 +560,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-            let _ = parse_messages(&bytes).filter_map(|message| parse_sender_of_nft_table_change(message, "ours")).count();
+            let _ = parse_messages(&bytes).filter_map(|message| parse_pid_that_changed_nft_table(message, "ours")).count();
         }
     }
 }

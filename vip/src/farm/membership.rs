@@ -197,7 +197,7 @@ impl Membership {
         }
         if let Some(map) = heartbeat.map.filter(|_| connected) {
             if !was_connected {
-                self.presume_map_members_alive(&map, now);
+                self.presume_listed_servers_alive_after_reconnect(&map, now);
             }
             self.adopt_membership_map(map, now);
         }
@@ -210,7 +210,7 @@ impl Membership {
     /// Returns the actions that are due at `now`. Call it after every received heartbeat, and at
     /// least once per heartbeat interval.
     pub fn tick(&mut self, now: Duration) -> Vec<Action> {
-        self.compensate_for_local_pause(now);
+        self.extend_peer_timeouts_after_process_pause(now);
         self.finish_joining_if_ready(now);
         if self.is_coordinator(now) {
             self.update_membership_map(now);
@@ -304,7 +304,7 @@ impl Membership {
         let in_map = self
             .map
             .as_ref()
-            .and_then(|map| map.entry_of(member))
+            .and_then(|map| map.find_member_entry(member))
             .is_some_and(|entry| entry.run == peer.run);
         let view = match peer {
             Peer {
@@ -357,7 +357,7 @@ impl Membership {
     /// Presumes the servers in `map` alive for `lost_after`. When a partition heals, heartbeats do
     /// not arrive from all servers at once, and none may be dropped from the membership map
     /// meanwhile.
-    fn presume_map_members_alive(&mut self, map: &MembershipMap, now: Duration) {
+    fn presume_listed_servers_alive_after_reconnect(&mut self, map: &MembershipMap, now: Duration) {
         let until = now + self.settings.lost_after;
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let serving = map.serving.contains(entry.member);
@@ -390,12 +390,12 @@ impl Membership {
         let known = |entry: &MapEntry| {
             self.map
                 .as_ref()
-                .and_then(|old| old.entry_of(entry.member))
+                .and_then(|old| old.find_member_entry(entry.member))
                 .is_some_and(|old| old.run == entry.run)
         };
         let mut new = map.clone();
         new.seats.retain(|entry| !known(entry));
-        self.presume_map_members_alive(&new, now);
+        self.presume_listed_servers_alive_after_reconnect(&new, now);
     }
 
     /// Returns the record that `member` is presumed alive, unless it has expired or a heartbeat
@@ -428,7 +428,7 @@ impl Membership {
 
     /// Compensates for a pause of this process. The peers were not silent, because their heartbeats
     /// are still queued in the socket.
-    fn compensate_for_local_pause(&mut self, now: Duration) {
+    fn extend_peer_timeouts_after_process_pause(&mut self, now: Duration) {
         let pause = now.saturating_sub(self.last_tick);
         if pause > self.settings.lost_after / 2 {
             for last_seen in self
@@ -462,13 +462,13 @@ impl Membership {
     }
 
     fn is_in_map(&self, map: &MembershipMap) -> bool {
-        map.entry_of(self.me)
+        map.find_member_entry(self.me)
             .is_some_and(|entry| entry.run == self.run)
     }
 
     /// Returns the lowest-numbered server that has finished joining, among this one and its
     /// connected peers.
-    fn lowest_joined_member(&self, now: Duration) -> Option<Member> {
+    fn lowest_numbered_joined_server(&self, now: Duration) -> Option<Member> {
         let local = (!self.joining && !self.leaving).then_some(self.me);
         let settled = self
             .connected_peers(now)
@@ -487,7 +487,10 @@ impl Membership {
             .filter_map(|member| self.peers[&member].lowest);
         !self.joining
             && !self.leaving
-            && peer_lowest.chain(self.lowest_joined_member(now)).min() == Some(self.me)
+            && peer_lowest
+                .chain(self.lowest_numbered_joined_server(now))
+                .min()
+                == Some(self.me)
     }
 
     fn update_membership_map(&mut self, now: Duration) {
@@ -581,7 +584,7 @@ impl Membership {
         self.joined.retain(|(member, run_id), _| {
             current(*member, *run_id)
                 || map
-                    .entry_of(*member)
+                    .find_member_entry(*member)
                     .is_some_and(|entry| entry.run == *run_id)
         });
         if self.map.as_ref().is_none_or(|old| map.stamp > old.stamp)
@@ -674,7 +677,7 @@ impl Membership {
                 .copied()
                 .filter(|member| self.is_reachable(*member, now))
                 .collect(),
-            lowest: self.lowest_joined_member(now),
+            lowest: self.lowest_numbered_joined_server(now),
             loaded: self
                 .loaded
                 .as_ref()

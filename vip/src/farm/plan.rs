@@ -95,7 +95,7 @@ impl Plan {
                 _ => accepting.push((range.from, range.to)),
             }
         }
-        let ranges = restrict_owners_to_reachable_servers(&ranges, reachable);
+        let ranges = unassign_buckets_of_unreachable_servers(&ranges, reachable);
         let joined = map
             .seats
             .iter()
@@ -133,7 +133,7 @@ fn compute_bucket_ranges(
         // Of the servers in that earlier bucket assignment, only those that have not restarted
         // since still have connections.
         let is_same_incarnation = |member: Member| {
-            map.entry_of(member)
+            map.find_member_entry(member)
                 .is_some_and(|seat| seat.joined <= old.epoch)
         };
         if old.serving.iter().any(is_same_incarnation) {
@@ -160,7 +160,7 @@ fn compute_bucket_ranges(
 }
 
 /// Restricts the current and previous owners of `ranges` to the `reachable` servers.
-fn restrict_owners_to_reachable_servers(
+fn unassign_buckets_of_unreachable_servers(
     ranges: &[BucketRange],
     reachable: Members,
 ) -> Vec<BucketRange> {

@@ -101,7 +101,7 @@ pub fn build_arp_lease_renewal_script(settings: &Settings) -> String {
 
 /// Returns a script that fails if the rules have been removed. It empties the ARP lease set, which
 /// changes nothing on a server that does not respond to ARP.
-pub fn build_rules_check_script(settings: &Settings) -> String {
+pub fn build_script_to_check_rules_are_loaded(settings: &Settings) -> String {
     format!(
         "flush set netdev {} {ARP_LEASE_SET}\n",
         table_name(&settings.module)
@@ -184,7 +184,7 @@ impl<'a> RulesetBuilder<'a> {
             self.add_flow_tracking_chains();
         }
         for address_index in 0..self.locals.len() {
-            self.add_address_chains(address_index);
+            self.add_chains_for_virtual_ip(address_index);
         }
         let table = table_name(&self.settings.module);
         let mut text = String::new();
@@ -459,14 +459,14 @@ fn fragment_key_expression(family: Family) -> &'static str {
 const IS_SYN: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 
 impl RulesetBuilder<'_> {
-    fn add_address_chains(&mut self, address_index: usize) {
+    fn add_chains_for_virtual_ip(&mut self, address_index: usize) {
         let local = self.locals[address_index].clone();
         let family = Family::from_ip(local.ip);
         let mut lines = Vec::new();
         if let Some(plan) = self.plan {
             self.add_forwarding_chains(address_index, &local, plan);
             for (rule_index, rule) in self.settings.rules.iter().enumerate() {
-                self.add_rule_chains(address_index, rule_index, rule, plan);
+                self.add_chains_for_load_balancing_rule(address_index, rule_index, rule, plan);
             }
             lines.push(format!(
                 "{} goto a{address_index}_later",
@@ -564,7 +564,12 @@ impl RulesetBuilder<'_> {
             "limit rate over 1000/second burst 1000 packets accept".to_owned(),
         ];
         for member in plan.others.keys() {
-            lines.push(build_frame_copy_rule(address_index, *member, local, plan));
+            lines.push(build_rule_to_duplicate_frame_to_server(
+                address_index,
+                *member,
+                local,
+                plan,
+            ));
         }
         lines.push(format!("ether daddr set {} accept", format_mac(local.mac)));
         let name = format!("a{address_index}_errors");
@@ -578,7 +583,7 @@ impl RulesetBuilder<'_> {
     }
 
     /// Appends the chains of one load-balancing rule.
-    fn add_rule_chains(
+    fn add_chains_for_load_balancing_rule(
         &mut self,
         address_index: usize,
         rule_index: usize,
@@ -768,10 +773,9 @@ fn build_rules_for_reassigned_clients(
     }
     let others: Vec<Member> = candidates.without(plan.local_member).iter().collect();
     if let Some((last, rest)) = others.split_last() {
-        lines.extend(
-            rest.iter()
-                .map(|member| build_frame_copy_rule(address_index, *member, local, plan)),
-        );
+        lines.extend(rest.iter().map(|member| {
+            build_rule_to_duplicate_frame_to_server(address_index, *member, local, plan)
+        }));
         lines.push(format!("goto a{address_index}_to{last}"));
     } else {
         lines.push("drop".to_owned());
@@ -780,7 +784,7 @@ fn build_rules_for_reassigned_clients(
 }
 
 /// Returns a rule that sends a copy of the frame to `member`.
-fn build_frame_copy_rule(
+fn build_rule_to_duplicate_frame_to_server(
     address_index: usize,
     member: Member,
     local: &LocalAddress,

@@ -305,7 +305,10 @@ impl Settings {
     /// Returns the hash seed. It is derived from the module name, so that two farms spread the same
     /// clients differently. It is never 0, for which nftables would choose a random seed.
     pub fn hash_seed(&self) -> u32 {
-        share::jhash(&make_endian_neutral_key(self.module.as_bytes()), 0) | 1
+        share::jhash(
+            &make_endian_independent_hash_input(self.module.as_bytes()),
+            0,
+        ) | 1
     }
 
     /// Returns the hash bucket of a client under `rule`.
@@ -353,7 +356,7 @@ impl Settings {
 
 /// Reduces `bytes` to one word in native byte order. `jhash` reads words in that order, so the hash
 /// seed computed from this word is equal on all architectures, as it must be.
-fn make_endian_neutral_key(bytes: &[u8]) -> Vec<u8> {
+fn make_endian_independent_hash_input(bytes: &[u8]) -> Vec<u8> {
     let sum = bytes
         .iter()
         .fold(0, |sum, byte| scramble_bits(sum ^ u64::from(*byte)));

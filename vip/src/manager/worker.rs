@@ -1,4 +1,4 @@
-//! The thread behind [`super::Manager`]. It performs the I/O for [`decide_address_action`], the
+//! The thread behind [`super::Manager`]. It performs the I/O for [`decide_reaction_to_address_loss_or_return`], the
 //! pure function that evaluates a watched address.
 
 use super::desired::{
@@ -178,10 +178,11 @@ impl Worker {
         for placement in &placements {
             self.track_address(module, placement);
         }
-        let outcome = match self.prepare_acquisition(&placements, &snapshot, &new_ips) {
-            Ok(()) => self.add_and_announce(&placements).await,
-            Err(err) => Err(err),
-        };
+        let outcome =
+            match self.open_sockets_and_probe_for_conflicts(&placements, &snapshot, &new_ips) {
+                Ok(()) => self.add_and_announce(&placements).await,
+                Err(err) => Err(err),
+            };
         if let Err(err) = outcome {
             self.roll_back_acquisition(&new_ips).await;
             return Err(err);
@@ -276,7 +277,7 @@ impl Worker {
     /// Performs the steps of an acquisition that leave nothing behind on failure: opens the sockets
     /// and writes the record of held addresses. Also probes for other holders of the new addresses;
     /// conflicts are only reported.
-    fn prepare_acquisition(
+    fn open_sockets_and_probe_for_conflicts(
         &mut self,
         placements: &[Placement],
         snapshot: &Snapshot,
@@ -530,7 +531,7 @@ impl Worker {
         let entry = &mut self.entries[position];
         let observed =
             find_address_loss_reason(snapshot, entry.address.ip, &entry.address.interface);
-        let decision = decide_address_action(&entry.watched, observed, now);
+        let decision = decide_reaction_to_address_loss_or_return(&entry.watched, observed, now);
         if let Some(reason) = decision.lost {
             entry.watched.lost = Some(reason);
             let held = entry.status();
@@ -693,7 +694,7 @@ pub(super) fn find_address_loss_reason(
 
 /// Decides how to handle a watched address. `observed` is the current result of
 /// [`find_address_loss_reason`].
-pub(super) fn decide_address_action(
+pub(super) fn decide_reaction_to_address_loss_or_return(
     watched: &WatchState,
     observed: Option<LossReason>,
     now: Instant,
@@ -811,7 +812,11 @@ mod tests {
             (LossPolicy::Fail, down, None, NOTHING),
         ] {
             assert_eq!(
-                decide_address_action(&build_watch_state(on_loss, lost), observed, now),
+                decide_reaction_to_address_loss_or_return(
+                    &build_watch_state(on_loss, lost),
+                    observed,
+                    now
+                ),
                 decision,
                 "{on_loss:?} {lost:?} {observed:?}"
             );
@@ -823,7 +828,7 @@ mod tests {
         let now = Instant::now();
         let mut one = build_watch_state(LossPolicy::Restore, None);
         one.last_attempt = Some(now);
-        let later = decide_address_action(
+        let later = decide_reaction_to_address_loss_or_return(
             &one,
             Some(LossReason::Deleted),
             now + Duration::from_millis(10),
@@ -838,7 +843,12 @@ mod tests {
         );
         one.lost = later.lost;
         assert!(
-            decide_address_action(&one, Some(LossReason::Deleted), now + RESTORE_INTERVAL).restore
+            decide_reaction_to_address_loss_or_return(
+                &one,
+                Some(LossReason::Deleted),
+                now + RESTORE_INTERVAL
+            )
+            .restore
         );
     }
 

@@ -86,7 +86,7 @@ impl LongConnections {
                 runtime.block_on(async {
                     let tasks: Vec<_> = (0..to.len() * count)
                         .map(|index| {
-                            tokio::spawn(run_connection(
+                            tokio::spawn(run_request_loop_and_record_error(
                                 to[index / count],
                                 index,
                                 stats.clone(),
@@ -136,7 +136,7 @@ impl LongConnections {
     }
 }
 
-async fn run_connection(
+async fn run_request_loop_and_record_error(
     to: SocketAddr,
     index: usize,
     stats: Arc<Mutex<Vec<ConnectionStats>>>,

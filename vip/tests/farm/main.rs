@@ -74,7 +74,7 @@ fn connections_reach_the_predicted_server() {
             );
             *counts.entry(server).or_default() += u32::from(port == BY_PORT);
         }
-        assert_datagrams_arrive(&servers, host, &from[..50]);
+        assert_datagrams_reach_predicted_server(&servers, host, &from[..50]);
     }
     assert_eq!(counts.len(), 3);
     assert!(
@@ -84,7 +84,7 @@ fn connections_reach_the_predicted_server() {
 }
 
 /// Asserts that a client's datagrams, fragmented or not, arrive complete at the predicted server.
-fn assert_datagrams_arrive(servers: &Servers, host: usize, from: &[IpAddr]) {
+fn assert_datagrams_reach_predicted_server(servers: &Servers, host: usize, from: &[IpAddr]) {
     for ip in from {
         let (client, responses) = servers.lan.hosts[host - 1]
             .run_in_namespace(|| {

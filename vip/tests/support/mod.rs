@@ -23,7 +23,7 @@ const PORT: u16 = 7000;
 
 /// Re-runs the test named `test` in a child process with a private network namespace, where it
 /// calls `work`.
-pub fn in_private_network(test: &str, work: impl FnOnce()) {
+pub fn run_test_in_network_namespace(test: &str, work: impl FnOnce()) {
     testbed::require_root();
     if std::env::var(CHILD_TEST_VAR).is_ok_and(|inside| inside == test) {
         return work();

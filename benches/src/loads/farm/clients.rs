@@ -55,11 +55,11 @@ pub fn measure_iterations_per_second(
     time: Duration,
     work: impl Fn() -> Result<()> + Sync,
 ) -> Result<f64> {
-    measure_rate_with_state(host, time, || Ok(()), |()| work())
+    measure_ops_per_second_with_thread_state(host, time, || Ok(()), |()| work())
 }
 
 /// Like [`measure_iterations_per_second`], with per-thread state that `init` creates.
-pub fn measure_rate_with_state<T>(
+pub fn measure_ops_per_second_with_thread_state<T>(
     host: &Namespace,
     time: Duration,
     init: impl Fn() -> Result<T> + Sync,

@@ -12,7 +12,7 @@ use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
 use clients::{
     Connection, ConnectionStats, LongConnections, connect_and_request_once,
-    measure_iterations_per_second, measure_rate_with_state, request_from_port,
+    measure_iterations_per_second, measure_ops_per_second_with_thread_state, request_from_port,
 };
 use servers::{PORT, Servers, VIP, server_name};
 use std::collections::BTreeMap;
@@ -98,36 +98,24 @@ impl Load for FarmLoad {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_configuration(SPREAD, Reference::Itself, Bound::AtMost(0.05)),
-                Target::for_default_configuration(
-                    PREDICTED,
-                    Reference::Itself,
-                    Bound::AtLeast(1.0),
-                ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(SPREAD, Reference::Itself, Bound::AtMost(0.05)),
+                Target::for_default_ack_mode(PREDICTED, Reference::Itself, Bound::AtLeast(1.0)),
+                Target::for_default_ack_mode(
                     CONNECTIONS,
                     Reference::To(BenchConfig::Plain),
                     Bound::AtLeast(0.75),
                 ),
-                Target::for_default_configuration(
+                Target::for_default_ack_mode(
                     REQUESTS,
                     Reference::To(BenchConfig::Plain),
                     Bound::AtLeast(0.75),
                 ),
-                Target::for_default_configuration(
-                    KILLED_RESET,
-                    Reference::Itself,
-                    Bound::AtMost(0.0),
-                ),
-                Target::for_default_configuration(
-                    KILLED_TAKEN,
-                    Reference::Itself,
-                    Bound::AtMost(1.2),
-                ),
-                Target::for_default_configuration(RETURNED, Reference::Itself, Bound::AtMost(0.0)),
-                Target::for_default_configuration(DRAINED, Reference::Itself, Bound::AtMost(0.0)),
-                Target::for_default_configuration(ARP_RESET, Reference::Itself, Bound::AtMost(0.0)),
-                Target::for_default_configuration(ARP_STALL, Reference::Itself, Bound::AtMost(1.2)),
+                Target::for_default_ack_mode(KILLED_RESET, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_ack_mode(KILLED_TAKEN, Reference::Itself, Bound::AtMost(1.2)),
+                Target::for_default_ack_mode(RETURNED, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_ack_mode(DRAINED, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_ack_mode(ARP_RESET, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_ack_mode(ARP_STALL, Reference::Itself, Bound::AtMost(1.2)),
             ]
         }
     }
@@ -158,8 +146,8 @@ impl Load for FarmLoad {
             BenchConfig::Plain => SocketAddr::new("10.9.0.3".parse()?, PORT),
             _ => virtual_socket_address()?,
         };
-        let time =
-            rig.value_for_full_or_quick_run(Duration::from_secs(3), Duration::from_millis(300));
+        let time = rig
+            .choose_value_for_full_or_quick_run(Duration::from_secs(3), Duration::from_millis(300));
         let client = servers.lan.hosts[CLIENT].clone();
         let mut readings = Readings::new();
         readings.insert(
@@ -170,7 +158,7 @@ impl Load for FarmLoad {
         );
         readings.insert(
             REQUESTS,
-            measure_rate_with_state(
+            measure_ops_per_second_with_thread_state(
                 &client,
                 time,
                 || Connection::new(to),
@@ -180,7 +168,7 @@ impl Load for FarmLoad {
         if column == BenchConfig::Ours {
             readings.extend(measure_connection_distribution(
                 servers,
-                rig.value_for_full_or_quick_run(3_000, 300),
+                rig.choose_value_for_full_or_quick_run(3_000, 300),
             )?);
             readings.extend(measure_server_failures(servers)?);
         }
@@ -251,29 +239,29 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
     long.take_stats();
     let start = Instant::now();
     servers.power_off(other)?;
-    let taken = measure_time_until_response(&client, ports, start)?;
+    let taken = measure_time_until_any_port_gets_response(&client, ports, start)?;
     servers.wait_until_servers_share_traffic(arp, SERVERS - 1)?;
     let killed = count_disrupted_connections(&long.take_stats(), &server_name(other));
     let newer = LongConnections::start(&client, virtual_socket_address()?, LONG_CONNECTIONS)?;
 
-    rejoin_server(servers, other, arp)?;
-    wait_for_connections_to_recover_or_break();
+    reconnect_and_boot_server(servers, other, arp)?;
+    sleep_until_connections_recover_or_break();
     let returned = count_disrupted_connections(&long.take_stats(), &server_name(other)) - killed
         + count_disrupted_connections(&newer.take_stats(), "");
 
-    servers.query_farm_on_server(arp, {
+    servers.query_load_balancer_on_server(arp, {
         let name = server_name(third);
         move |farm, now| farm.set_server_drained(&name, true, now)
     })??;
     servers.wait_until_servers_share_traffic(arp, SERVERS - 1)?;
-    wait_for_connections_to_recover_or_break();
+    sleep_until_connections_recover_or_break();
     let drained = count_disrupted_connections(&newer.take_stats(), "")
         + count_disrupted_connections(&long.take_stats(), &server_name(other))
         - killed;
 
     servers.power_off(arp)?;
     servers.wait_until_servers_share_traffic(other, SERVERS - 2)?;
-    wait_for_connections_to_recover_or_break();
+    sleep_until_connections_recover_or_break();
     let stats = newer.take_stats();
     let lost = server_name(arp);
     let stall = stats
@@ -284,11 +272,11 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
         .unwrap_or_default();
     let arp_killed = count_disrupted_connections(&stats, &lost);
 
-    servers.query_farm_on_server(other, {
+    servers.query_load_balancer_on_server(other, {
         let name = server_name(third);
         move |farm, now| farm.set_server_drained(&name, false, now)
     })??;
-    rejoin_server(servers, arp, other)?;
+    reconnect_and_boot_server(servers, arp, other)?;
     long.stop();
     newer.stop();
     Ok(vec![
@@ -301,19 +289,24 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
     ])
 }
 
-fn rejoin_server(servers: &mut Servers, number: usize, queried_server: usize) -> Result<()> {
+fn reconnect_and_boot_server(
+    servers: &mut Servers,
+    number: usize,
+    queried_server: usize,
+) -> Result<()> {
     servers.lan.set_cable_connected(number, true)?;
     servers.boot_server(number)?;
     servers.wait_until_servers_share_traffic(queried_server, SERVERS)
 }
 
 /// Waits long enough for every long-lived connection to get a response again or to break.
-fn wait_for_connections_to_recover_or_break() {
+fn sleep_until_connections_recover_or_break() {
     std::thread::sleep(Duration::from_millis(1_500));
 }
 
 fn find_arp_responder(servers: &Servers, queried_server: usize) -> Result<usize> {
-    let status = servers.query_farm_on_server(queried_server, |farm, now| farm.status(now))?;
+    let status =
+        servers.query_load_balancer_on_server(queried_server, |farm, now| farm.status(now))?;
     let index = status
         .servers
         .iter()
@@ -349,7 +342,7 @@ fn find_client_ports_assigned_to_server(
 
 /// Tries the ports in turn, each with a short timeout. Returns the time from `start` to the first
 /// response.
-fn measure_time_until_response(
+fn measure_time_until_any_port_gets_response(
     client: &Namespace,
     ports: Vec<u16>,
     start: Instant,

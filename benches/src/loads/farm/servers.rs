@@ -134,7 +134,7 @@ impl Servers {
     }
 
     /// Runs `query` on the load balancer (`Farm`) of server `number` and returns its result.
-    pub fn query_farm_on_server<T: Send + 'static>(
+    pub fn query_load_balancer_on_server<T: Send + 'static>(
         &self,
         number: usize,
         query: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
@@ -154,7 +154,8 @@ impl Servers {
     pub fn wait_until_servers_share_traffic(&self, number: usize, count: usize) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let status = self.query_farm_on_server(number, |farm, now| farm.status(now))?;
+            let status =
+                self.query_load_balancer_on_server(number, |farm, now| farm.status(now))?;
             let serving = status
                 .servers
                 .iter()
@@ -164,8 +165,10 @@ impl Servers {
                 (1..=self.nodes.len()).filter(|number| self.nodes[number - 1].is_some());
             if serving == count
                 && running.all(|number| {
-                    self.query_farm_on_server(number, |farm, _| farm.accepts_all_assigned_buckets())
-                        .unwrap_or(false)
+                    self.query_load_balancer_on_server(number, |farm, _| {
+                        farm.accepts_all_assigned_buckets()
+                    })
+                    .unwrap_or(false)
                 })
             {
                 return Ok(());
@@ -183,7 +186,7 @@ impl Servers {
         number: usize,
         client: SocketAddr,
     ) -> Result<Option<String>> {
-        let assignments = self.query_farm_on_server(number, move |farm, _| {
+        let assignments = self.query_load_balancer_on_server(number, move |farm, _| {
             farm.find_client_assignments(client.ip(), Some(client.port()))
         })?;
         Ok(assignments

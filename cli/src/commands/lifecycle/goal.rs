@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn start_reports_when_operator_is_needed() {
+    fn start_command_reports_when_manual_intervention_is_needed() {
         let before = build_module_status(&[
             ("a", "STOP", "not_ready", "stopped", "1"),
             ("b", "STOP", "not_ready", "stopped", "1"),
@@ -653,7 +653,7 @@ mod tests {
     }
 
     #[test]
-    fn promotion_refused_by_quorum_is_blocked() {
+    fn promote_command_reports_blocked_when_quorum_refuses() {
         let before = build_module_status(&[
             ("a", "WAIT", "not_ready", "outdated", "1"),
             ("b", "STOP", "not_ready", "stopped", "1"),

@@ -11,7 +11,7 @@ use cluster::api::{
     self, CommandResponse, EngineRequest, EngineResponse, FirstStartReport, NodeDataSummary,
     NodeFailure, Request,
 };
-use cluster::health::snapshot::build_promotion_warning;
+use cluster::health::snapshot::build_snapshot_warning_before_promotion;
 use cluster_core::failover::ReasonCode;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -168,7 +168,7 @@ impl<'a> Invocation<'a> {
         let response = self.send_to_daemon(global)?;
         let goal = Goal {
             kind: self.kind,
-            targets: accepting_nodes(&response),
+            targets: nodes_that_accepted_command(&response),
             before,
         };
         let loss = loss.as_deref();
@@ -188,7 +188,7 @@ impl<'a> Invocation<'a> {
             }
             None => {
                 self.print_data_loss(loss, LOSS_PENDING, global);
-                self.print_command_was_sent(&response, global);
+                self.print_command_sent_confirmation(&response, global);
             }
         }
         check_all_nodes_accepted(self.module, &response)
@@ -217,7 +217,7 @@ impl<'a> Invocation<'a> {
         )
         .map_or_else(|_| ConflictCopies::default(), |response| response.answer);
         let text = describe_data_loss(accept, before, target, copies.last_sync.as_deref());
-        match build_promotion_warning(self.module, &copies) {
+        match build_snapshot_warning_before_promotion(self.module, &copies) {
             Some(note) => format!("{text}; {note}"),
             None => text,
         }
@@ -237,8 +237,8 @@ impl<'a> Invocation<'a> {
         }
     }
 
-    fn print_command_was_sent(&self, response: &CommandResponse, global: &Global) {
-        let nodes = accepting_nodes(response);
+    fn print_command_sent_confirmation(&self, response: &CommandResponse, global: &Global) {
+        let nodes = nodes_that_accepted_command(response);
         output::print_line(&if global.json {
             json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.kind.subcommand_name(), "nodes": nodes })
                 .to_string()
@@ -405,7 +405,7 @@ impl<'a> Invocation<'a> {
 }
 
 /// Returns the names of the nodes that accepted the command.
-fn accepting_nodes(response: &CommandResponse) -> Vec<String> {
+fn nodes_that_accepted_command(response: &CommandResponse) -> Vec<String> {
     response
         .nodes
         .iter()
@@ -422,7 +422,7 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
     let hint = format!(
         "it succeeded on {}; when {node} is back, run `understudy {verb} \
             {module} --node {node}`",
-        accepting_nodes(response).join(", ")
+        nodes_that_accepted_command(response).join(", ")
     );
     Err(Failure::new(
         FailureKind::Failed,

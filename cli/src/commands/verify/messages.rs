@@ -29,7 +29,7 @@ impl Subject {
     }
 
     /// Returns the value of `--source` that selects `side`.
-    pub fn source_option_value_for_role(&self, side: Side) -> String {
+    pub fn node_name_or_role_name(&self, side: Side) -> String {
         self.node_name(side)
             .map_or_else(|| side.to_string(), str::to_owned)
     }
@@ -88,7 +88,7 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
     let repair = |side| {
         subject.format_verify_command(&format!(
             "--repair --source {}",
-            subject.source_option_value_for_role(side)
+            subject.node_name_or_role_name(side)
         ))
     };
     let effect = if subject.is_module {
@@ -214,8 +214,8 @@ pub fn verify_status_to_result(
                 "inspect {inspect}, then run `{}`, where NODE is the one with the correct data \
                  ({} or {})",
                 subject.format_verify_command("--repair --source NODE"),
-                subject.source_option_value_for_role(Side::Primary),
-                subject.source_option_value_for_role(Side::Secondary)
+                subject.node_name_or_role_name(Side::Primary),
+                subject.node_name_or_role_name(Side::Secondary)
             ),
         ),
         Some(0) if status.conflict_copies.is_empty() => (

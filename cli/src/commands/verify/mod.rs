@@ -140,7 +140,7 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
         return fail(FailureKind::Refused, "the module has no primary", hint);
     }
     let [primary, secondary] =
-        [Side::Primary, Side::Secondary].map(|side| subject.source_option_value_for_role(side));
+        [Side::Primary, Side::Secondary].map(|side| subject.node_name_or_role_name(side));
     if source == primary {
         Ok(Side::Primary)
     } else if source != secondary {
@@ -286,7 +286,7 @@ impl Verification<'_> {
             ));
         }
         let mut status =
-            self.run_verify_on_node(Side::Primary, self.build_request_for_initial_primary())?;
+            self.run_verify_on_node(Side::Primary, self.build_first_verify_request())?;
         if args.no_wait {
             self.print_json(&status);
             return Ok(ExitCode::SUCCESS);
@@ -329,7 +329,7 @@ impl Verification<'_> {
     }
 
     /// Returns the request for the node that is the primary when the command starts.
-    fn build_request_for_initial_primary(&self) -> VerifyRequest {
+    fn build_first_verify_request(&self) -> VerifyRequest {
         let args = self.args;
         let preserve = if args.dry_run || args.no_preserve {
             Preserve::Nothing
@@ -401,7 +401,7 @@ impl Verification<'_> {
     fn switch_over_and_wait_for_sync(&self) -> EngineResult {
         let (name, source) = (
             &self.subject.name,
-            self.subject.source_option_value_for_role(Side::Secondary),
+            self.subject.node_name_or_role_name(Side::Secondary),
         );
         let fail = |kind, cause: &str| {
             let operation = format!("cannot repair {name} from {source}");
@@ -466,7 +466,7 @@ impl Verification<'_> {
         value["source"] = json!(
             self.args
                 .repair
-                .then(|| self.subject.source_option_value_for_role(self.source))
+                .then(|| self.subject.node_name_or_role_name(self.source))
         );
         value["swap"] = json!(self.source == Side::Secondary && status.difference_count > 0);
         if status.difference_count > 0 {

@@ -159,7 +159,7 @@ impl Draft {
     }
 
     /// Replaces each check's `on_failure` action with one that is valid for this kind of module.
-    pub(super) fn adapt_failure_actions_to_module_kind(&mut self) {
+    pub(super) fn replace_unsupported_on_failure_actions(&mut self) {
         let (mirror, has_application) =
             (self.kind == ModuleKind::Mirror, self.application.is_some());
         for check in &mut self.check {

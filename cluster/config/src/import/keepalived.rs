@@ -111,7 +111,7 @@ pub fn import_module(
     parts.iter().for_each(|part| reader.read_instance(part));
     reader.infer_preferred_node(&parts);
     reader.convert_notify_scripts();
-    reader.draft.adapt_failure_actions_to_module_kind();
+    reader.draft.replace_unsupported_on_failure_actions();
     Ok(Import::new(
         Some(unit.to_owned()),
         &reader.draft,

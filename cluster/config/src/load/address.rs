@@ -142,9 +142,10 @@ pub(super) fn read_farm(
     let section = root.read_section("farm");
     let table = section.as_ref();
     let weights = table
-        .and_then(|farm| read_per_node_numbers(farm, "weights", context))
+        .and_then(|farm| read_node_name_to_integer_table(farm, "weights", context))
         .unwrap_or_default();
-    let priorities = table.and_then(|farm| read_per_node_numbers(farm, "priorities", context));
+    let priorities =
+        table.and_then(|farm| read_node_name_to_integer_table(farm, "priorities", context));
     let lost_after = match table.and_then(|farm| farm.get("lost_after")) {
         Some(value) => value.parse_duration(false).filter(|time| {
             let is_valid = *time >= context.cluster.profile.heartbeat_interval * 4;
@@ -194,7 +195,7 @@ pub(super) fn read_farm(
 
 /// Parses a table that maps node names to numbers. The result is in the order of the module's
 /// nodes.
-fn read_per_node_numbers(
+fn read_node_name_to_integer_table(
     farm: &Section<'_>,
     key: &'static str,
     context: &ModuleContext<'_>,

@@ -1,6 +1,6 @@
 //! Parses `cluster.toml`.
 
-use super::{read_command, read_host_address, read_path, transpose_optional_setting};
+use super::{none_if_setting_is_invalid, read_command, read_host_address, read_path};
 use crate::load;
 use crate::read::{Section, Value};
 use crate::{
@@ -58,10 +58,10 @@ pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Op
         key_file: key_file?,
         profile: profile?,
         nodes: nodes?,
-        quorum: transpose_optional_setting(quorum)?,
+        quorum: none_if_setting_is_invalid(quorum)?,
         ports: ports?,
         http: http?,
-        fence: transpose_optional_setting(fence)?,
+        fence: none_if_setting_is_invalid(fence)?,
         notify: notify?,
         digest,
     })
@@ -432,7 +432,7 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     }
     Some(Etcd {
         endpoints: endpoints?,
-        ca: transpose_optional_setting(ca)?,
+        ca: none_if_setting_is_invalid(ca)?,
         identity: identity?,
         login: login?,
     })
@@ -515,7 +515,7 @@ fn read_ports(section: &Section<'_>) -> Option<Ports> {
 fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<Http> {
     let keys = "[http] needs `tls_port`, `certificate`, `key` and `token_file`, because remote \
         access requires TLS and a token";
-    let port = section.require_in_group("tls_port", keys);
+    let port = section.require_key_with_hint("tls_port", keys);
     let port = port.and_then(|value| {
         let port = value.parse_integer(1, u16::MAX)?;
         if ports.is_some_and(|ports| [ports.http, ports.control, ports.console].contains(&port)) {
@@ -525,7 +525,7 @@ fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<
     });
     let path = |key| {
         section
-            .require_in_group(key, keys)
+            .require_key_with_hint(key, keys)
             .and_then(|value| read_path(&value, dir))
     };
     let (certificate, key, token_file) = (path("certificate"), path("key"), path("token_file"));
@@ -587,10 +587,10 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
         .then(|| read_mail(section));
     section.report_unknown_keys();
     Some(Notify {
-        command: transpose_optional_setting(program)?,
-        webhook: transpose_optional_setting(webhook)?,
-        webhook_body: transpose_optional_setting(body)?,
-        mail: transpose_optional_setting(mail)?,
+        command: none_if_setting_is_invalid(program)?,
+        webhook: none_if_setting_is_invalid(webhook)?,
+        webhook_body: none_if_setting_is_invalid(body)?,
+        mail: none_if_setting_is_invalid(mail)?,
     })
 }
 
@@ -599,16 +599,16 @@ fn read_mail(section: &Section<'_>) -> Option<Smtp> {
     let url = "smtps://HOST, or smtp://HOST for STARTTLS, with USER:PASSWORD@ before the host if \
          the server requires a login";
     let server = section
-        .require_in_group("mail_server", keys)
+        .require_key_with_hint("mail_server", keys)
         .and_then(|value| load::read_url(&value, &["smtps://", "smtp://"], url));
     let (address, is_address) = ("a mail address", |text: &str| {
         text.parse::<lettre::message::Mailbox>().is_ok()
     });
     let from = section
-        .require_in_group("mail_from", keys)
+        .require_key_with_hint("mail_from", keys)
         .and_then(|value| value.read_validated_text(address, is_address));
     let to = section
-        .require_in_group("mail_to", keys)
+        .require_key_with_hint("mail_to", keys)
         .and_then(|value| value.read_text_list("a list of mail addresses", is_address));
     Some(Smtp {
         server: server?,

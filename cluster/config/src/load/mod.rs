@@ -295,7 +295,7 @@ fn check_unique<T: PartialEq>(value: &T, earlier: &[T], report: impl FnOnce()) -
 /// Converts the result of parsing an optional setting so that `?` returns early only for an invalid
 /// value: absent (`None`) becomes `Some(None)`, invalid (`Some(None)`) becomes `None`, and a valid
 /// value is unchanged.
-fn transpose_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
+fn none_if_setting_is_invalid<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     read.map_or(Some(None), |read| read.map(Some))
 }
 

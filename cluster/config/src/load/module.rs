@@ -123,9 +123,9 @@ pub(super) fn read_module(
         transport: mirror.transport,
         start_after_power_cut: mirror.start_after_power_cut,
         virtual_ips,
-        application: load::transpose_optional_setting(application)?,
+        application: load::none_if_setting_is_invalid(application)?,
         checks,
-        drift_check: load::transpose_optional_setting(alike)?,
+        drift_check: load::none_if_setting_is_invalid(alike)?,
         variables,
         farm: if kind == ModuleKind::Farm {
             Some(farm?)
@@ -510,7 +510,7 @@ pub(super) fn read_replicated_dirs(
         let Some(replicate) = read_replicate_table(section, context) else {
             continue;
         };
-        if check_directory_is_distinct(section, &replicate, &taken) {
+        if check_directory_path_and_name_are_unique(section, &replicate, &taken) {
             taken.push(replicate);
         }
     }
@@ -518,7 +518,7 @@ pub(super) fn read_replicated_dirs(
 }
 
 /// Checks that a directory neither overlaps another one of the module nor shares its name.
-fn check_directory_is_distinct(
+fn check_directory_path_and_name_are_unique(
     section: &Section<'_>,
     replicate: &ReplicateConfig,
     taken: &[ReplicateConfig],

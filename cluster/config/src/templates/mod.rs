@@ -506,7 +506,7 @@ fn is_normalized_absolute_path(value: &str) -> bool {
 fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String {
     let mut filled = String::with_capacity(text.len());
     for line in text.lines() {
-        let (conditions, rest) = split_condition_keys_from_line(line);
+        let (conditions, rest) = split_off_leading_template_conditions(line);
         if conditions
             .iter()
             .any(|name| effective_value(keys, values, name).is_none())
@@ -521,7 +521,7 @@ fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String 
 
 /// Splits a template line into the keys of its leading `{{?key}}` conditions and the remaining
 /// text.
-fn split_condition_keys_from_line(mut line: &str) -> (Vec<&str>, &str) {
+fn split_off_leading_template_conditions(mut line: &str) -> (Vec<&str>, &str) {
     let mut names = Vec::new();
     while let Some((name, rest)) = line
         .strip_prefix("{{?")

@@ -233,7 +233,7 @@ fn template_manifests_match_their_files() {
 }
 
 #[test]
-fn included_templates_keep_their_variables() {
+fn template_defines_all_variables_of_templates_it_includes() {
     let variables = |template| {
         parse_module(&render_template(template, &example_values(template, |_| true)).unwrap()).1["variables"]
             .as_table()

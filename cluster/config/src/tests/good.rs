@@ -143,7 +143,7 @@ fn reference_module_loads() {
 }
 
 #[test]
-fn health_check_port_expands_to_virtual_addresses() {
+fn tcp_check_with_only_a_port_targets_all_virtual_ips() {
     let dir = TempConfigDir::new();
     dir.write_module(
         "db",

@@ -178,7 +178,7 @@ fn config_push_rejects_invalid_paths() {
 }
 
 #[test]
-fn unpack_rejects_invalid_configuration() {
+fn config_push_rejects_invalid_configuration() {
     let target = create_target_config();
     let before = pack_config_dir(&config_dir(&target)).unwrap();
     let source = create_source_config();
@@ -284,7 +284,7 @@ fn diff_uses_unified_format() {
 /// Regression test: a push from a node without `[quorum]` removed the witness from all nodes, and a
 /// push from a node with it left the other daemons unable to start.
 #[test]
-fn push_cannot_add_or_remove_quorum() {
+fn push_is_rejected_if_it_omits_quorum_or_adds_witness_without_key() {
     let without_quorum = CLUSTER[..CLUSTER.find("[quorum]").unwrap()].to_owned();
     let push_error = |local: &str, pushed: &str| {
         let (source, target) = (TempConfigDir::new(), TempConfigDir::new());

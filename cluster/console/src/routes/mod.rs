@@ -65,7 +65,7 @@ pub fn build_api_routes() -> ApiRouter<Console> {
             "/api/v1/modules/{module}/sides",
             viewer,
             "Describes each node's data before the first start",
-            modules::get_node_data_before_first_start,
+            modules::describe_existing_data_on_each_node,
         )
         .add_route(
             &Method::POST,

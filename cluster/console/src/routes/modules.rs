@@ -23,7 +23,7 @@ use std::net::IpAddr;
 
 /// Describes each node's data before the module's first start. File names are application data, so
 /// they are shown only to administrators, who have root-equivalent access anyway.
-pub async fn get_node_data_before_first_start(
+pub async fn describe_existing_data_on_each_node(
     Call {
         console,
         principal,

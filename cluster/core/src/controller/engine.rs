@@ -73,7 +73,7 @@ impl Controller {
             self.dispatch_to_state_machine(Event::Degraded);
         }
         if previous.exit_cause.is_none() {
-            self.react_to_engine_exit_cause(report);
+            self.handle_exit_cause_in_primary_report(report);
         }
     }
 
@@ -86,7 +86,7 @@ impl Controller {
         }
     }
 
-    fn react_to_engine_exit_cause(&mut self, report: &EngineReport) {
+    fn handle_exit_cause_in_primary_report(&mut self, report: &EngineReport) {
         match report.exit_cause {
             None | Some(Cause::Cancelled) => {}
             Some(cause @ (Cause::Superseded | Cause::ArbitrationTimeout)) => self
@@ -146,7 +146,7 @@ impl Controller {
             self.start_failover_lease();
         }
         self.dispatch_to_state_machine(Event::Replication(report.session));
-        self.react_to_engine_exit_cause(&report);
+        self.handle_exit_cause_in_primary_report(&report);
     }
 }
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_exit_outdates_data_only_if_peer_has_newer_generation() {
+    fn engine_exit_marks_data_outdated_only_if_peer_has_newer_generation() {
         let killed = || Some((Cause::Failed, "signal: 9".to_owned()));
         let died = |reason: &str| Event::EngineDied(reason.into());
         assert_eq!(
@@ -241,7 +241,7 @@ mod tests {
     /// before it did so, showing it neither suspended nor degraded. The daemon then missed the
     /// change to degraded, and the status showed I/O as suspended indefinitely.
     #[test]
-    fn degraded_primary_is_detected_regardless_of_previous_report() {
+    fn degraded_primary_is_detected_regardless_of_previous_engine_status() {
         let in_sync = EngineReport {
             session: true,
             in_sync: true,

@@ -7,7 +7,7 @@ use crate::Moment;
 use crate::failover::Phase;
 use crate::quorum::lease::{FailoverLease, LeaseAction, LeaseEvent, LeaseMessage, SecondaryLease};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{QuorumKind, build_request_reporting_generation_to_witness};
+use crate::quorum::{QuorumKind, build_witness_claim_for_current_generation};
 
 /// The failover lease state of this node, for both the primary and the secondary role.
 #[derive(Clone, Debug)]
@@ -47,14 +47,14 @@ impl LeaseState {
 
     /// Handles a failure to write the new holder of the failover lease to disk. The effects that
     /// depended on that write were not performed either.
-    pub(super) fn on_lease_transfer_write_failed(&mut self, session: Session, now: Moment) {
+    pub(super) fn on_persisting_lease_holder_failed(&mut self, session: Session, now: Moment) {
         self.recorded = None;
         if let Some((_, lease)) = self
             .primary
             .as_mut()
             .filter(|(lease_session, _)| *lease_session == session)
         {
-            lease.restart_after_failed_lease_write(now);
+            lease.retry_transfer_after_disk_write_failure(now);
         }
     }
 
@@ -156,7 +156,7 @@ impl Controller {
     /// Periodically tells the witness that this node is running degraded, if the permission to do
     /// so came from elsewhere (the peer's consent or the failover lease). A peer whose disk has
     /// been rolled back then learns from the witness that its data is outdated.
-    pub(super) fn notify_witness_while_degraded(&mut self) {
+    pub(super) fn report_degraded_state_to_witness(&mut self) {
         let policy = &self.machine.decision_inputs().policy;
         let is_degraded = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)
             && self.stored.replica.alone;
@@ -173,7 +173,7 @@ impl Controller {
         }
         self.lease.last_notice = Some(self.now);
         self.effects.extend(
-            build_request_reporting_generation_to_witness(self.local_node, &self.stored.replica)
+            build_witness_claim_for_current_generation(self.local_node, &self.stored.replica)
                 .map(Effect::SendToWitness),
         );
     }

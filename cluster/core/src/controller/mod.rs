@@ -334,7 +334,7 @@ impl Controller {
                     self.dispatch_to_state_machine(Event::Granted);
                 }
             }
-            Input::PeerRequest(request) => self.decide_peer_consent_request(&request),
+            Input::PeerRequest(request) => self.handle_peer_request_to_run_alone(&request),
             Input::ConsentRecorded(answer) => {
                 // The old replication session must end before this node sends its consent for the
                 // peer to continue alone.
@@ -346,7 +346,7 @@ impl Controller {
                 self.step_lease_state_machine(now.saturating_sub(age), &response)
             }
             Input::LeaseMoveFailed(session) => {
-                self.lease.on_lease_transfer_write_failed(session, now)
+                self.lease.on_persisting_lease_holder_failed(session, now)
             }
             Input::AddressesFailed(reason) => {
                 if std::mem::take(&mut self.wants_addresses) {
@@ -419,7 +419,7 @@ impl Controller {
         self.reclaim_failover_lease();
         self.dispatch_to_state_machine(Event::Tick);
         self.step_lease_state_machine(self.now, &LeaseEvent::Tick);
-        self.notify_witness_while_degraded();
+        self.report_degraded_state_to_witness();
         if let StopProgress::Forced(since) = self.stopping
             && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
         {
@@ -481,7 +481,7 @@ impl Controller {
         }
         // A forced stop continues the action whose stop timed out.
         if step.reason_code != ReasonCode::Killing {
-            self.action = select_script_action(step.from, step.reason_code);
+            self.action = script_action_for_transition_reason(step.from, step.reason_code);
         }
         let is_serving = matches!(self.machine.phase(), Phase::Alone | Phase::Prim);
         self.effects
@@ -510,7 +510,9 @@ impl Controller {
             Action::Quiesce => return self.quiesce_engine(),
             Action::RequestPromotion => Effect::RequestPromotion(
                 self.machine.decision_inputs().to_primary_candidate(),
-                self.machine.decision_inputs().is_long_after_peer_loss(),
+                self.machine
+                    .decision_inputs()
+                    .is_peer_loss_no_longer_recent(),
             ),
             Action::CancelPromotionRequest => Effect::CancelPromotionRequest,
             Action::FencePeer => {
@@ -525,18 +527,18 @@ impl Controller {
             Action::RecordOutdated => Effect::Record(IdentityChange::Superseded),
             Action::AddAddresses => {
                 self.wants_addresses = true;
-                Effect::AddAddresses(self.address_script_context())
+                Effect::AddAddresses(self.script_context_for_virtual_ip_change())
             }
             Action::RemoveAddresses => {
                 self.wants_addresses = false;
-                Effect::RemoveAddresses(self.address_script_context())
+                Effect::RemoveAddresses(self.script_context_for_virtual_ip_change())
             }
             Action::StartApplication => return self.start_application(step),
             Action::StopApplication => {
                 self.stopping = StopProgress::Requested;
                 let stays_stopped =
                     self.machine.decision_inputs().stop_requested || step.to == Phase::StopApp;
-                Effect::StopApplication(self.transition_script_context(
+                Effect::StopApplication(self.script_context_for_transition(
                     step,
                     if stays_stopped {
                         State::Stop
@@ -616,7 +618,7 @@ impl Controller {
             .map(|facts| &facts.candidate.replica);
         let mut superseded: Vec<Generation> = peer_replica.map_or_else(Vec::new, |replica| {
             [
-                replica.ungranted_requested_generations(),
+                replica.generations_requested_but_not_granted(),
                 replica.current_and_past_generations(),
             ]
             .concat()
@@ -637,7 +639,7 @@ impl Controller {
             )));
     }
 
-    fn transition_script_context(&self, step: &Step, next: State) -> ScriptContext {
+    fn script_context_for_transition(&self, step: &Step, next: State) -> ScriptContext {
         ScriptContext {
             state: step.state,
             next,
@@ -645,7 +647,7 @@ impl Controller {
         }
     }
 
-    fn address_script_context(&self) -> ScriptContext {
+    fn script_context_for_virtual_ip_change(&self) -> ScriptContext {
         let phase = self.machine.phase();
         let next = if phase.is_primary() {
             State::Alone
@@ -662,8 +664,9 @@ impl Controller {
     fn start_application(&mut self, step: &Step) {
         // Add the virtual addresses again if they were removed temporarily.
         if !std::mem::replace(&mut self.wants_addresses, true) {
-            self.effects
-                .push(Effect::AddAddresses(self.address_script_context()));
+            self.effects.push(Effect::AddAddresses(
+                self.script_context_for_virtual_ip_change(),
+            ));
         }
         self.stopping = StopProgress::Idle;
         let next = if self.machine.decision_inputs().in_sync {
@@ -672,7 +675,7 @@ impl Controller {
             State::Alone
         };
         self.effects.push(Effect::StartApplication(
-            self.transition_script_context(step, next),
+            self.script_context_for_transition(step, next),
         ));
     }
 
@@ -688,7 +691,7 @@ impl Controller {
         if self.stopping == StopProgress::Requested {
             self.stopping = StopProgress::Forced(self.now);
             self.effects.push(Effect::ForceStopApplication(
-                self.transition_script_context(step, State::Wait),
+                self.script_context_for_transition(step, State::Wait),
             ));
         } else {
             self.kill_application_now();
@@ -703,13 +706,13 @@ impl Controller {
 
     /// Handles the peer's request to continue without this node. Before consent is sent, it is
     /// durable on this node and the old session has ended.
-    fn decide_peer_consent_request(&mut self, request: &ConsentRequest) {
+    fn handle_peer_request_to_run_alone(&mut self, request: &ConsentRequest) {
         let mut party = self.machine.decision_inputs().to_primary_candidate();
         party.replica = self
             .machine
             .decision_inputs()
             .policy
-            .adjust_replica_state_for_ack_mode(self.stored.replica.clone());
+            .treat_async_primary_as_having_all_writes(self.stored.replica.clone());
         let response = decide_consent_to_peer_request(
             &party,
             request,
@@ -735,7 +738,7 @@ impl Controller {
 }
 
 /// Returns the action that is passed to scripts.
-fn select_script_action(from: Phase, code: ReasonCode) -> ScriptAction {
+fn script_action_for_transition_reason(from: Phase, code: ReasonCode) -> ScriptAction {
     match code {
         ReasonCode::Swap => ScriptAction::Swap,
         ReasonCode::Failback => ScriptAction::Failback,
@@ -777,7 +780,7 @@ mod tests {
             Moment::ZERO,
         );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 1);
-        let mut replica = Replica::first_primary(Uuid::from_u128(1));
+        let mut replica = Replica::new_initial_primary(Uuid::from_u128(1));
         replica.mark_superseded();
         controller.apply_input(
             Moment::ZERO,
@@ -803,10 +806,10 @@ mod tests {
 
     const GENERATION: Generation = Uuid::from_u128(1);
 
-    fn replica_state_input_for_session(session: u64) -> Input {
+    fn make_stored_replica_input_with_session(session: u64) -> Input {
         let replica = Replica {
             lease_holder: LeaseHolder::Peer,
-            ..Replica::first_primary(GENERATION)
+            ..Replica::new_initial_primary(GENERATION)
         };
         Input::Stored(Stored {
             unavailable: None,
@@ -831,7 +834,7 @@ mod tests {
             in_sync: true,
             ..EngineReport::default()
         };
-        controller.apply_input(Moment::ZERO, replica_state_input_for_session(1));
+        controller.apply_input(Moment::ZERO, make_stored_replica_input_with_session(1));
         controller.apply_input(Moment::ZERO, Input::FoundRunning(report.clone(), primary));
         (controller, report)
     }
@@ -841,7 +844,7 @@ mod tests {
     #[test]
     fn failover_lease_restarts_when_replication_session_changes() {
         let (mut controller, report) = create_in_sync_controller(true);
-        controller.apply_input(Moment::ZERO, replica_state_input_for_session(2));
+        controller.apply_input(Moment::ZERO, make_stored_replica_input_with_session(2));
         controller.apply_input(Moment::ZERO, Input::Engine(report));
         assert!(controller.apply_input(Moment::ZERO, Input::Tick).contains(
             &Effect::SendLeaseMessage((GENERATION, 2), LeaseMessage::Give(1))
@@ -894,7 +897,7 @@ mod tests {
 
     /// Regression test: the script of a forced stop received the action `start`.
     #[test]
-    fn forced_stop_keeps_the_action_of_the_stop() {
+    fn forced_stop_script_receives_action_stop() {
         let (mut controller, _) = create_in_sync_controller(true);
         controller.apply_input(Moment::ZERO, Input::Event(Event::Command(Command::StopAll)));
         let effects = controller.apply_input(Moment::from_secs(3600), Input::Tick);

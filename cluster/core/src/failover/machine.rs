@@ -147,7 +147,7 @@ impl Machine {
         self.view.now = now;
         let mut steps = Vec::new();
         if let Some(trigger) = self.apply_event(event) {
-            self.take_matching_transition(trigger, &mut steps);
+            self.apply_first_matching_transition(trigger, &mut steps);
         }
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             self.deadline = None;
@@ -157,11 +157,11 @@ impl Machine {
                     reason: "the application did not start in time".into(),
                 });
             }
-            self.take_matching_transition(Trigger::Timeout, &mut steps);
+            self.apply_first_matching_transition(Trigger::Timeout, &mut steps);
         }
         while steps.len() < MAX_STEPS {
             let phase = self.view.phase;
-            self.take_matching_transition(Trigger::Evaluate, &mut steps);
+            self.apply_first_matching_transition(Trigger::Evaluate, &mut steps);
             if self.view.phase == phase {
                 break;
             }
@@ -382,7 +382,7 @@ impl Machine {
         }
     }
 
-    fn take_matching_transition(&mut self, trigger: Trigger, steps: &mut Vec<Step>) {
+    fn apply_first_matching_transition(&mut self, trigger: Trigger, steps: &mut Vec<Step>) {
         let matches_row = |row: &&Row| {
             row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view)
         };

@@ -258,7 +258,7 @@ pub struct Policy {
 
 impl Policy {
     /// Adjusts a node's replica state for comparison with that of the other node.
-    pub fn adjust_replica_state_for_ack_mode(&self, mut replica: Replica) -> Replica {
+    pub fn treat_async_primary_as_having_all_writes(&self, mut replica: Replica) -> Replica {
         if self.is_async && replica.role == Role::Primary {
             // With `ack = async`, only the primary's disk is certain to have all flushed data, so
             // even a power cut on the primary does not make the secondary's copy preferable.
@@ -289,7 +289,7 @@ impl Policy {
     /// primary before the split. That applies when the quorum keeps no record of its decisions and
     /// can therefore allow both partitioned nodes to continue.
     pub fn auto_resolves_split_brain(&self) -> bool {
-        !self.kind.records_its_decisions()
+        !self.kind.remembers_which_node_may_be_primary()
     }
 
     /// Returns the duration of a timer. The restart delay depends on the failure history instead

@@ -12,7 +12,7 @@ fn moment_at_ms(ms: u64) -> Moment {
 }
 
 fn make_in_sync_replicas() -> (Replica, Replica) {
-    let mut primary = Replica::first_primary(Uuid::from_u128(1));
+    let mut primary = Replica::new_initial_primary(Uuid::from_u128(1));
     primary.begin_mirroring();
     let mut secondary = Replica::default();
     secondary.sync_from(&primary);
@@ -272,7 +272,7 @@ fn two_primaries_report_split_brain() {
 /// Found by the simulator: a stopping primary that lost its secondary and was refused degraded mode
 /// waited forever.
 #[test]
-fn stopping_primary_still_stops_if_degraded_mode_is_refused() {
+fn primary_completes_its_stop_even_if_refused_permission_to_run_alone() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
     machine.handle_event(moment_at_ms(100), Event::Command(Command::StopAll));
     machine.handle_event(moment_at_ms(110), Event::AppStopped);
@@ -761,7 +761,7 @@ fn forced_promotion_requires_matching_accept_flag() {
 }
 
 #[test]
-fn the_first_start_waits_for_the_operator_on_both_sides() {
+fn both_nodes_wait_until_operator_chooses_initial_data() {
     let mut machine = Machine::new(
         NodeId(1),
         "node2",
@@ -808,7 +808,7 @@ fn first_restart_is_immediate_and_later_ones_back_off() {
 }
 
 /// Makes the peer of `machine` a reachable node that cannot read its replica.
-fn make_peer_unreadable(machine: &mut Machine) {
+fn simulate_peer_with_unreadable_disk(machine: &mut Machine) {
     let replica = Replica {
         is_unreadable: true,
         ..Replica::default()
@@ -820,7 +820,7 @@ fn make_peer_unreadable(machine: &mut Machine) {
 }
 
 /// Returns node 2 after a restart with `replica`, without a quorum and with an unreadable peer.
-fn restart_beside_unreadable_peer(replica: Replica, failover: bool) -> Machine {
+fn make_restarted_node_with_unreadable_peer_disk(replica: Replica, failover: bool) -> Machine {
     let policy = Policy {
         failover,
         ..Policy::new(QuorumKind::None, Profile::LAN)
@@ -828,7 +828,7 @@ fn restart_beside_unreadable_peer(replica: Replica, failover: bool) -> Machine {
     let mut machine = Machine::new(NodeId(2), "node1", policy, moment_at_ms(0));
     machine.handle_event(moment_at_ms(0), Event::Replica(replica));
     machine.handle_event(moment_at_ms(0), Event::Presence(Presence::Reachable));
-    make_peer_unreadable(&mut machine);
+    simulate_peer_with_unreadable_disk(&mut machine);
     machine.handle_event(moment_at_ms(100), Event::Command(Command::Start));
     machine
 }
@@ -839,9 +839,10 @@ fn promote(machine: &mut Machine, accept: Option<Accept>) -> Phase {
 }
 
 #[test]
-fn restarted_secondary_needs_accept_while_its_peer_is_unreadable() {
+fn restarted_secondary_needs_accept_flag_if_peer_disk_is_unreadable() {
     for failover in [true, false] {
-        let mut machine = restart_beside_unreadable_peer(make_in_sync_replicas().1, failover);
+        let mut machine =
+            make_restarted_node_with_unreadable_peer_disk(make_in_sync_replicas().1, failover);
         assert_eq!(promote(&mut machine, None), Phase::Waiting);
         assert_eq!(
             promote(&mut machine, Some(Accept::Outdated)),
@@ -851,23 +852,23 @@ fn restarted_secondary_needs_accept_while_its_peer_is_unreadable() {
 }
 
 #[test]
-fn last_primary_starts_while_its_peer_is_unreadable() {
-    let machine = restart_beside_unreadable_peer(make_in_sync_replicas().0, true);
+fn last_primary_starts_although_peer_disk_is_unreadable() {
+    let machine = make_restarted_node_with_unreadable_peer_disk(make_in_sync_replicas().0, true);
     assert_eq!(machine.phase(), Phase::Asking);
 }
 
 #[test]
-fn node_without_data_is_not_promoted_while_its_peer_is_unreadable() {
-    let mut machine = restart_beside_unreadable_peer(Replica::default(), true);
+fn node_without_data_is_not_promoted_while_peer_disk_is_unreadable() {
+    let mut machine = make_restarted_node_with_unreadable_peer_disk(Replica::default(), true);
     assert_eq!(promote(&mut machine, Some(Accept::First)), Phase::Waiting);
 }
 
 #[test]
-fn in_sync_secondary_is_promoted_by_command_while_its_peer_is_unreadable() {
+fn operator_can_promote_in_sync_secondary_while_peer_disk_is_unreadable() {
     let mut machine = make_secondary_machine(QuorumKind::None);
     machine.handle_event(moment_at_ms(50), Event::Command(Command::Failover(false)));
     machine.handle_event(moment_at_ms(50), Event::Replication(true));
-    make_peer_unreadable(&mut machine);
+    simulate_peer_with_unreadable_disk(&mut machine);
     assert_eq!(machine.phase(), Phase::Waiting);
     assert_eq!(promote(&mut machine, None), Phase::Asking);
 }

@@ -5,7 +5,7 @@ use super::event::{Accept, AdvertisedState};
 use super::{Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
-use crate::quorum::fence::{Requirement, requirement_to_run_without_peer};
+use crate::quorum::fence::{Requirement, precondition_for_running_without_peer};
 use crate::replica::{
     Candidate, DataState, Election, Generation, LeaseHolder, NoWinnerReason, Relation, Replica,
     Role, compare_generation_histories, elect_primary,
@@ -137,7 +137,7 @@ impl View {
     /// Returns true unless the peer was lost within the last five heartbeat intervals. If true, the
     /// peer may have entered degraded mode long ago, so a promotion request made now is marked as
     /// late ([`crate::quorum::LeadRequest::new`]).
-    pub fn is_long_after_peer_loss(&self) -> bool {
+    pub fn is_peer_loss_no_longer_recent(&self) -> bool {
         self.lost_at.is_none_or(|at| {
             self.now.saturating_sub(at) > self.policy.profile.heartbeat_interval * 5
         })
@@ -149,7 +149,7 @@ impl View {
             node: self.node,
             replica: self
                 .policy
-                .adjust_replica_state_for_ack_mode(self.replica.clone()),
+                .treat_async_primary_as_having_all_writes(self.replica.clone()),
             willing: !self.phase.is_stopping_or_handing_over()
                 && !self.has_exhausted_restarts()
                 && self.blocking_check.is_none()
@@ -213,7 +213,7 @@ impl View {
 
     /// Returns true if the operator has promoted this node although the peer has newer data, and the
     /// peer still has the same data and cannot serve it. The promotion then supersedes that data.
-    pub fn is_overriding_newer_peer(&self) -> bool {
+    pub fn is_promotion_forced_despite_newer_peer_data(&self) -> bool {
         self.overridden_generation.is_some()
             && self.reachable_peer().is_some_and(|peer| {
                 !peer.candidate.serving
@@ -223,7 +223,7 @@ impl View {
     }
 
     /// Returns true if the election has no winner for this reason.
-    pub fn is_election_undecided_because(&self, reason: NoWinnerReason) -> bool {
+    pub fn election_has_no_winner_for_reason(&self, reason: NoWinnerReason) -> bool {
         self.elect_primary() == Some(Election::NoWinner(reason))
     }
 
@@ -298,7 +298,9 @@ impl View {
             // Unless the quorum records which node it has allowed to continue, this node cannot
             // learn whether the primary continued without it.
             DataState::Uptodate
-                if secondary && !self.policy.kind.records_its_decisions() && !self.was_in_sync =>
+                if secondary
+                    && !self.policy.kind.remembers_which_node_may_be_primary()
+                    && !self.was_in_sync =>
             {
                 Some(PromotionBlocker::SecondaryWaits)
             }
@@ -315,7 +317,7 @@ impl View {
     /// consent.
     pub fn promotion_needs_peer_consent(&self) -> bool {
         self.policy.arbitrates_by_fencing
-            && requirement_to_run_without_peer(&self.replica) == Requirement::Consent
+            && precondition_for_running_without_peer(&self.replica) == Requirement::Consent
     }
 
     /// Returns the `--accept` value that a promotion currently requires, or `None` if it needs
@@ -413,7 +415,7 @@ fn has_restarts_left(view: &View) -> bool {
 
 /// Returns true if the peer will neither send more data nor ask for permission to continue
 /// without this node.
-fn has_peer_finished_replicating(view: &View) -> bool {
+fn has_peer_stopped_sending_writes(view: &View) -> bool {
     let done = view
         .reachable_peer()
         .is_some_and(|peer_state| matches!(peer_state.state, State::Alone | State::Stop));
@@ -443,12 +445,12 @@ guards! {
         view.elect_primary() == Some(Election::Peer) && (yielded_to.is_none() || yielded_to != view.replica.intent)
     };
     NO_LEADER_FIRST "no data on either node" |view| {
-        view.is_election_undecided_because(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
+        view.election_has_no_winner_for_reason(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
     };
-    NO_LEADER_SPLIT "split brain" |view| view.is_election_undecided_because(NoWinnerReason::SplitBrain);
-    NO_LEADER_UNRELATED "unrelated data" |view| view.is_election_undecided_because(NoWinnerReason::Unrelated);
-    NO_LEADER_UNWILLING "the node with the most complete data may not serve" |view| view.is_election_undecided_because(NoWinnerReason::Unwilling);
-    NO_LEADER_UNUSABLE "no usable data" |view| view.is_election_undecided_because(NoWinnerReason::Unusable);
+    NO_LEADER_SPLIT "split brain" |view| view.election_has_no_winner_for_reason(NoWinnerReason::SplitBrain);
+    NO_LEADER_UNRELATED "unrelated data" |view| view.election_has_no_winner_for_reason(NoWinnerReason::Unrelated);
+    NO_LEADER_UNWILLING "the node with the most complete data may not serve" |view| view.election_has_no_winner_for_reason(NoWinnerReason::Unwilling);
+    NO_LEADER_UNUSABLE "no usable data" |view| view.election_has_no_winner_for_reason(NoWinnerReason::Unusable);
     PEER_UNKNOWN "peer not contacted yet" |view| view.reachable_peer().is_none() && !is_peer_lost(view);
     LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_promotion_blocked_by(view, PromotionBlocker::Inconsistent);
     LOST_OUTDATED "peer lost, data outdated" |view| is_promotion_blocked_by(view, PromotionBlocker::Outdated);
@@ -469,7 +471,7 @@ guards! {
     };
     SUPERSEDED "peer has newer data" |view| view.compare_data_with_peer() == Some(Relation::Behind);
     SUPERSEDED_NOT_OVERRIDDEN "peer has newer data, and the operator has not overridden it" |view| {
-        view.compare_data_with_peer() == Some(Relation::Behind) && !view.is_overriding_newer_peer()
+        view.compare_data_with_peer() == Some(Relation::Behind) && !view.is_promotion_forced_despite_newer_peer_data()
     };
     LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split_brain;
     BOTH_SERVE "both are primary, no automatic resolution" |view| {
@@ -479,7 +481,7 @@ guards! {
     IN_SYNC "in sync" |view| view.in_sync;
     RESTART_LEFT "restarts left" has_restarts_left;
     PAUSE_DUE "restart backoff is active" |view| view.now < view.restart_budget.earliest_restart_time();
-    PEER_DONE "no session; peer is degraded, stopped or lost" has_peer_finished_replicating;
+    PEER_DONE "no session; peer is degraded, stopped or lost" has_peer_stopped_sending_writes;
     PEER_READY "secondary ready" is_secondary_ready;
     PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
     GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;

@@ -300,7 +300,7 @@ fn restarted_daemon_is_reachable_after_one_round_trip() {
 /// Regression test: a peer with a restored disk had a lower epoch and stayed unreachable until the
 /// local daemon restarted.
 #[test]
-fn peer_with_restored_disk_is_reachable_after_heartbeat_round_trip() {
+fn peer_restored_from_backup_is_reachable_after_heartbeat_exchange() {
     let mut pair = Pair::new();
     pair.two = new_peer_monitor(1, 7);
     pair.exchange_heartbeats(20, |_, _| true);
@@ -347,7 +347,7 @@ fn silent_peer_counts_as_lost_only_after_the_startup_wait() {
 }
 
 #[test]
-fn required_stable_duration_doubles_while_peer_flaps() {
+fn flap_damping_delay_doubles_while_peer_flaps() {
     let mut damper = Damper::new(moment_at_ms(1000));
     let mut now = 0;
     let mut holds = Vec::new();

@@ -32,7 +32,7 @@ pub enum Requirement {
 }
 
 /// Returns what `replica` needs before it may continue alone.
-pub fn requirement_to_run_without_peer(replica: &Replica) -> Requirement {
+pub fn precondition_for_running_without_peer(replica: &Replica) -> Requirement {
     match replica.lease_holder {
         LeaseHolder::Here => Requirement::Nothing,
         LeaseHolder::Quorum if !replica.rebooted && !is_cleanly_disconnected_secondary(replica) => {
@@ -78,7 +78,7 @@ pub fn local_fence_delay(local: NodeId, peer: NodeId, configured: Duration) -> D
 /// Returns the worst-case time for which a primary's I/O stays suspended when its peer goes silent,
 /// up to the end of the first run of the fence agent.
 pub fn longest_io_suspension(profile: &Profile, delay: Duration, timeout: Duration) -> Duration {
-    required_silence_before_fencing(profile, delay, true) + timeout
+    time_without_peer_response_before_fencing(profile, delay, true) + timeout
 }
 
 /// Returns how long the peer must stay silent after an arbitration request begins before the fence
@@ -91,7 +91,7 @@ pub fn longest_io_suspension(profile: &Profile, delay: Duration, timeout: Durati
 /// A primary whose connection was reset begins its request immediately, which is `degrade` earlier.
 /// A primary with a `delay` therefore also waits for `degrade`, so that a reset cannot shorten the
 /// delay.
-fn required_silence_before_fencing(
+fn time_without_peer_response_before_fencing(
     profile: &Profile,
     delay: Duration,
     is_serving: bool,
@@ -141,7 +141,7 @@ impl FenceWait {
         }
     }
 
-    pub(super) fn with_silence_timer_restarted(self, now: Moment) -> FenceWait {
+    pub(super) fn with_response_timeout_restarted(self, now: Moment) -> FenceWait {
         FenceWait {
             listening_since: now,
             ..self
@@ -184,7 +184,8 @@ impl FenceWait {
                 Some(_) => silence,
                 None => silence + self.earlier_silence,
             },
-            may_run: silence >= required_silence_before_fencing(profile, self.delay, is_serving)
+            may_run: silence
+                >= time_without_peer_response_before_fencing(profile, self.delay, is_serving)
                 && now.saturating_sub(self.listening_since) >= profile.degrade,
         }
     }
@@ -326,8 +327,9 @@ mod tests {
     fn node_with_fence_delay_always_fences_after_its_peer() {
         let delay = secs(5);
         for profile in [Profile::FAST, LAN, Profile::VIRTUAL, Profile::WAN] {
-            let wait =
-                |delay, is_serving| required_silence_before_fencing(&profile, delay, is_serving);
+            let wait = |delay, is_serving| {
+                time_without_peer_response_before_fencing(&profile, delay, is_serving)
+            };
             let latest_undelayed = (profile.degrade + wait(Duration::ZERO, true))
                 .max(profile.promote + wait(Duration::ZERO, false));
             let earliest_delayed = wait(delay, true).min(profile.promote + wait(delay, false));

@@ -151,7 +151,7 @@ impl FailoverLease {
     /// Handles a failure to store the lease holder ([`LeaseAction::Record`]), after which the disk
     /// may name either the old or the new holder. After a delay, the secondary is made to give up
     /// its right to claim the lease, and the lease transfer starts again.
-    pub fn restart_after_failed_lease_write(&mut self, now: Moment) {
+    pub fn retry_transfer_after_disk_write_failure(&mut self, now: Moment) {
         self.begin_returning_lease_to_primary(now, &mut Vec::new());
     }
 

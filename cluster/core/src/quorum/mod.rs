@@ -15,7 +15,7 @@ pub mod witness;
 
 pub use request::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, Granter, LeadDecision,
-    LeadRefusal, LeadRequest, build_request_reporting_generation_to_witness,
+    LeadRefusal, LeadRequest, build_witness_claim_for_current_generation,
     decide_consent_to_peer_request,
 };
 
@@ -39,7 +39,7 @@ pub enum QuorumKind {
 impl QuorumKind {
     /// Returns true if the quorum records which node it has allowed to continue, and therefore
     /// allows only one of two competing nodes.
-    pub fn records_its_decisions(self) -> bool {
+    pub fn remembers_which_node_may_be_primary(self) -> bool {
         self == QuorumKind::Witness
     }
 

@@ -8,7 +8,7 @@
 //! This module also contains the peer's side, [`decide_consent_to_peer_request`]. Consent is
 //! irrevocable, and is durable before it is sent.
 
-use super::fence::{FenceQuery, FenceWait, Requirement, requirement_to_run_without_peer};
+use super::fence::{FenceQuery, FenceWait, Requirement, precondition_for_running_without_peer};
 use super::{QuorumKind, witness};
 use crate::heartbeat::Profile;
 use crate::replica::{
@@ -113,7 +113,7 @@ enum WitnessResponse {
 ///
 /// It is repeated until the witness grants it, so that a peer whose disk has been rolled back
 /// learns that it is outdated.
-pub fn build_request_reporting_generation_to_witness(
+pub fn build_witness_claim_for_current_generation(
     by: NodeId,
     replica: &Replica,
 ) -> Option<witness::WitnessRequest> {
@@ -187,11 +187,11 @@ impl LeadRequest {
     /// Returns the same request, restarted and marked as late, meaning that the peer may have been
     /// lost long ago. Use it after a pause of this process, during which the absence of responses
     /// proves nothing.
-    pub fn restart_after_pause(&self, now: Moment) -> LeadRequest {
+    pub fn restart_after_process_stall(&self, now: Moment) -> LeadRequest {
         LeadRequest {
             fence: self
                 .fence
-                .map(|fence| fence.with_silence_timer_restarted(now)),
+                .map(|fence| fence.with_response_timeout_restarted(now)),
             ..LeadRequest::new(
                 self.kind,
                 self.profile,
@@ -353,7 +353,8 @@ impl LeadRequest {
     /// the lease.
     fn holds_valid_lease(&self) -> bool {
         self.lease_holder() == LeaseHolder::Here
-            && !(self.consent_request.from.replica.rebooted && self.kind.records_its_decisions())
+            && !(self.consent_request.from.replica.rebooted
+                && self.kind.remembers_which_node_may_be_primary())
     }
 
     fn decide_grant_or_refusal(&self, now: Moment) -> Option<LeadDecision> {
@@ -447,7 +448,7 @@ impl LeadRequest {
     fn build_fence_query(&self, now: Moment) -> Option<FenceQuery> {
         let from = &self.consent_request.from;
         let fence = self.fence?;
-        (requirement_to_run_without_peer(&from.replica) == Requirement::Fence)
+        (precondition_for_running_without_peer(&from.replica) == Requirement::Fence)
             .then(|| fence.build_query(now, &self.profile, from.serving))
     }
 
@@ -517,7 +518,7 @@ pub enum LeadRefusal {
 /// Decides whether this node consents to the peer's request.
 ///
 /// For every `Yes`, including a repeated one, the caller must call
-/// [`crate::replica::Identity::yield_to_peer_generation`], store the result and stop acknowledging
+/// [`crate::replica::Identity::mark_superseded_by_peer_generation`], store the result and stop acknowledging
 /// operations of the peer's session before it responds.
 pub fn decide_consent_to_peer_request(
     local: &Candidate,
@@ -525,7 +526,7 @@ pub fn decide_consent_to_peer_request(
     resolves_split_brain: bool,
 ) -> ConsentResponse {
     let yes = || ConsentResponse::Yes {
-        abandoned: local.replica.ungranted_requested_generations(),
+        abandoned: local.replica.generations_requested_but_not_granted(),
     };
     let peer = &consent_request.from;
     // If this node has already consented to this generation, consent again. Check `yielded_to` (the

@@ -20,7 +20,7 @@ fn moment_at_ms(ms: u64) -> Moment {
 
 /// Returns a pair that is in sync in generation 1, with the lease at the quorum.
 fn in_sync_pair() -> (Candidate, Candidate) {
-    let mut primary = Replica::first_primary(numbered_generation(1));
+    let mut primary = Replica::new_initial_primary(numbered_generation(1));
     primary.begin_mirroring();
     let mut secondary = Replica::default();
     secondary.sync_from(&primary);
@@ -35,9 +35,10 @@ fn in_sync_pair() -> (Candidate, Candidate) {
     (candidate(1, primary, true), candidate(2, secondary, false))
 }
 
-fn registered_witness() -> Witness {
+fn make_witness_with_registered_pair() -> Witness {
     let mut witness = Witness::without_records(Uuid::from_u128(1));
-    let (reply, changed) = witness.handle_request(MODULE, &register_request(1, 0, 1));
+    let (reply, changed) =
+        witness.handle_request(MODULE, &make_witness_registration_request(1, 0, 1));
     assert_eq!(
         (reply, changed),
         (
@@ -50,7 +51,11 @@ fn registered_witness() -> Witness {
     witness
 }
 
-fn register_request(incarnation: u128, version: u64, number: u128) -> WitnessRequest {
+fn make_witness_registration_request(
+    incarnation: u128,
+    version: u64,
+    number: u128,
+) -> WitnessRequest {
     let (incarnation, generation, primary) = (
         Uuid::from_u128(incarnation),
         numbered_generation(number),
@@ -79,7 +84,7 @@ fn claim_request(by: u16, lineage: &[u128], next: u128) -> WitnessRequest {
 
 #[test]
 fn witness_lets_only_the_first_requesting_node_continue() {
-    let mut witness = registered_witness();
+    let mut witness = make_witness_with_registered_pair();
     for changed in [true, false] {
         assert_eq!(
             witness.handle_request(MODULE, &claim_request(2, &[1], 2)),
@@ -94,13 +99,13 @@ fn witness_lets_only_the_first_requesting_node_continue() {
     let (reply, _) = witness.handle_request(MODULE, &claim_request(1, &[1], 3));
     assert!(matches!(reply, Reply::Refused { record } if record.primary == NodeId(2)));
     // Delayed and duplicated requests change nothing.
-    let (_, changed) = witness.handle_request(MODULE, &register_request(1, 0, 1));
+    let (_, changed) = witness.handle_request(MODULE, &make_witness_registration_request(1, 0, 1));
     assert!(!changed);
 }
 
 #[test]
 fn only_up_to_date_node_may_claim_primary_role() {
-    let mut witness = registered_witness();
+    let mut witness = make_witness_with_registered_pair();
     witness.handle_request(MODULE, &claim_request(1, &[1], 2));
     assert!(
         matches!(
@@ -127,16 +132,22 @@ fn witness_without_records_grants_nothing_until_pair_registers() {
         Reply::Blank
     );
     assert_eq!(
-        witness.handle_request(MODULE, &register_request(1, 0, 1)).0,
+        witness
+            .handle_request(MODULE, &make_witness_registration_request(1, 0, 1))
+            .0,
         Reply::Blank,
         "the request refers to the previous incarnation"
     );
     assert_eq!(
-        witness.handle_request(MODULE, &register_request(1, 3, 1)).0,
+        witness
+            .handle_request(MODULE, &make_witness_registration_request(1, 3, 1))
+            .0,
         Reply::Blank
     );
     assert!(matches!(
-        witness.handle_request(MODULE, &register_request(2, 0, 1)).0,
+        witness
+            .handle_request(MODULE, &make_witness_registration_request(2, 0, 1))
+            .0,
         Reply::Granted { .. }
     ));
     assert!(matches!(
@@ -147,21 +158,25 @@ fn witness_without_records_grants_nothing_until_pair_registers() {
 
 #[test]
 fn witness_rejects_registration_with_outdated_record_version() {
-    let mut witness = registered_witness();
+    let mut witness = make_witness_with_registered_pair();
     witness.handle_request(MODULE, &claim_request(2, &[1], 9));
     assert!(matches!(
-        witness.handle_request(MODULE, &register_request(1, 1, 4)).0,
+        witness
+            .handle_request(MODULE, &make_witness_registration_request(1, 1, 4))
+            .0,
         Reply::Refused { .. }
     ));
     assert!(matches!(
-        witness.handle_request(MODULE, &register_request(1, 2, 4)).0,
+        witness
+            .handle_request(MODULE, &make_witness_registration_request(1, 2, 4))
+            .0,
         Reply::Granted { .. }
     ));
 }
 
 #[test]
 fn empty_or_oversized_generation_history_is_malformed() {
-    let mut witness = registered_witness();
+    let mut witness = make_witness_with_registered_pair();
     let lineage = vec![numbered_generation(1); witness::MAX_LINEAGE + 1];
     assert_eq!(
         witness
@@ -182,7 +197,7 @@ fn empty_or_oversized_generation_history_is_malformed() {
     );
 }
 
-fn start_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequest {
+fn start_primary_role_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequest {
     let next = from
         .replica
         .record_intended_generation(numbered_generation(next));
@@ -204,7 +219,7 @@ fn secondary_consents_to_primary_continuing_alone() {
     secondary
         .replica
         .record_intended_generation(numbered_generation(3));
-    let mut request = start_request(QuorumKind::Witness, &mut primary, 2);
+    let mut request = start_primary_role_request(QuorumKind::Witness, &mut primary, 2);
     let (messages, decision) = request.handle_event(moment_at_ms(0), ArbitrationEvent::Tick);
     assert!(decision.is_none());
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
@@ -248,9 +263,9 @@ fn secondary_consents_to_primary_continuing_alone() {
 /// Regression test from the simulator: a primary that had continued degraded, and had recorded the
 /// peer's requested generation as abandoned, still consented to that generation.
 #[test]
-fn peer_refuses_consent_to_abandoned_generation() {
+fn node_refuses_peer_request_for_generation_recorded_as_abandoned() {
     let (mut primary, mut secondary) = in_sync_pair();
-    let mut late = start_request(QuorumKind::Witness, &mut secondary, 3);
+    let mut late = start_primary_role_request(QuorumKind::Witness, &mut secondary, 3);
     let (messages, _) = late.handle_event(moment_at_ms(0), ArbitrationEvent::Tick);
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
         panic!("{messages:?}")
@@ -268,7 +283,7 @@ fn peer_refuses_consent_to_abandoned_generation() {
 #[test]
 fn promotion_queries_peer_first_and_waits_for_live_peer() {
     let (primary, mut secondary) = in_sync_pair();
-    let mut request = start_request(QuorumKind::Witness, &mut secondary, 3);
+    let mut request = start_primary_role_request(QuorumKind::Witness, &mut secondary, 3);
     let (messages, _) = request.handle_event(moment_at_ms(0), ArbitrationEvent::Tick);
     assert_eq!(messages.len(), 1);
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
@@ -298,9 +313,9 @@ fn promotion_queries_peer_first_and_waits_for_live_peer() {
 #[test]
 fn node_refused_by_witness_waits_for_peer_before_giving_up() {
     let (mut primary, secondary) = in_sync_pair();
-    let mut witness = registered_witness();
+    let mut witness = make_witness_with_registered_pair();
     witness.handle_request(MODULE, &claim_request(2, &[1], 3));
-    let mut request = start_request(QuorumKind::Witness, &mut primary, 2);
+    let mut request = start_primary_role_request(QuorumKind::Witness, &mut primary, 2);
     let (reply, _) = witness.handle_request(MODULE, &claim_request(1, &[1], 2));
     assert_eq!(
         request
@@ -341,20 +356,20 @@ fn lease_holder_needs_witness_confirmation_only_after_reboot() {
         })
     };
     assert_eq!(
-        start_request(QuorumKind::Witness, &mut primary, 2)
+        start_primary_role_request(QuorumKind::Witness, &mut primary, 2)
             .handle_event(moment_at_ms(0), ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
     );
     primary.replica.rebooted = true;
     assert_eq!(
-        start_request(QuorumKind::Witness, &mut primary, 2)
+        start_primary_role_request(QuorumKind::Witness, &mut primary, 2)
             .handle_event(moment_at_ms(0), ArbitrationEvent::Tick)
             .1,
         None
     );
     assert_eq!(
-        start_request(QuorumKind::None, &mut primary, 2)
+        start_primary_role_request(QuorumKind::None, &mut primary, 2)
             .handle_event(moment_at_ms(0), ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
@@ -370,7 +385,7 @@ fn promotion_needs_peer_consent_while_peer_holds_lease() {
         QuorumKind::Tiebreaker,
         QuorumKind::Witness,
     ] {
-        let mut request = start_request(kind, &mut secondary, 3);
+        let mut request = start_primary_role_request(kind, &mut secondary, 3);
         for now in (0..20_000).step_by(100) {
             let (messages, decision) =
                 request.handle_event(moment_at_ms(now), ArbitrationEvent::Pong);
@@ -388,7 +403,7 @@ fn promotion_needs_peer_consent_while_peer_holds_lease() {
 #[test]
 fn without_quorum_node_may_continue_when_peer_is_silent() {
     let (mut primary, _) = in_sync_pair();
-    let mut request = start_request(QuorumKind::None, &mut primary, 2);
+    let mut request = start_primary_role_request(QuorumKind::None, &mut primary, 2);
     assert_eq!(
         request
             .handle_event(moment_at_ms(100), ArbitrationEvent::Tick)
@@ -426,7 +441,7 @@ fn run_until_granted(
 #[test]
 fn late_tiebreaker_reply_delays_permission_to_continue() {
     let (mut primary, _) = in_sync_pair();
-    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
         run_until_granted(&mut request, 1_000, |_| ArbitrationEvent::Pong),
         Some(150),
@@ -440,14 +455,14 @@ fn late_tiebreaker_reply_delays_permission_to_continue() {
             ArbitrationEvent::Tick
         }
     };
-    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
         run_until_granted(&mut request, 10_000, late),
         Some(4_500),
         "the peer did not object"
     );
 
-    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(run_until_granted(&mut request, 4_000, late), None);
     let next = request.generation();
     let (_, decision) = request.handle_event(
@@ -466,15 +481,15 @@ fn late_tiebreaker_reply_delays_permission_to_continue() {
             ArbitrationEvent::Tick
         }
     };
-    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
         run_until_granted(&mut request, 10_000, once),
         None,
         "a single response must not be enough"
     );
 
-    let mut request =
-        start_request(QuorumKind::Tiebreaker, &mut primary, 2).restart_after_pause(moment_at_ms(0));
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut primary, 2)
+        .restart_after_process_stall(moment_at_ms(0));
     assert_eq!(
         run_until_granted(&mut request, 4_000, |_| ArbitrationEvent::Pong),
         Some(1_500),
@@ -497,7 +512,7 @@ fn peer_loss_counts_as_recent_only_shortly_after_last_contact() {
     );
     let mut late = |now, event| {
         machine.handle_event(moment_at_ms(now), event);
-        machine.decision_inputs().is_long_after_peer_loss()
+        machine.decision_inputs().is_peer_loss_no_longer_recent()
     };
     assert!(
         late(100, Event::Presence(Presence::Lost)),
@@ -513,9 +528,9 @@ fn peer_loss_counts_as_recent_only_shortly_after_last_contact() {
 }
 
 #[test]
-fn peer_heartbeat_delays_promotion_by_tiebreaker() {
+fn peer_heartbeat_delays_promotion_when_quorum_is_a_tiebreaker() {
     let (_, mut secondary) = in_sync_pair();
-    let mut request = start_request(QuorumKind::Tiebreaker, &mut secondary, 3);
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut secondary, 3);
     assert_eq!(
         run_until_granted(&mut request, 4_000, |now| if now < 100 {
             ArbitrationEvent::Tick
@@ -524,7 +539,7 @@ fn peer_heartbeat_delays_promotion_by_tiebreaker() {
         }),
         Some(600)
     );
-    let mut request = start_request(QuorumKind::Tiebreaker, &mut secondary, 3);
+    let mut request = start_primary_role_request(QuorumKind::Tiebreaker, &mut secondary, 3);
     let with_heartbeat = |now| {
         if now == 100 {
             ArbitrationEvent::PeerHeartbeat

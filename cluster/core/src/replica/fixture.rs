@@ -8,22 +8,22 @@ const PREVIOUS_BOOT: &str = "previous boot";
 
 impl Replica {
     /// Returns the primary of a newly created replica set.
-    pub(crate) fn first_primary(generation: Generation) -> Replica {
+    pub(crate) fn new_initial_primary(generation: Generation) -> Replica {
         let mut replica = Replica::default();
         replica.begin_generation(generation, &[]);
         replica
     }
 
     pub(crate) fn record_intended_generation(&mut self, next: Generation) -> Generation {
-        self.apply_metadata_change(|identity| identity.record_generation_intent(next))
+        self.apply_metadata_change(|identity| identity.record_pending_generation_request(next))
     }
 
     pub(crate) fn abandon_intended_generation(&mut self) {
-        self.apply_metadata_change(Identity::abandon_generation_intent);
+        self.apply_metadata_change(Identity::abandon_pending_generation_request);
     }
 
     pub(crate) fn consent_to_generation(&mut self, next: Generation) {
-        self.apply_metadata_change(|identity| identity.yield_to_peer_generation(next));
+        self.apply_metadata_change(|identity| identity.mark_superseded_by_peer_generation(next));
     }
 
     pub(crate) fn mark_superseded(&mut self) {

@@ -124,7 +124,7 @@ impl Replica {
 
     /// Returns every generation that this node has requested, and not obtained, since the current
     /// one started.
-    pub fn ungranted_requested_generations(&self) -> Vec<Generation> {
+    pub fn generations_requested_but_not_granted(&self) -> Vec<Generation> {
         self.abandoned_intents
             .iter()
             .copied()

@@ -9,7 +9,7 @@ fn generation_id(number: u128) -> Generation {
 
 /// Returns a pair that is in sync in generation 1, as `(primary, secondary)`.
 fn create_in_sync_pair() -> (Replica, Replica) {
-    let mut primary = Replica::first_primary(generation_id(1));
+    let mut primary = Replica::new_initial_primary(generation_id(1));
     primary.begin_mirroring();
     let mut secondary = Replica::default();
     secondary.begin_receiving_resync();
@@ -64,7 +64,7 @@ fn election_prefers_node_that_kept_its_page_cache() {
 }
 
 #[test]
-fn power_cut_loses_nothing_with_disk_acks() {
+fn power_cut_loses_no_writes_if_they_are_acknowledged_from_disk() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     primary.simulate_reboot(true);
     secondary.simulate_reboot(true);
@@ -111,7 +111,7 @@ fn election_prefers_primary_that_continued_alone() {
 }
 
 #[test]
-fn node_is_electable_if_generation_it_consented_to_never_started() {
+fn node_that_yielded_to_peer_is_electable_if_peer_never_took_over() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     let next = primary.record_intended_generation(generation_id(2));
     secondary.consent_to_generation(next);
@@ -124,7 +124,7 @@ fn node_is_electable_if_generation_it_consented_to_never_started() {
 }
 
 #[test]
-fn election_has_winner_when_each_node_consented_to_the_other() {
+fn election_has_winner_when_both_nodes_yielded_to_each_other() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     let (one, two) = (
         primary.record_intended_generation(generation_id(2)),
@@ -174,7 +174,7 @@ fn empty_or_unrelated_replicas_need_operator() {
     assert_election(&primary, &Replica::default(), true, Election::Local);
     assert_election(
         &primary,
-        &Replica::first_primary(generation_id(9)),
+        &Replica::new_initial_primary(generation_id(9)),
         true,
         Election::NoWinner(NoWinnerReason::Unrelated),
     );
@@ -205,7 +205,7 @@ fn second_promotion_attempt_reuses_pending_generation() {
 /// could start.
 #[test]
 fn node_with_peer_consent_wins_until_it_abandons_promotion() {
-    let mut primary = Replica::first_primary(Uuid::from_u128(1));
+    let mut primary = Replica::new_initial_primary(Uuid::from_u128(1));
     let mut secondary = Replica::default();
     secondary.begin_receiving_resync();
     primary.begin_mirroring();
@@ -237,7 +237,7 @@ fn replica_state_from_metadata(identity: &Identity) -> Replica {
 /// Regression test: both nodes counted as the primary of the last common generation, so the node
 /// with the lower ID won a split brain.
 #[test]
-fn promoted_secondary_was_not_primary_of_previous_generation() {
+fn promotion_does_not_make_secondary_count_as_previous_primary() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     primary.begin_generation(generation_id(2), &[]);
     secondary.begin_generation(generation_id(3), &[]);

@@ -41,7 +41,7 @@ impl Collector for MetricsCollector {
         write_node_metrics(&mut out, &self.0)?;
         let modules = &self.0.modules;
         write_state_metrics(&mut out, modules)?;
-        write_service_metrics(&mut out, modules)?;
+        write_application_health_metrics(&mut out, modules)?;
         write_resync_metrics(&mut out, modules)?;
         write_engine_metrics(&mut out, modules)?;
         write_conflict_copy_metrics(&mut out, modules)?;
@@ -298,7 +298,10 @@ fn is_in_sync(module: &ModuleMetrics) -> bool {
     }
 }
 
-fn write_service_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+fn write_application_health_metrics(
+    out: &mut MetricWriter<'_>,
+    modules: &[ModuleMetrics],
+) -> fmt::Result {
     let all = |extract: fn(&ModuleMetrics) -> bool| {
         modules
             .iter()

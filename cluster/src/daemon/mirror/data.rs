@@ -93,7 +93,7 @@ impl LocalReplica {
     }
 
     /// Returns the replica's state together with the other stored values that the controller needs.
-    pub fn build_persisted_controller_state(&self) -> Stored {
+    pub fn build_controller_input_from_disk_metadata(&self) -> Stored {
         Stored {
             replica: self.replica_state(),
             exists: self.is_replica(),

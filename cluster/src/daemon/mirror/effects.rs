@@ -70,7 +70,9 @@ impl Mirror {
                 .for_each(|(_, engine)| engine.terminate()),
             Effect::StopEngine => {
                 self.stop_engine();
-                inputs.push_back(Input::Stored(self.disk.build_persisted_controller_state()));
+                inputs.push_back(Input::Stored(
+                    self.disk.build_controller_input_from_disk_metadata(),
+                ));
             }
             Effect::Quiesce => self.quiesce_engine(inputs),
             Effect::KillEngine => {
@@ -80,7 +82,7 @@ impl Mirror {
                 );
                 self.engine.iter().for_each(|(_, engine)| engine.kill());
             }
-            Effect::FenceEngine => self.fence_engine(),
+            Effect::FenceEngine => self.stop_engine_from_acknowledging_writes(),
             Effect::ConnectNow => self.request_immediate_peer_connection(),
             Effect::RequestPromotion(candidate, is_late) => {
                 self.request_promotion(candidate, is_late, inputs)
@@ -99,7 +101,7 @@ impl Mirror {
                             "allowed the peer to continue as primary without this node"
                         );
                         inputs.extend([
-                            Input::Stored(self.disk.build_persisted_controller_state()),
+                            Input::Stored(self.disk.build_controller_input_from_disk_metadata()),
                             Input::ConsentRecorded(response),
                         ]);
                     }
@@ -137,8 +139,9 @@ impl Mirror {
                     self.app.is_running(),
                 ) {
                     Ok(()) => {
-                        inputs
-                            .push_back(Input::Stored(self.disk.build_persisted_controller_state()));
+                        inputs.push_back(Input::Stored(
+                            self.disk.build_controller_input_from_disk_metadata(),
+                        ));
                         follow_ups
                             .into_iter()
                             .for_each(|effect| self.execute_effect(effect, inputs));
@@ -153,7 +156,7 @@ impl Mirror {
                         inputs.push_back(Input::LeaseMoveFailed(session));
                     }
                 }
-                self.make_directories_read_only_if_idle();
+                self.write_protect_directories_if_engine_stopped();
             }
             Effect::OverrideWitness(generation) => {
                 self.report_forced_promotion_to_witness(generation)
@@ -269,7 +272,7 @@ impl Mirror {
             }
         }
         self.view = None;
-        self.reread_replica();
+        self.reload_replica_metadata_from_disk();
     }
 
     /// Quiesces the engine. A primary drains and unmounts asynchronously, without a time limit
@@ -296,10 +299,12 @@ impl Mirror {
             engine.kill();
         }
         self.stop_engine();
-        inputs.push_back(Input::Stored(self.disk.build_persisted_controller_state()));
+        inputs.push_back(Input::Stored(
+            self.disk.build_controller_input_from_disk_metadata(),
+        ));
     }
 
-    fn fence_engine(&self) {
+    fn stop_engine_from_acknowledging_writes(&self) {
         let Some((_, engine)) = &self.engine else {
             return;
         };
@@ -333,7 +338,7 @@ impl Mirror {
             .failover_state_machine()
             .decision_inputs()
             .policy
-            .adjust_replica_state_for_ack_mode(self.disk.replica_state());
+            .treat_async_primary_as_having_all_writes(self.disk.replica_state());
         let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
             let cause = "this node has no copy of the data".into();
             return inputs.push_back(Input::Event(Event::Refused(cause)));
@@ -443,16 +448,18 @@ impl Mirror {
                 "failed to record in the replica metadata that {change}"
             );
         }
-        self.make_directories_read_only_if_idle();
-        inputs.push_back(Input::Stored(self.disk.build_persisted_controller_state()));
+        self.write_protect_directories_if_engine_stopped();
+        inputs.push_back(Input::Stored(
+            self.disk.build_controller_input_from_disk_metadata(),
+        ));
     }
 
     /// Rereads the replica from disk. This removes the mount left by a dead engine, so the
     /// application must have exited first.
-    pub(super) fn reread_replica(&mut self) {
+    pub(super) fn reload_replica_metadata_from_disk(&mut self) {
         if self.ensure_application_stopped() {
             self.disk.read_from_disk();
-            self.make_directories_read_only_if_idle();
+            self.write_protect_directories_if_engine_stopped();
         } else {
             tracing::error!(
                 module = self.module.name,
@@ -466,15 +473,15 @@ impl Mirror {
     pub(super) fn poll_unavailable_directories(&mut self) {
         let is_waiting = self.controller.failover_state_machine().phase() == Phase::Waiting;
         if is_waiting && self.engine.is_none() && self.disk.has_availability_changed() {
-            self.reread_replica();
+            self.reload_replica_metadata_from_disk();
             self.feed_input_to_controller(Input::Stored(
-                self.disk.build_persisted_controller_state(),
+                self.disk.build_controller_input_from_disk_metadata(),
             ));
         }
     }
 
     /// Makes the directories read-only if no engine is running or about to start.
-    pub(super) fn make_directories_read_only_if_idle(&self) {
+    pub(super) fn write_protect_directories_if_engine_stopped(&self) {
         if self.guarded
             && self.engine.is_none()
             && !matches!(

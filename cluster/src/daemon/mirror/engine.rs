@@ -67,7 +67,7 @@ impl Mirror {
         };
         let move_to_scope = move || {
             systemd
-                .move_engine_to_scope(&name, pid)
+                .move_replication_engine_to_own_scope(&name, pid)
                 .unwrap_or_else(|cause| {
                     tracing::debug!(
                         module = name,
@@ -92,7 +92,10 @@ impl Mirror {
 
             cluster: node.config.cluster.name.clone(),
             me: node.config.local_id,
-            me_serial: node.config.cluster.node_serial(node.config.local_id),
+            me_serial: node
+                .config
+                .cluster
+                .node_replacement_serial(node.config.local_id),
             me_name: node
                 .config
                 .cluster
@@ -106,7 +109,11 @@ impl Mirror {
                 .control_addresses_of(self.peer, |network| network.replication),
             key_file: node.config.cluster.key_file.clone(),
             quorum: node.config.quorum(),
-            fence: node.config.cluster.fence_agent_if_no_quorum().cloned(),
+            fence: node
+                .config
+                .cluster
+                .fence_config_if_used_instead_of_quorum()
+                .cloned(),
             profile: node.config.cluster.profile,
             directories: module.directory_options(),
             ack: module.ack,
@@ -124,7 +131,10 @@ impl Mirror {
     fn write_quorum_to_engine_spec(&self) {
         let (module, fence) = (
             &self.module.name,
-            self.node.config.cluster.fence_agent_if_no_quorum(),
+            self.node
+                .config
+                .cluster
+                .fence_config_if_used_instead_of_quorum(),
         );
         if let Err(cause) =
             self.node
@@ -161,7 +171,9 @@ impl Mirror {
             return self.stop_leftover_processes();
         }
         self.disk.update_from_engine_status(&view);
-        self.feed_input_to_controller(Input::Stored(self.disk.build_persisted_controller_state()));
+        self.feed_input_to_controller(Input::Stored(
+            self.disk.build_controller_input_from_disk_metadata(),
+        ));
         let app_running = view.is_primary() && view.serving && self.app.adopt_running_application();
         if app_running {
             self.stale.mark_application_as_started_after_mount();
@@ -196,7 +208,9 @@ impl Mirror {
         }
         self.release_virtual_ips(self.controller.script_context().into());
         self.stop_engine();
-        self.feed_input_to_controller(Input::Stored(self.disk.build_persisted_controller_state()));
+        self.feed_input_to_controller(Input::Stored(
+            self.disk.build_controller_input_from_disk_metadata(),
+        ));
     }
 
     /// Kills the application if no engine is running, and waits briefly. Returns false if it is
@@ -228,7 +242,7 @@ impl Mirror {
             ProcessEvent::Status(view) => {
                 if self.disk.update_from_engine_status(&view) {
                     self.feed_input_to_controller(Input::Stored(
-                        self.disk.build_persisted_controller_state(),
+                        self.disk.build_controller_input_from_disk_metadata(),
                     ));
                 }
                 let report = to_engine_report(&view);
@@ -251,9 +265,9 @@ impl Mirror {
             }
             ProcessEvent::Exited(exit) => {
                 (self.engine, self.view) = (None, None);
-                self.reread_replica();
+                self.reload_replica_metadata_from_disk();
                 self.feed_input_to_controller(Input::Stored(
-                    self.disk.build_persisted_controller_state(),
+                    self.disk.build_controller_input_from_disk_metadata(),
                 ));
                 self.feed_input_to_controller(Input::EngineExited(match exit {
                     EngineExit::Clean => None,

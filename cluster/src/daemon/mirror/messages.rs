@@ -85,7 +85,7 @@ impl Mirror {
                 self.guarded = on;
                 self.update_systemd_drop_ins();
                 if on {
-                    self.make_directories_read_only_if_idle();
+                    self.write_protect_directories_if_engine_stopped();
                 } else if self.engine.is_none() {
                     self.disk.make_directories_writable();
                 }
@@ -215,11 +215,11 @@ impl Mirror {
                 ReasonCode::SnapshotRestored,
             );
             self.feed_input_to_controller(Input::Stored(
-                self.disk.build_persisted_controller_state(),
+                self.disk.build_controller_input_from_disk_metadata(),
             ));
         }
         if self.guarded {
-            self.make_directories_read_only_if_idle();
+            self.write_protect_directories_if_engine_stopped();
         }
         Ok(RestoreResponse {
             schema: SCHEMA,
@@ -238,9 +238,9 @@ impl Mirror {
             _ => false,
         };
         if may_have_changed && self.engine.is_none() {
-            self.reread_replica();
+            self.reload_replica_metadata_from_disk();
             self.feed_input_to_controller(Input::Stored(
-                self.disk.build_persisted_controller_state(),
+                self.disk.build_controller_input_from_disk_metadata(),
             ));
         }
         self.feed_event_to_controller(Event::Command(command));

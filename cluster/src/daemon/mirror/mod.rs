@@ -183,16 +183,20 @@ impl Mirror {
             view: None,
             last_id: 0,
             pending_promotion: None,
-            fencer: node.config.cluster.fence_agent_if_no_quorum().map(|fence| {
-                let peer = (peer, node.config.cluster.node_name(peer));
-                Fencer::new(
-                    fence.clone(),
-                    &node.config.paths.run,
-                    &module.name,
-                    node.config.local_id,
-                    peer,
-                )
-            }),
+            fencer: node
+                .config
+                .cluster
+                .fence_config_if_used_instead_of_quorum()
+                .map(|fence| {
+                    let peer = (peer, node.config.cluster.node_name(peer));
+                    Fencer::new(
+                        fence.clone(),
+                        &node.config.paths.run,
+                        &module.name,
+                        node.config.local_id,
+                        peer,
+                    )
+                }),
             fence_contact: None,
             consent_reply: None,
             configuration: ConfigComparison::default(),
@@ -395,7 +399,10 @@ impl Mirror {
 pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
     let kind = config.quorum().kind();
     let mut policy = Policy::new(kind, config.cluster.profile);
-    policy.arbitrates_by_fencing = config.cluster.fence_agent_if_no_quorum().is_some();
+    policy.arbitrates_by_fencing = config
+        .cluster
+        .fence_config_if_used_instead_of_quorum()
+        .is_some();
     policy.is_async = module.ack == Ack::Async;
     policy.preferred = module.preferred;
     policy.failback = module.failback;
@@ -498,12 +505,12 @@ fn build_module_status(
         config: module.digest.clone(),
         ..ModuleSnapshot::default()
     };
-    add_last_failure(status, machine)
+    add_last_failure_to_status(status, machine)
 }
 
 /// Adds the last failure to the status, if the status would otherwise look healthy or show only the
 /// failure's consequence and not its cause.
-fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnapshot {
+fn add_last_failure_to_status(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnapshot {
     let Some(failure) = status.trouble.clone() else {
         return status;
     };
@@ -593,7 +600,11 @@ struct ConfigComparison {
 /// Files are edited on one node, pushed, and then reloaded on one node after the other. The peer
 /// may therefore match either the configuration that this node runs (`running`) or its current
 /// files (`files`). `peer` is `None` if the peer has not reported its configuration.
-fn peer_has_unexpected_config(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
+fn peer_config_matches_neither_running_nor_files(
+    peer: Option<&str>,
+    running: &str,
+    files: Option<&str>,
+) -> bool {
     peer.is_some_and(|peer| peer != running && Some(peer) != files)
 }
 
@@ -604,7 +615,11 @@ impl Mirror {
         let peer_digest = self
             .status_store
             .remote_config_digest(self.peer, &self.module.name);
-        let differs = peer_has_unexpected_config(peer_digest.as_deref(), &self.module.digest, None);
+        let differs = peer_config_matches_neither_running_nor_files(
+            peer_digest.as_deref(),
+            &self.module.digest,
+            None,
+        );
         let comparison = &mut self.configuration;
         if !differs {
             comparison.files = None;
@@ -619,7 +634,11 @@ impl Mirror {
             .files
             .as_ref()
             .and_then(|(_, files)| files.as_deref());
-        let stale = peer_has_unexpected_config(peer_digest.as_deref(), &self.module.digest, files);
+        let stale = peer_config_matches_neither_running_nor_files(
+            peer_digest.as_deref(),
+            &self.module.digest,
+            files,
+        );
         if std::mem::replace(&mut comparison.stale, stale) != stale {
             self.feed_event_to_controller(Event::PeerStale(stale));
         }
@@ -628,27 +647,31 @@ impl Mirror {
 
 #[cfg(test)]
 mod tests {
-    use super::peer_has_unexpected_config;
+    use super::peer_config_matches_neither_running_nor_files;
 
     /// Regression test: the files were pushed to both nodes but reloaded only on the primary. A
     /// switchover then ran the old files and failed four times.
     #[test]
-    fn unexpected_peer_configuration_is_detected() {
-        assert!(peer_has_unexpected_config(Some("old"), "new", Some("new")));
+    fn peer_config_that_differs_from_running_and_on_disk_config_is_detected() {
+        assert!(peer_config_matches_neither_running_nor_files(
+            Some("old"),
+            "new",
+            Some("new")
+        ));
         assert!(
-            !peer_has_unexpected_config(Some("new"), "old", Some("new")),
+            !peer_config_matches_neither_running_nor_files(Some("new"), "old", Some("new")),
             "the secondary reloaded first, and the switchover reloads this node too"
         );
         assert!(
-            !peer_has_unexpected_config(Some("old"), "old", Some("new")),
+            !peer_config_matches_neither_running_nor_files(Some("old"), "old", Some("new")),
             "neither node has reloaded yet"
         );
         assert!(
-            peer_has_unexpected_config(Some("own"), "old", Some("old")),
+            peer_config_matches_neither_running_nor_files(Some("own"), "old", Some("old")),
             "the files were edited only on the peer"
         );
         assert!(
-            !peer_has_unexpected_config(None, "old", Some("old")),
+            !peer_config_matches_neither_running_nor_files(None, "old", Some("old")),
             "the peer has not reported a digest"
         );
     }

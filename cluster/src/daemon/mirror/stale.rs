@@ -104,7 +104,7 @@ impl StaleGuard {
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };
-        let found = inspector.find_units_and_instances()?;
+        let found = inspector.find_application_units_and_processes()?;
         if found.is_running() {
             return Err(StaleError::RunningBeforeFirstMount { found });
         }
@@ -220,7 +220,7 @@ fn install_drop_ins(
     current: &Mutex<u64>,
     revision: u64,
 ) -> Result<(), DropInError> {
-    let found = inspector.find_units_and_instances()?;
+    let found = inspector.find_application_units_and_processes()?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
     let environment = &inspector.context.environment;
     let changed = {

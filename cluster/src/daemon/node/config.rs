@@ -36,7 +36,7 @@ impl LocalConfig {
     /// Returns the identity that this node presents to others.
     pub fn identity(&self) -> NodeIdentity {
         NodeIdentity::for_cluster_node(&self.cluster.name, self.local_id, self.node_name())
-            .with_server_serial(self.cluster.node_serial(self.local_id))
+            .with_server_serial(self.cluster.node_replacement_serial(self.local_id))
     }
 
     /// Returns the configured quorum.

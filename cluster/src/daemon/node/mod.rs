@@ -102,7 +102,7 @@ impl Node {
         };
         self.peers.outboxes.broadcast_state();
         if let Some(heartbeats) = self.peers.heartbeats.get() {
-            heartbeats.set_state_version(version);
+            heartbeats.set_advertised_state_version(version);
         }
     }
 }

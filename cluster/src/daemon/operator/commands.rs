@@ -9,8 +9,8 @@ use crate::api::{
     SCHEMA, ShutdownResponse,
 };
 use crate::daemon::operator;
-use crate::health::preview::{describe_last_outage, predict_command_steps};
-use crate::health::snapshot::build_promotion_warning;
+use crate::health::preview::{describe_last_outage, describe_steps_for_command_preview};
+use crate::health::snapshot::build_snapshot_warning_before_promotion;
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use cluster_core::failover::{Accept, Command, State};
@@ -114,7 +114,8 @@ pub fn route_command(
             .preferred
             .filter(|_| handle.module.failback)
             .map(|id| node.config.cluster.node_name(id));
-        response.chain = predict_command_steps(&status, request, &response.nodes, failback_node);
+        response.chain =
+            describe_steps_for_command_preview(&status, request, &response.nodes, failback_node);
         response.last_time = describe_last_outage(&status, &response.nodes);
     }
     Ok(response)
@@ -329,7 +330,7 @@ pub fn run_local_command(
             };
             let note = kept
                 .as_ref()
-                .and_then(|kept| build_promotion_warning(module, kept));
+                .and_then(|kept| build_snapshot_warning_before_promotion(module, kept));
             let reason = match note {
                 Some(note) => format!("{cause}; {note}"),
                 None => cause,

@@ -143,7 +143,7 @@ fn diff_config_with_node(
 
 /// Returns this node's configuration digests, version and accounts, for comparison with other
 /// nodes.
-pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
+pub fn collect_local_facts_for_node_comparison(node: &Node) -> NodeFacts {
     let modules: Vec<Module> = node
         .modules
         .handles
@@ -168,7 +168,7 @@ pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
 /// Compares this node's configuration, version and accounts with those of every other node, and
 /// returns the differences.
 pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {
-    let local = collect_local_config_summary(node);
+    let local = collect_local_facts_for_node_comparison(node);
     let (mut findings, mut unreachable) = (Vec::new(), Vec::new());
     for member in other_nodes(node, None) {
         match operator::call_node::<NodeFacts>(node, member.id, &Request::ConfigFactsHere {}) {
@@ -220,7 +220,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         {
             node.peers
                 .serials
-                .raise_server_serial(member.id, member.serial);
+                .record_machine_replacement(member.id, member.serial);
         }
     }
     let names = cluster_config::load::list_module_names(&node.config.dir)
@@ -432,7 +432,7 @@ pub fn record_node_replacement(
     }
     node.peers
         .serials
-        .raise_server_serial(target, cluster.node_serial(target));
+        .record_machine_replacement(target, cluster.node_replacement_serial(target));
     if let Some(client) = node.peers.clients.get(&target) {
         client.close_idle_connections();
     }

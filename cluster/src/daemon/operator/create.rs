@@ -89,7 +89,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             list_differences_between_nodes(&pair[0], &pair[1]),
         );
         report.findings.extend(differences.iter().map(|one| {
-            build_form_field_problem(
+            build_validation_finding_for_form_field(
                 node,
                 one.severity,
                 format!("{}; {}", one.text, one.hint),
@@ -283,7 +283,7 @@ fn find_enabled_unit(template: &Template) -> Option<String> {
         .map(|()| unit)
 }
 
-fn build_form_field_problem(
+fn build_validation_finding_for_form_field(
     node: &str,
     severity: Severity,
     text: String,
@@ -305,12 +305,14 @@ fn validate_module_on_node(
 ) -> ModuleCheckResult {
     let mut checked = ModuleCheckResult::default();
     let mut add = |severity, text| {
-        checked.findings.push(build_form_field_problem(
-            config.node_name(),
-            severity,
-            text,
-            values,
-        ))
+        checked
+            .findings
+            .push(build_validation_finding_for_form_field(
+                config.node_name(),
+                severity,
+                text,
+                values,
+            ))
     };
     let module = match loaded {
         Ok(module) if module.nodes.contains(&config.local_id) => module,

@@ -65,7 +65,7 @@ fn compare_possibly_incomplete_counts(one: (u64, bool), other: (u64, bool)) -> O
 }
 
 /// Returns the reason to doubt `target` as the source, or `None` if it needs no confirmation.
-fn find_problem_with_initial_sync_source(
+fn check_initial_sync_source_for_likely_mistake(
     target: &DataSummary,
     other: &DataSummary,
 ) -> Option<SourceProblem> {
@@ -231,7 +231,7 @@ pub fn compare_node_data_for_first_start(
         .as_ref()
         .ok()
         .zip(theirs.as_ref().ok())
-        .and_then(|(source, theirs)| find_problem_with_initial_sync_source(source, theirs));
+        .and_then(|(source, theirs)| check_initial_sync_source_for_likely_mistake(source, theirs));
     let doubt = problem.map(|problem| SourceWarning {
         reason: problem.describe(&names[0], &names[1]),
         reason_code: problem.into(),
@@ -285,7 +285,7 @@ pub fn validate_first_start_source(
     if handle.module.kind != ModuleKind::Mirror || handle.module.nodes.iter().any(has_copy) {
         return Ok(());
     }
-    require_confirmation_for_suspicious_source(
+    refuse_doubtful_sync_source_unless_confirmed(
         module,
         &compare_node_data_for_first_start(
             node,
@@ -296,7 +296,7 @@ pub fn validate_first_start_source(
     )
 }
 
-fn require_confirmation_for_suspicious_source(
+fn refuse_doubtful_sync_source_unless_confirmed(
     module: &str,
     FirstStartReport {
         target,
@@ -370,13 +370,13 @@ mod tests {
             good.clone(),
         ] {
             assert_eq!(
-                find_problem_with_initial_sync_source(&good, &other),
+                check_initial_sync_source_for_likely_mistake(&good, &other),
                 None,
                 "{other:?}"
             );
         }
         assert_eq!(
-            find_problem_with_initial_sync_source(
+            check_initial_sync_source_for_likely_mistake(
                 &sample_summary(0, 0, 0),
                 &sample_summary(0, 0, 0)
             ),
@@ -385,7 +385,10 @@ mod tests {
         );
         // A database in long use, compared with one that the distribution has just initialised.
         assert_eq!(
-            find_problem_with_initial_sync_source(&good, &sample_summary(900, 40 << 20, 101)),
+            check_initial_sync_source_for_likely_mistake(
+                &good,
+                &sample_summary(900, 40 << 20, 101)
+            ),
             None
         );
         // Two freshly initialised databases, created minutes apart.
@@ -396,7 +399,7 @@ mod tests {
             ..side
         };
         assert_eq!(
-            find_problem_with_initial_sync_source(
+            check_initial_sync_source_for_likely_mistake(
                 &minutes(sample_summary(900, 40 << 20, 0), 0),
                 &minutes(sample_summary(901, 41 << 20, 0), 20)
             ),
@@ -408,20 +411,23 @@ mod tests {
     fn smaller_or_older_initial_sync_source_needs_confirmation() {
         let good = sample_summary(1000, 1 << 30, 100);
         assert_eq!(
-            find_problem_with_initial_sync_source(&sample_summary(0, 0, 0), &good),
+            check_initial_sync_source_for_likely_mistake(&sample_summary(0, 0, 0), &good),
             Some(SourceProblem::Empty)
         );
         assert_eq!(
-            find_problem_with_initial_sync_source(&sample_summary(900, 40 << 20, 101), &good),
+            check_initial_sync_source_for_likely_mistake(
+                &sample_summary(900, 40 << 20, 101),
+                &good
+            ),
             Some(SourceProblem::Smaller),
             "newer, but not the one in use"
         );
         assert_eq!(
-            find_problem_with_initial_sync_source(&sample_summary(1000, 1 << 30, 98), &good),
+            check_initial_sync_source_for_likely_mistake(&sample_summary(1000, 1 << 30, 98), &good),
             Some(SourceProblem::Older)
         );
         assert_eq!(
-            find_problem_with_initial_sync_source(&sample_summary(2000, 1 << 20, 98), &good),
+            check_initial_sync_source_for_likely_mistake(&sample_summary(2000, 1 << 20, 98), &good),
             Some(SourceProblem::Older),
             "more files, fewer bytes"
         );
@@ -436,12 +442,18 @@ mod tests {
                 ..sample_summary(10, 10, 90)
             },
         );
-        assert_eq!(find_problem_with_initial_sync_source(&partial, &good), None);
         assert_eq!(
-            find_problem_with_initial_sync_source(&sample_summary(5, 5, 100), &partial),
+            check_initial_sync_source_for_likely_mistake(&partial, &good),
+            None
+        );
+        assert_eq!(
+            check_initial_sync_source_for_likely_mistake(&sample_summary(5, 5, 100), &partial),
             Some(SourceProblem::Smaller)
         );
-        assert_eq!(find_problem_with_initial_sync_source(&good, &partial), None);
+        assert_eq!(
+            check_initial_sync_source_for_likely_mistake(&good, &partial),
+            None
+        );
     }
 
     #[test]
@@ -454,7 +466,7 @@ mod tests {
             },
         );
         assert_eq!(
-            find_problem_with_initial_sync_source(&good, &full),
+            check_initial_sync_source_for_likely_mistake(&good, &full),
             Some(SourceProblem::NoSpace)
         );
     }
@@ -495,7 +507,7 @@ mod tests {
                 reason: reason.into(),
                 reason_code: SourceProblem::Empty.into(),
             });
-            require_confirmation_for_suspicious_source(
+            refuse_doubtful_sync_source_unless_confirmed(
                 "db",
                 &FirstStartReport {
                     schema: SCHEMA,

@@ -115,7 +115,9 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::Reload {} => to_json(config::reload_config(node)?),
         Request::ConfigPack {} => to_json(config::collect_config_files(&node.config)?),
         Request::ConfigUnpack { files } => to_json(config::install_config(node, &files)?),
-        Request::ConfigFactsHere {} => to_json(config::collect_local_config_summary(node)),
+        Request::ConfigFactsHere {} => {
+            to_json(config::collect_local_facts_for_node_comparison(node))
+        }
         Request::NodeReplaced { node: name, serial } => {
             to_json(config::record_node_replacement(node, &name, serial)?)
         }

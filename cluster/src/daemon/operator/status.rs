@@ -266,7 +266,7 @@ fn build_module_status(
         farm: node.modules.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };
-    if let Some(remote) = remote_primary_health_checks(node, &value) {
+    if let Some(remote) = check_statuses_of_remote_primary(node, &value) {
         // Include failing local checks, because they may prevent this node from taking over.
         value.checks = remote
             .into_iter()
@@ -293,7 +293,7 @@ fn build_module_status(
 }
 
 /// Returns the checks of the serving node, or `None` if that is this node or there is none.
-fn remote_primary_health_checks(
+fn check_statuses_of_remote_primary(
     node: &Node,
     module: &api::ModuleStatus,
 ) -> Option<Vec<api::CheckStatus>> {

@@ -466,7 +466,7 @@ impl FarmMembership {
             .iter()
             .filter(|&&id| id != self.node.config.local_id)
         {
-            if let Err(err) = beats.send_farm_datagram(id, &packet) {
+            if let Err(err) = beats.send_load_balancing_datagram(id, &packet) {
                 tracing::debug!(module = self.module.name, %err, "failed to send a farm heartbeat");
             }
         }

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_receive_the_documented_actions() {
+    fn start_and_stop_scripts_receive_documented_action_names() {
         let mut machine = ServiceMachine::new(None, moment_at_seconds(0));
         for (seconds, event, expected) in [
             (0, ServiceEvent::Start, "start"),

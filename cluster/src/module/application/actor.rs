@@ -120,7 +120,7 @@ impl Actor {
         receiver: Receiver<ActorMessage>,
         running: Arc<AtomicBool>,
     ) -> io::Result<Actor> {
-        let output = OutputReader::open(&spec.run_file_path("out"), spec.log.clone())?;
+        let output = OutputReader::open(&spec.runtime_file_path("out"), spec.log.clone())?;
         Ok(Actor {
             spec,
             report,
@@ -252,7 +252,7 @@ impl Actor {
         match spawned {
             Ok(identity) => {
                 self.leader = (!self.is_systemd_unit()).then_some(identity);
-                self.save_started_application_record(false);
+                self.save_application_process_record(false);
             }
             Err(err) => self.on_failed(err.to_string()),
         }
@@ -338,7 +338,7 @@ impl Actor {
 
     fn on_started(&mut self) {
         self.enter_stage(ApplicationStage::Up);
-        self.save_started_application_record(true);
+        self.save_application_process_record(true);
         self.wake_at = self
             .is_systemd_unit()
             .then(|| Instant::now() + limits::UNIT_POLL_INTERVAL);
@@ -357,14 +357,14 @@ impl Actor {
             .store(stage != ApplicationStage::Down, Ordering::Release);
     }
 
-    fn save_started_application_record(&self, started: bool) {
+    fn save_application_process_record(&self, started: bool) {
         let launch = match self.launch_method() {
             None => return,
             Some(Launch::Scripts { .. }) => "scripts",
             Some(Launch::Run(_)) => "run",
             Some(Launch::Unit(_)) => "unit",
         };
-        let path = self.spec.run_file_path("app.json");
+        let path = self.spec.runtime_file_path("app.json");
         if let Err(error) = StartRecord::new(launch, self.leader, started).write(&path) {
             self.log(format!(
                 "failed to write {}, which records the application's processes ({error}); a \
@@ -554,7 +554,7 @@ enum Discovered {
 
 impl Actor {
     fn discover_running_application(&mut self) -> Discovered {
-        let path = self.spec.run_file_path("app.json");
+        let path = self.spec.runtime_file_path("app.json");
         let record = match StartRecord::read(&path) {
             Ok(Some(record)) if self.stage == ApplicationStage::Down => record,
             Ok(_) => return Discovered::Nothing,

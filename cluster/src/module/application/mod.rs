@@ -63,7 +63,7 @@ impl ApplicationSpec {
         &self.environment.module
     }
 
-    fn run_file_path(&self, suffix: &str) -> PathBuf {
+    fn runtime_file_path(&self, suffix: &str) -> PathBuf {
         self.run.join(format!("{}.{suffix}", self.module()))
     }
 }
@@ -265,7 +265,8 @@ pub fn kill_application_and_processes_using_directories(
     let mut logged = Vec::new();
     let mut remaining = Vec::new();
     for _ in 0..limits::KILL_ROUNDS {
-        remaining = run_one_kill_round(leaders, directories, spared, log, &mut logged);
+        remaining =
+            kill_app_and_directory_users_once(leaders, directories, spared, log, &mut logged);
         if remaining.is_empty() {
             break;
         }
@@ -275,7 +276,7 @@ pub fn kill_application_and_processes_using_directories(
     remaining
 }
 
-fn run_one_kill_round(
+fn kill_app_and_directory_users_once(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,
@@ -288,7 +289,7 @@ fn run_one_kill_round(
         found.extend(
             list_session_members(leader)
                 .into_iter()
-                .map(directory_user_from_process_stat),
+                .map(describe_process_with_its_working_dir),
         );
         signal_session(leader, Signal::KILL);
     }
@@ -323,7 +324,7 @@ fn run_one_kill_round(
     found
 }
 
-fn directory_user_from_process_stat(stat: ProcessStat) -> Holder {
+fn describe_process_with_its_working_dir(stat: ProcessStat) -> Holder {
     let cwd = std::fs::read_link(format!("/proc/{}/cwd", stat.pid)).unwrap_or_default();
     Holder::from_pid(stat.pid, HeldBy::WorkingDirectory(cwd))
 }

@@ -155,7 +155,7 @@ impl Running {
     }
 }
 
-fn stop_context() -> CallContext {
+fn script_context_for_stop() -> CallContext {
     CallContext::new("PRIM", "STOP", "stop")
 }
 
@@ -176,9 +176,9 @@ fn module_without_application_starts_and_stops_immediately() {
     let fixture = Fixture::new();
     let running = fixture.create_runner();
     running.start_and_expect_started();
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
 }
 
@@ -205,7 +205,7 @@ fn scripts_receive_the_documented_environment() {
     )));
     assert!(fixture.has_logged("UNDERSTUDY_VIRTUAL_IPS=10.0.0.100"));
     assert!(fixture.has_logged(fixture.path("module").to_str().unwrap()));
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
     assert!(fixture.has_logged("stops PRIM STOP stop"));
 }
@@ -220,7 +220,7 @@ fn failed_start_reports_status_and_output() {
         AppEvent::Failed("the start script exited with status 7".into())
     );
     assert!(fixture.has_logged("no such table") && running.app.is_running());
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
 }
 
@@ -255,10 +255,10 @@ fn unexpected_exit_of_a_program_is_reported() {
         AppEvent::Failed("the application was killed by signal 9 (SIGKILL)".into())
     );
     assert!(fixture.has_logged("here"));
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
     running.start_and_expect_started();
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
 }
 
@@ -286,7 +286,7 @@ fn children_are_terminated_after_the_main_process() {
     let running = fixture.create_runner();
     running.start_and_expect_started();
     let child = fixture.read_pid("data/child");
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
     assert!(has_exited(child));
 }
@@ -298,7 +298,7 @@ fn force_stop_kills_process_that_ignores_sigterm() {
     let running = fixture.create_runner();
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     wait_for("the wait for the process to be logged", || {
         let lines = fixture.lines.lock();
         lines
@@ -306,7 +306,7 @@ fn force_stop_kills_process_that_ignores_sigterm() {
             .any(|line| line.contains("waiting for ") && line.contains(" to exit"))
     });
     assert!(!has_exited(pid) && running.events.is_empty());
-    running.app.force_stop(stop_context());
+    running.app.force_stop(script_context_for_stop());
     running.expect_stopped();
     assert!(has_exited(pid));
 }
@@ -322,7 +322,7 @@ fn stopped_is_reported_only_after_all_processes_exit() {
     let running = fixture.create_runner();
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     fixture.wait_for_log("waiting for sh");
     assert!(!has_exited(pid) && running.events.is_empty());
     fs::write(fixture.path("data/go"), "").unwrap();
@@ -340,9 +340,9 @@ fn a_stop_script_that_hangs_is_called_again_with_force() {
     );
     let running = fixture.create_runner();
     running.start_and_expect_started();
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     fixture.wait_for_log("called with 0");
-    running.app.force_stop(stop_context());
+    running.app.force_stop(script_context_for_stop());
     running.expect_stopped();
     assert!(
         fixture.has_logged("called with 1")
@@ -359,7 +359,7 @@ fn failing_stop_script_escalates_to_force_and_kill() {
     let running = fixture.create_runner();
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
     assert!(
         has_exited(pid)
@@ -378,10 +378,10 @@ fn a_start_script_that_hangs_is_killed_with_its_grandchildren() {
     let running = fixture.create_runner();
     running.app.start(CallContext::default());
     let grandchild = fixture.read_pid("data/pid");
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     fixture.wait_for_log("the start script is still running; sending SIGTERM");
     fixture.wait_for_log("stop 0");
-    running.app.kill(stop_context());
+    running.app.kill(script_context_for_stop());
     running.expect_stopped();
     assert!(has_exited(grandchild) && fixture.has_logged("stop 1"));
 }
@@ -431,7 +431,7 @@ fn processes_using_directories_are_logged_and_killed_unless_exempt() {
     );
     assert_eq!(engine.session_pids().len(), 2);
     *fixture.spared.lock() = engine.session_pids();
-    running.app.kill(stop_context());
+    running.app.kill(script_context_for_stop());
     running.expect_stopped();
     assert!(!intruder.0.is_alive() && engine.session_pids().len() == 2);
     assert!(fixture.has_logged(&format!(
@@ -442,11 +442,11 @@ fn processes_using_directories_are_logged_and_killed_unless_exempt() {
 }
 
 #[test]
-fn killing_works_without_an_application() {
+fn kill_ends_directory_users_even_if_module_has_no_application() {
     let fixture = Fixture::new();
     let running = fixture.create_runner();
     let intruder = ExternalHolder::new(&fixture, "intruder");
-    running.app.kill(stop_context());
+    running.app.kill(script_context_for_stop());
     running.expect_stopped();
     assert!(!intruder.0.is_alive());
 }
@@ -470,7 +470,7 @@ fn restarted_daemon_adopts_application_and_output() {
         second.next_event(),
         AppEvent::Failed("the application exited".into())
     );
-    second.app.stop(stop_context());
+    second.app.stop(script_context_for_stop());
     second.expect_stopped();
     assert!(!fixture.create_runner().app.adopt_running_application());
 }
@@ -503,7 +503,7 @@ fn application_started_by_scripts_is_adopted() {
     let second = fixture.create_runner();
     assert!(second.app.adopt_running_application() && second.app.is_running());
     let pid = fixture.read_pid("data/pid");
-    second.app.stop(stop_context());
+    second.app.stop(script_context_for_stop());
     second.expect_stopped();
     assert!(has_exited(pid));
 }
@@ -517,7 +517,7 @@ fn unit_without_systemd_fails_with_a_reason() {
     assert!(
         matches!(running.next_event(), AppEvent::Failed(reason) if reason.contains("needs systemd"))
     );
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
 }
 
@@ -558,10 +558,10 @@ fn a_unit_is_started_watched_and_stopped() {
         running.next_event(),
         AppEvent::Failed("unit db.service is failed (x, exit-code)".into())
     );
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
     running.start_and_expect_started();
-    running.app.kill(stop_context());
+    running.app.kill(script_context_for_stop());
     running.expect_stopped();
     assert!(fixture.has_logged("kill --signal=SIGKILL -- db.service"));
     assert_eq!(
@@ -582,7 +582,7 @@ fn unit_stopped_by_system_shutdown_is_not_a_failure() {
     fs::write(fixture.path("data/state.system"), "stopping\n").unwrap();
     fs::write(fixture.path("data/state"), "inactive\n").unwrap();
     fixture.wait_for_log("unit db.service is stopping because the system is shutting down");
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
 }
 
@@ -598,7 +598,7 @@ fn under_systemd_the_application_has_a_scope_of_its_own() {
         .unwrap()
         .unwrap();
     assert_eq!((record.leader.unwrap().pid, record.started), (pid, true));
-    running.app.stop(stop_context());
+    running.app.stop(script_context_for_stop());
     running.expect_stopped();
     // Processes that left the process session are killed through the systemd scope.
     assert!(
@@ -617,14 +617,14 @@ fn unkillable_unit_is_not_reported_as_stopped() {
     let running = fixture.create_runner();
     running.start_and_expect_started();
     fs::write(fixture.path("data/state.stuck"), "").unwrap();
-    running.app.kill(stop_context());
+    running.app.kill(script_context_for_stop());
     assert_eq!(
         running.next_event(),
         AppEvent::StillHeld("unit db.service is active (x, exit-code)".into())
     );
     assert!(running.app.is_running());
     fs::remove_file(fixture.path("data/state.stuck")).unwrap();
-    running.app.kill(stop_context());
+    running.app.kill(script_context_for_stop());
     running.expect_stopped();
 }
 

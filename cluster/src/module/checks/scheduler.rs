@@ -150,7 +150,7 @@ impl Scheduler {
         }
         self.enabled = enabled;
         self.reset_checks(|_| true);
-        self.report_if_blocking_checks_recovered();
+        self.report_if_wait_policy_checks_pass_again();
     }
 
     /// Starts the probes that are due, up to the concurrency limit.
@@ -232,7 +232,7 @@ impl Scheduler {
         match change {
             Some(CheckChange::Passed) => {
                 (self.report)(CheckEvent::Passed { name });
-                self.report_if_blocking_checks_recovered();
+                self.report_if_wait_policy_checks_pass_again();
             }
             Some(CheckChange::Failed) => {
                 self.wait_reported |= on_failure == FailurePolicy::Wait;
@@ -246,7 +246,7 @@ impl Scheduler {
         }
     }
 
-    fn report_if_blocking_checks_recovered(&mut self) {
+    fn report_if_wait_policy_checks_pass_again(&mut self) {
         let fails = |entry: &ScheduledCheck| {
             entry.check.on_failure == FailurePolicy::Wait
                 && entry.streaks.is_passing() == Some(false)
@@ -345,7 +345,7 @@ mod tests {
     use proptest::prelude::*;
     use std::time::Duration;
 
-    fn build_timing(rise: u32, fall: u32) -> CheckTiming {
+    fn check_timing_with_thresholds(rise: u32, fall: u32) -> CheckTiming {
         let second = Duration::from_secs(1);
         CheckTiming {
             interval: second,
@@ -356,10 +356,10 @@ mod tests {
         }
     }
 
-    fn render_state_changes(rise: u32, fall: u32, outcomes: &str) -> String {
+    fn simulate_probes_and_format_transitions(rise: u32, fall: u32, outcomes: &str) -> String {
         let mut streaks = StreakCounter::new(Duration::ZERO);
         let to_symbol = |outcome: char| match streaks.record_probe_result(
-            &build_timing(rise, fall),
+            &check_timing_with_thresholds(rise, fall),
             Duration::from_secs(1),
             outcome == '+',
         ) {
@@ -372,15 +372,24 @@ mod tests {
 
     #[test]
     fn check_state_changes_only_at_rise_or_fall_threshold() {
-        assert_eq!(render_state_changes(1, 2, "+-+--++-"), "P...FP..");
-        assert_eq!(render_state_changes(3, 1, "-++-+++"), "F.....P");
-        assert_eq!(render_state_changes(1, 3, "--+---"), "..P..F");
+        assert_eq!(
+            simulate_probes_and_format_transitions(1, 2, "+-+--++-"),
+            "P...FP.."
+        );
+        assert_eq!(
+            simulate_probes_and_format_transitions(3, 1, "-++-+++"),
+            "F.....P"
+        );
+        assert_eq!(
+            simulate_probes_and_format_transitions(1, 3, "--+---"),
+            "..P..F"
+        );
     }
 
     #[test]
     fn failures_in_grace_period_are_ignored() {
         let mut streaks = StreakCounter::new(Duration::from_secs(10));
-        let fall = build_timing(2, 2);
+        let fall = check_timing_with_thresholds(2, 2);
         for second in 0..10 {
             assert_eq!(
                 streaks.record_probe_result(&fall, Duration::from_secs(second), false),
@@ -398,7 +407,7 @@ mod tests {
     }
 
     /// A reference implementation that evaluates the whole history each time.
-    fn compute_reference_state(
+    fn expected_check_state_from_probe_history(
         history: &[(u64, bool)],
         rise: usize,
         fall: usize,
@@ -436,8 +445,8 @@ mod tests {
             for (step, ok) in outcomes {
                 at += step;
                 history.push((at, ok));
-                let change = streaks.record_probe_result(&build_timing(rise, fall), Duration::from_secs(at), ok);
-                let expected = compute_reference_state(&history, rise as usize, fall as usize, grace);
+                let change = streaks.record_probe_result(&check_timing_with_thresholds(rise, fall), Duration::from_secs(at), ok);
+                let expected = expected_check_state_from_probe_history(&history, rise as usize, fall as usize, grace);
                 prop_assert_eq!(streaks.is_passing(), expected);
                 // A change is reported exactly when the state differs from the last reported one.
                 let new = expected.filter(|expected| reported != Some(*expected)).map(|ok| if ok { CheckChange::Passed } else { CheckChange::Failed });

@@ -99,7 +99,7 @@ impl Fixture {
     }
 }
 
-fn passed_event(name: &str) -> CheckEvent {
+fn check_passed_event(name: &str) -> CheckEvent {
     CheckEvent::Passed { name: name.into() }
 }
 
@@ -135,7 +135,7 @@ fn check_passes_fails_and_recovers() {
     fixture.add_file_check("sql", FailurePolicy::Restart);
     let (checks, events) = fixture.start_checks();
     checks.set_application_running(true);
-    assert_eq!(next_event(&events), passed_event("sql"));
+    assert_eq!(next_event(&events), check_passed_event("sql"));
     wait_for("status", || {
         checks.status()[0].ok == Some(true) && checks.status()[0].output == "looked"
     });
@@ -145,7 +145,7 @@ fn check_passes_fails_and_recovers() {
     assert!(reason.contains("exited with status 1: looked"), "{reason}");
     assert_eq!(checks.status()[0].ok, Some(false));
     fixture.set_passing("sql", true);
-    assert_eq!(next_event(&events), passed_event("sql"));
+    assert_eq!(next_event(&events), check_passed_event("sql"));
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn only_checks_with_wait_policy_run_while_application_is_stopped() {
     assert_eq!(expect_failure(&events, "router").0, FailurePolicy::Wait);
     assert_eq!(checks.status()[0].ok, None);
     fixture.set_passing("router", true);
-    assert_eq!(next_event(&events), passed_event("router"));
+    assert_eq!(next_event(&events), check_passed_event("router"));
     assert_eq!(next_event(&events), CheckEvent::WaitCleared);
     checks.set_application_running(true);
     expect_failure(&events, "sql");
@@ -209,7 +209,7 @@ fn hung_check_fails_without_delaying_others() {
     fixture.add_file_check("sql", FailurePolicy::Restart);
     let (checks, events) = fixture.start_checks();
     checks.set_application_running(true);
-    assert_eq!(next_event(&events), passed_event("sql"));
+    assert_eq!(next_event(&events), check_passed_event("sql"));
     let (_, reason) = expect_failure(&events, "hang");
     assert!(
         reason.contains("timed out after 4s and was killed"),
@@ -259,7 +259,7 @@ fn module_and_unit_checks_report_status() {
         },
     ));
     let (_checks, events) = fixture.start_checks();
-    assert_eq!(next_event(&events), passed_event("base"));
+    assert_eq!(next_event(&events), check_passed_event("base"));
     fixture.checks = vec![check(
         "other",
         CheckKind::Module {

@@ -126,7 +126,7 @@ impl SerialTracker {
     /// Creates the tracker. The local serial number is the one that the configuration gives for
     /// `me`.
     pub fn new(cluster: &Cluster, me: NodeId, serials: Serials) -> SerialTracker {
-        let local_serial = cluster.node_serial(me);
+        let local_serial = cluster.node_replacement_serial(me);
         SerialTracker {
             serials,
             local_serial,
@@ -161,7 +161,8 @@ impl SerialTracker {
             }
             return SenderKind::Stale;
         }
-        self.serials.raise_server_serial(from, serials.sender);
+        self.serials
+            .record_machine_replacement(from, serials.sender);
         self.stale.remove(&from);
         if serials.expected > self.replaced {
             self.replaced = serials.expected;

@@ -74,7 +74,7 @@ pub enum HeartbeatEvent {
     /// A farm datagram from another node. Duplicates are filtered out.
     Farm {
         from: NodeId,
-        /// The bytes passed to [`HeartbeatService::send_farm_datagram`] on that node.
+        /// The bytes passed to [`HeartbeatService::send_load_balancing_datagram`] on that node.
         bytes: Vec<u8>,
     },
 }
@@ -176,7 +176,7 @@ impl HeartbeatService {
 
     /// Sets the version of this node's advertised module state, which heartbeats carry to the
     /// peers.
-    pub fn set_state_version(&self, version: u64) {
+    pub fn set_advertised_state_version(&self, version: u64) {
         self.shared.state_version.store(version, Ordering::Relaxed);
     }
 
@@ -204,7 +204,7 @@ impl HeartbeatService {
     /// # Errors
     /// Fails if there are more than [`limits::MAX_FARM_DATAGRAM`] bytes, if the node is unknown, or
     /// if sending fails on every network.
-    pub fn send_farm_datagram(&self, to: NodeId, bytes: &[u8]) -> io::Result<()> {
+    pub fn send_load_balancing_datagram(&self, to: NodeId, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() > limits::MAX_FARM_DATAGRAM {
             let message = format!(
                 "the datagram is too long: {} bytes, limit {}",
@@ -364,10 +364,10 @@ pub fn allocate_daemon_run_epoch(state: &Path) -> io::Result<u64> {
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());
-    allocate_epoch_at(state, clock)
+    allocate_daemon_run_epoch_at_time(state, clock)
 }
 
-fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
+fn allocate_daemon_run_epoch_at_time(state: &Path, clock: u64) -> io::Result<u64> {
     let path = state.join(EPOCH_FILE);
     let with_context =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));

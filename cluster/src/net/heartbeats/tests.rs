@@ -107,7 +107,7 @@ fn wait_for_event(
     }
 }
 
-fn build_change_event(node: u16, change: PeerChange) -> HeartbeatEvent {
+fn build_peer_change_event(node: u16, change: PeerChange) -> HeartbeatEvent {
     HeartbeatEvent::Change {
         node: NodeId(node),
         change,
@@ -128,7 +128,7 @@ fn peers_detect_reachability_loss_and_restart() {
     let (a, of_a) = start_heartbeat_service(&cluster, 0, 1, build_keys(&[1]));
     let (b, _of_b) = start_heartbeat_service(&cluster, 1, 1, build_keys(&[1]));
     wait_for_event(&of_a, |event| {
-        *event == build_change_event(1, PeerChange::Presence(Presence::Reachable))
+        *event == build_peer_change_event(1, PeerChange::Presence(Presence::Reachable))
     });
     let all_up = |beats: &HeartbeatService, of| {
         let links = beats.link_states_to(NodeId(of));
@@ -138,18 +138,18 @@ fn peers_detect_reachability_loss_and_restart() {
         all_up(&a, 1) && all_up(&b, 0)
     });
     assert_eq!(a.node_reachability(NodeId(7)), Presence::Unknown);
-    b.set_state_version(42);
+    b.set_advertised_state_version(42);
     wait_for_event(&of_a, |event| {
-        *event == build_change_event(1, PeerChange::StateVersion(42))
+        *event == build_peer_change_event(1, PeerChange::StateVersion(42))
     });
     drop(b);
     wait_for_event(&of_a, |event| {
-        *event == build_change_event(1, PeerChange::Presence(Presence::Lost))
+        *event == build_peer_change_event(1, PeerChange::Presence(Presence::Lost))
     });
     wait_until("lost", || a.node_reachability(NodeId(1)) == Presence::Lost);
     let (_b, _) = start_heartbeat_service(&cluster, 1, 2, build_keys(&[1]));
     wait_for_event(&of_a, |event| {
-        *event == build_change_event(1, PeerChange::Restarted)
+        *event == build_peer_change_event(1, PeerChange::Restarted)
     });
 }
 
@@ -159,10 +159,11 @@ fn farm_datagrams_are_delivered_once_over_any_network() {
     let (a, _of_a) = start_heartbeat_service(&cluster, 0, 5, build_keys(&[1]));
     let (_b, of_b) = start_heartbeat_service(&cluster, 1, 5, build_keys(&[1]));
     wait_for_event(&of_b, |event| {
-        *event == build_change_event(0, PeerChange::Presence(Presence::Reachable))
+        *event == build_peer_change_event(0, PeerChange::Presence(Presence::Reachable))
     });
     for text in ["one", "two"] {
-        a.send_farm_datagram(NodeId(1), text.as_bytes()).unwrap();
+        a.send_load_balancing_datagram(NodeId(1), text.as_bytes())
+            .unwrap();
         let event = wait_for_event(&of_b, |event| matches!(event, HeartbeatEvent::Farm { .. }));
         assert_eq!(
             event,
@@ -173,17 +174,17 @@ fn farm_datagrams_are_delivered_once_over_any_network() {
             "a duplicate of the previous datagram must not be delivered"
         );
     }
-    a.send_farm_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM])
+    a.send_load_balancing_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM])
         .unwrap();
     wait_for_event(
         &of_b,
         |event| matches!(event, HeartbeatEvent::Farm { bytes, .. } if bytes.len() == limits::MAX_FARM_DATAGRAM),
     );
     assert!(
-        a.send_farm_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM + 1])
+        a.send_load_balancing_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM + 1])
             .is_err()
     );
-    assert!(a.send_farm_datagram(NodeId(9), b"x").is_err());
+    assert!(a.send_load_balancing_datagram(NodeId(9), b"x").is_err());
 }
 
 #[test]
@@ -196,9 +197,9 @@ fn heartbeats_continue_during_key_rotation() {
         of_b.replace(build_keys(ring).key_ring());
         of_a.replace(build_keys(ring).key_ring());
         let version = version as u64 + 1;
-        a.set_state_version(version);
+        a.set_advertised_state_version(version);
         wait_for_event(&events, |event| {
-            *event == build_change_event(0, PeerChange::StateVersion(version))
+            *event == build_peer_change_event(0, PeerChange::StateVersion(version))
         });
     }
 }
@@ -278,10 +279,10 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
     let first = peer.build_heartbeat(1, 0, 1);
     peer.send(&first);
     wait_for_event(&events, |event| {
-        *event == build_change_event(1, PeerChange::Presence(Presence::Reachable))
+        *event == build_peer_change_event(1, PeerChange::Presence(Presence::Reachable))
     });
     wait_for_event(&events, |event| {
-        *event == build_change_event(1, PeerChange::Presence(Presence::Lost))
+        *event == build_peer_change_event(1, PeerChange::Presence(Presence::Lost))
     });
 
     peer.send(&first);
@@ -336,7 +337,10 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
             }
         )
     });
-    assert_eq!(next, build_change_event(1, PeerChange::StateVersion(2)));
+    assert_eq!(
+        next,
+        build_peer_change_event(1, PeerChange::StateVersion(2))
+    );
 }
 
 #[test]
@@ -380,14 +384,14 @@ fn slow_consumer_misses_no_peer_change_event() {
     let (b, _of_b) = start_heartbeat_service(&cluster, 1, 1, build_keys(&[1]));
     wait_until("the channel is full", || events.is_full());
     for version in 1..=5 {
-        b.set_state_version(version);
+        b.set_advertised_state_version(version);
         std::thread::sleep(Duration::from_millis(60));
     }
     wait_for_event(&events, |event| {
-        *event == build_change_event(1, PeerChange::Presence(Presence::Reachable))
+        *event == build_peer_change_event(1, PeerChange::Presence(Presence::Reachable))
     });
     wait_for_event(&events, |event| {
-        *event == build_change_event(1, PeerChange::StateVersion(5))
+        *event == build_peer_change_event(1, PeerChange::StateVersion(5))
     });
 }
 
@@ -396,15 +400,18 @@ fn daemon_run_epoch_increases_regardless_of_the_clock() {
     let state = tempfile::tempdir().unwrap();
     let numbers: Vec<u64> = [100, 50, 100, 300, 300]
         .iter()
-        .map(|&clock| allocate_epoch_at(state.path(), clock).unwrap())
+        .map(|&clock| allocate_daemon_run_epoch_at_time(state.path(), clock).unwrap())
         .collect();
     assert_eq!(numbers, [100, 101, 102, 300, 301]);
     for damage in [&b"rubbish"[..], b"\xff\xfe", b""] {
         std::fs::write(state.path().join(EPOCH_FILE), damage).unwrap();
-        assert_eq!(allocate_epoch_at(state.path(), 400).unwrap(), 400);
+        assert_eq!(
+            allocate_daemon_run_epoch_at_time(state.path(), 400).unwrap(),
+            400
+        );
     }
     assert!(
-        allocate_epoch_at(&state.path().join("none"), 1)
+        allocate_daemon_run_epoch_at_time(&state.path().join("none"), 1)
             .unwrap_err()
             .to_string()
             .contains("none/epoch")

@@ -36,8 +36,9 @@ impl Variant {
             Variant::FixedReader => Some(create_rings(ReaderThread::Fixed).unwrap()),
             Variant::AnyReader => Some(create_rings(ReaderThread::Any).unwrap()),
             Variant::PollFirst => {
-                let receive = ReceiveMethod::SingleShot(Ring::new_waiting_with_poll().unwrap());
-                Some((Ring::new_waiting_with_poll().unwrap(), receive))
+                let receive =
+                    ReceiveMethod::SingleShot(Ring::new_with_forced_poll_fallback().unwrap());
+                Some((Ring::new_with_forced_poll_fallback().unwrap(), receive))
             }
         };
         let (link, receiver) = build_link_and_receiver(stream, rings.map(Ok)).unwrap();
@@ -46,7 +47,7 @@ impl Variant {
 }
 
 /// Returns the variants that this machine supports. Records a skip if io_uring is unavailable.
-fn list_supported_variants() -> Vec<Variant> {
+fn list_supported_transport_variants() -> Vec<Variant> {
     if let Err(err) = Ring::new() {
         testbed::skip(&format!("io_uring is unavailable: {err}"));
         return vec![Variant::Plain];
@@ -70,8 +71,8 @@ fn connect_socket_pair() -> (TcpStream, TcpStream) {
     (near, far)
 }
 
-fn for_each_variant(test: impl Fn(Endpoint, Endpoint)) {
-    for variant in list_supported_variants() {
+fn run_test_with_each_transport(test: impl Fn(Endpoint, Endpoint)) {
+    for variant in list_supported_transport_variants() {
         eprintln!("{variant:?}");
         let (near, far) = connect_socket_pair();
         test(variant.open_endpoint(near), variant.open_endpoint(far));
@@ -172,8 +173,8 @@ fn every_pair_of_transports_carries_both_directions_intact() {
         Random(1).next_bytes(3_000_000),
         Random(2).next_bytes(2_000_000),
     );
-    for near in list_supported_variants() {
-        for far in list_supported_variants() {
+    for near in list_supported_transport_variants() {
+        for far in list_supported_transport_variants() {
             eprintln!("{near:?} with {far:?}");
             let (a, b) = connect_socket_pair();
             let (mut near, mut far) = (near.open_endpoint(a), far.open_endpoint(b));
@@ -191,7 +192,7 @@ fn every_pair_of_transports_carries_both_directions_intact() {
 /// The tail index of io_uring's provided-buffer ring has 16 bits, so it wraps around in this test.
 #[test]
 fn receiver_survives_more_than_65536_calls() {
-    for_each_variant(|near, mut far| {
+    run_test_with_each_transport(|near, mut far| {
         let bytes = Random(1).next_bytes(70_000);
         for chunk in bytes.chunks(1000) {
             near.link.send_all(chunk).unwrap();
@@ -205,8 +206,8 @@ fn receiver_survives_more_than_65536_calls() {
 /// Failure detection counts unread bytes as a sign of life, so a pending io_uring receive must
 /// leave them in the socket, even while its thread makes other system calls.
 #[test]
-fn bytes_stay_in_the_socket_between_receives() {
-    for_each_variant(|near, mut far| {
+fn receiver_does_not_read_ahead_from_the_socket() {
+    run_test_with_each_transport(|near, mut far| {
         near.link.send_all(b"first").unwrap();
         assert_eq!(receive_exactly(&mut far.receiver, 5), b"first");
         assert!(!far.link.has_unread_bytes());
@@ -220,7 +221,7 @@ fn bytes_stay_in_the_socket_between_receives() {
 
 #[test]
 fn shutdown_wakes_a_blocked_receive() {
-    for_each_variant(|mut near, _far| {
+    run_test_with_each_transport(|mut near, _far| {
         let received = run_in_thread_and_wake_once_blocked(
             || near.receiver.recv(&mut [0; 16]),
             |_| near.link.shutdown(),
@@ -232,7 +233,7 @@ fn shutdown_wakes_a_blocked_receive() {
 
 #[test]
 fn data_received_before_a_shutdown_is_still_delivered() {
-    for_each_variant(|mut near, far| {
+    run_test_with_each_transport(|mut near, far| {
         far.link.send_all(b"arm").unwrap();
         receive_exactly(&mut near.receiver, 3);
         far.link.send_all(b"reason").unwrap();
@@ -245,7 +246,7 @@ fn data_received_before_a_shutdown_is_still_delivered() {
 
 #[test]
 fn shutdown_wakes_a_blocked_send() {
-    for_each_variant(|near, _far| {
+    run_test_with_each_transport(|near, _far| {
         let kind = run_in_thread_and_wake_once_blocked(
             || send_until_error(&near.link),
             |_| near.link.shutdown(),
@@ -261,7 +262,7 @@ fn shutdown_wakes_a_blocked_send() {
 
 #[test]
 fn shutdown_wakes_both_directions_at_once() {
-    for_each_variant(|mut near, _far| {
+    run_test_with_each_transport(|mut near, _far| {
         let received = run_in_thread_and_wake_once_blocked(
             || near.receiver.recv(&mut [0; 16]),
             |_| {
@@ -278,7 +279,7 @@ fn shutdown_wakes_both_directions_at_once() {
 
 #[test]
 fn peer_close_ends_receiving_and_fails_sending() {
-    for_each_variant(|mut near, mut far| {
+    run_test_with_each_transport(|mut near, mut far| {
         // A pending io_uring receive must not keep the closed socket open.
         near.link.send_all(b"arm").unwrap();
         receive_exactly(&mut far.receiver, 3);
@@ -297,7 +298,7 @@ fn peer_close_ends_receiving_and_fails_sending() {
 #[test]
 fn signals_do_not_abort_a_blocked_receive() {
     interrupting::install_signal_handler();
-    for_each_variant(|mut near, far| {
+    run_test_with_each_transport(|mut near, far| {
         let received = run_in_thread_and_wake_once_blocked(
             || near.receiver.recv(&mut [0; 16]),
             |tid| {
@@ -318,7 +319,7 @@ fn signals_do_not_abort_a_blocked_receive() {
 /// reader thread must never block.
 #[test]
 fn receive_from_second_thread_does_not_hang() {
-    for_each_variant(|near, mut far| {
+    run_test_with_each_transport(|near, mut far| {
         near.link.send_all(b"ab").unwrap();
         assert_eq!(receive_exactly(&mut far.receiver, 1), b"a");
         let is_bound = matches!(far.receiver.method, ReceiveMethod::Multishot(_));
@@ -357,7 +358,7 @@ fn unknown_transport_is_accepted_in_status_but_not_in_arguments() {
 #[test]
 fn queue_keeps_the_order_of_concurrent_writers_across_short_sends() {
     let expected = Random(1).next_bytes(12_000_000);
-    for_each_variant(|near, mut far| {
+    run_test_with_each_transport(|near, mut far| {
         let queue = SendQueue::start(near.link).unwrap();
         let remaining = Mutex::new(expected.as_slice());
         thread::scope(|scope| {
@@ -391,7 +392,7 @@ fn queue_keeps_the_order_of_concurrent_writers_across_short_sends() {
 
 #[test]
 fn queue_sends_delayed_bytes_without_another_flush() {
-    for_each_variant(|near, mut far| {
+    run_test_with_each_transport(|near, mut far| {
         let queue = SendQueue::start(near.link).unwrap();
         for byte in 0..5 {
             queue.append(|pending| pending.push(byte));
@@ -405,7 +406,7 @@ fn queue_sends_delayed_bytes_without_another_flush() {
 #[test]
 fn queue_flush_returns_while_the_peer_does_not_read() {
     let expected = Random(1).next_bytes(8_000_000);
-    for_each_variant(|near, mut far| {
+    run_test_with_each_transport(|near, mut far| {
         let queue = SendQueue::start(near.link).unwrap();
         queue.append(|pending| pending.extend_from_slice(&expected));
         queue.flush();
@@ -420,7 +421,7 @@ fn queue_flush_returns_while_the_peer_does_not_read() {
 
 #[test]
 fn full_queue_blocks_a_writer_until_it_is_closed() {
-    for_each_variant(|near, _far| {
+    run_test_with_each_transport(|near, _far| {
         let queue = SendQueue::start(near.link).unwrap();
         queue.append(|pending| pending.resize(8_000_000, 0));
         queue.flush();
@@ -436,7 +437,7 @@ fn full_queue_blocks_a_writer_until_it_is_closed() {
 
 #[test]
 fn send_error_closes_the_queue_and_wakes_the_reader() {
-    for_each_variant(|mut near, _far| {
+    run_test_with_each_transport(|mut near, _far| {
         let queue = SendQueue::start(near.link.clone()).unwrap();
         let fail_send = |_| {
             near.link.stream.shutdown(Shutdown::Write).unwrap();

@@ -51,7 +51,7 @@ impl Ring {
 
     /// Creates a ring that behaves as on kernels before Linux 6.15.
     #[cfg(test)]
-    pub(super) fn new_waiting_with_poll() -> io::Result<Ring> {
+    pub(super) fn new_with_forced_poll_fallback() -> io::Result<Ring> {
         Ok(Ring {
             can_wait: false,
             ..Ring::new()?

@@ -321,7 +321,7 @@ impl Header {
 
     /// Sets the object and the offset within it.
     #[must_use]
-    pub fn with_object(mut self, object: u64, offset: u64) -> Self {
+    pub fn with_object_id_and_offset(mut self, object: u64, offset: u64) -> Self {
         self.object = object.into();
         self.offset = offset.into();
         self
@@ -344,7 +344,7 @@ impl Header {
 
     /// Sets the two auxiliary fields, whose meaning depends on the frame's kind.
     #[must_use]
-    pub fn with_aux(mut self, aux: u32, aux2: u32) -> Self {
+    pub fn with_kind_specific_fields(mut self, aux: u32, aux2: u32) -> Self {
         self.aux = aux.into();
         self.aux2 = aux2.into();
         self

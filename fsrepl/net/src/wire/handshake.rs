@@ -652,7 +652,8 @@ impl KeyExchange {
         acceptor: &Greeting,
     ) -> Result<Self, HandshakeError> {
         let prologue = [connector.as_bytes(), acceptor.as_bytes()].concat();
-        let builder = noise::configure_exchange(key.map_or(&[0; 32], Key::secret), &prologue)?;
+        let builder =
+            noise::create_noise_handshake_builder(key.map_or(&[0; 32], Key::secret), &prologue)?;
         Ok(KeyExchange(match local {
             Side::Acceptor => builder.build_initiator()?,
             Side::Connector => builder.build_responder()?,

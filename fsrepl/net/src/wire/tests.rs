@@ -100,10 +100,10 @@ fn encrypted_frame_matches_documented_layout() {
     let (mut sealer, mut opener) = create_sealer_and_opener();
     let mut header = Header::new(9)
         .with_sequence(5, 4)
-        .with_object(77, 1 << 40)
+        .with_object_id_and_offset(77, 1 << 40)
         .with_mtime(-1, 999)
         .with_flags(1)
-        .with_aux(6, 8);
+        .with_kind_specific_fields(6, 8);
     let mut out = b"before".to_vec();
     sealer
         .seal(&mut header, b"body", b"payload", &mut out)

@@ -103,7 +103,9 @@ fn run_steps_on_recording_disk(steps: &[Step], slots: usize, high_water: u64) ->
                 stable = stable.max(seq.saturating_sub(lag));
                 if in_sync {
                     settle(&mut expected, stable);
-                    activity_log.advance_stable_seq(stable).unwrap();
+                    activity_log
+                        .clear_regions_durable_up_to_seq(stable)
+                        .unwrap();
                 }
             }
             Step::EndEpoch => activity_log.end_epoch(ObjectId(high_water + seq % 40)),

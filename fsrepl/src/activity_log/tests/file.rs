@@ -195,7 +195,7 @@ fn log_works_without_direct_io() {
     let activity_log = ActivityLog::create(&handle, SMALL).unwrap();
     activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(100)).unwrap();
-    activity_log.advance_stable_seq(0).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(0).unwrap();
     mark_attrs_and_finish(&activity_log, 5, 1);
     drop(activity_log);
     assert!(
@@ -218,7 +218,7 @@ fn benchmark_marking() {
     let activity_log = ActivityLog::create(&handle, Limits::default()).unwrap();
     activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(1 << 40)).unwrap();
-    activity_log.advance_stable_seq(0).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(0).unwrap();
     let cold = |n: u64| {
         let start = Instant::now();
         (0..n).for_each(|i| {

@@ -239,7 +239,7 @@ impl Simulation {
                 if self.in_sync {
                     self.model.lock().remove_durable_changes(self.stable);
                 }
-                let _ = activity_log.advance_stable_seq(self.stable);
+                let _ = activity_log.clear_regions_durable_up_to_seq(self.stable);
             }
             29..=31 => activity_log.end_epoch(ObjectId(self.highest_id)),
             32 => {

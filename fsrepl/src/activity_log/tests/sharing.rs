@@ -56,7 +56,7 @@ fn region_is_cleared_after_last_operation_is_durable() {
     slow.mark_attrs_dirty(ObjectId(1)).unwrap();
     mark_attrs_and_finish(&activity_log, 2, 1);
     activity_log.end_epoch(ObjectId(1 << 20));
-    activity_log.advance_stable_seq(1).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(1).unwrap();
     assert!(
         recorder.recover_log().dirty.covers(attrs_key(1)),
         "the operation has no sequence number yet"
@@ -72,13 +72,13 @@ fn region_is_cleared_after_last_operation_is_durable() {
 /// Regression test: resynced regions stayed dirty for minutes, so losing the secondary again soon
 /// afterwards repeated the whole previous resync.
 #[test]
-fn first_checkpoint_clears_resynced_regions() {
+fn first_checkpoint_after_resync_clears_dirty_regions() {
     let (activity_log, recorder) = create_recording_log(64, 1 << 20);
     (1..=40).for_each(|n| mark_attrs_and_finish(&activity_log, n, n));
     activity_log.set_in_sync(40);
     activity_log.end_epoch(ObjectId(1 << 20));
     mark_attrs_and_finish(&activity_log, 7, 41);
-    activity_log.advance_stable_seq(40).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(40).unwrap();
     assert!(
         activity_log.dirty_regions().covers(attrs_key(7)),
         "the region was modified after the resync"
@@ -118,7 +118,7 @@ fn resync_clears_everything_dirty_mark_but_keeps_later_marks() {
         1,
         "after the cut, objects below the high-water mark need their own entries"
     );
-    activity_log.advance_stable_seq(2).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(2).unwrap();
     let recovered = recorder.recover_log();
     assert_eq!(recovered.id_high_water, ObjectId(1000));
     assert_eq!(recovered.dirty.keys().collect::<Vec<_>>(), [attrs_key(20)]);
@@ -131,12 +131,12 @@ fn new_object_stays_dirty_until_its_operation_is_durable() {
     let op = activity_log.begin_op();
     op.mark_attrs_dirty(ObjectId(50)).unwrap();
     activity_log.end_epoch(ObjectId(100));
-    activity_log.advance_stable_seq(1000).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(1000).unwrap();
     assert!(recorder.recover_log().dirty.covers(attrs_key(50)));
     op.finish(7);
-    activity_log.advance_stable_seq(6).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(6).unwrap();
     assert!(recorder.recover_log().dirty.covers(attrs_key(50)));
-    activity_log.advance_stable_seq(7).unwrap();
+    activity_log.clear_regions_durable_up_to_seq(7).unwrap();
     assert!(!recorder.recover_log().dirty.covers(attrs_key(50)));
     assert_eq!(recorder.recover_log().id_high_water, ObjectId(100));
 }

@@ -6,7 +6,7 @@
 //! Records before the last flush marker are validated by their head digests. Later records may be
 //! torn, so their payloads must be valid too. All payloads are verified before a rollback.
 
-use crate::faults::inject_at_disk_step;
+use crate::faults::inject_disk_fault_at;
 use crate::limits::{SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECORD_BYTES};
 use crate::op::{self, Bytes};
 use crate::sys::Handle;
@@ -275,7 +275,7 @@ impl UndoLog {
 
     /// Like [`Self::set_stage`], for use after the caller has flushed the replicated tree. `boot`
     /// is the current boot ID.
-    pub fn set_stage_after_flush(&mut self, stage: Stage, boot: &str) -> io::Result<()> {
+    pub fn set_stage_after_data_is_flushed(&mut self, stage: Stage, boot: &str) -> io::Result<()> {
         self.header.consistency = self.header.consistency_given_boot_id(boot);
         self.header.boot.clear();
         self.set_stage(stage)
@@ -331,7 +331,7 @@ impl UndoLog {
         bytes.extend_from_slice(&self.compute_payload_digest(self.end, payload));
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(payload);
-        inject_at_disk_step("snapshot-append")?;
+        inject_disk_fault_at("snapshot-append")?;
         self.file.write_all_at(&bytes, self.end)?;
         self.end += bytes.len() as u64;
         self.has_unflushed = true;
@@ -354,7 +354,7 @@ impl UndoLog {
     /// Makes all appended records durable.
     pub fn flush(&mut self) -> io::Result<()> {
         if self.has_unflushed {
-            inject_at_disk_step("snapshot-flush")?;
+            inject_disk_fault_at("snapshot-flush")?;
             self.file.sync_data()?;
             (self.has_unflushed, self.needs_flush_marker) = (false, true);
         }
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn old_undo_log_header_is_accepted_only_if_changes_were_recorded() {
+    fn old_format_undo_header_is_accepted_only_if_changes_were_recorded() {
         let decode = |stage: &str| {
             let id = Uuid::nil();
             op::decode::<UndoHeader>(&op::encode(&(id, stage, id, id, "time", "boot", 1u64)))

@@ -22,7 +22,7 @@ pub use log::{Consistency, Stage, UndoHeader};
 pub use rollback::{RollbackReport, roll_back};
 
 use super::copy;
-use crate::faults::inject_at_disk_step;
+use crate::faults::inject_disk_fault_at;
 use crate::id::IdSet;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_SAVE_AHEAD};
 use crate::objects::Kind;
@@ -71,7 +71,7 @@ impl OriginalFile {
     /// A sequential rewrite would otherwise need one flush per chunk, so data beyond `to` is saved
     /// in advance, like readahead: as many bytes as have just been rewritten sequentially. These
     /// bytes count against the snapshot's size limit even if they are never overwritten.
-    fn compute_save_end_with_readahead(&mut self, from: u64, to: u64) -> u64 {
+    fn extend_range_to_save_if_sequential(&mut self, from: u64, to: u64) -> u64 {
         let run = if from == self.sequential_run.0 {
             self.sequential_run.1 + (to - from)
         } else {
@@ -199,7 +199,7 @@ pub fn default_size_limit(root: impl AsFd) -> Sys<u64> {
 pub fn prepare_snapshot(meta_dir: &OwnedFd, header: UndoHeader) -> io::Result<()> {
     discard_snapshot(meta_dir)?;
     let snapshot_dir = create_or_open_dir(meta_dir, SNAPSHOT_DIR)?;
-    inject_at_disk_step("snapshot-create")?;
+    inject_disk_fault_at("snapshot-create")?;
     UndoLog::create(&snapshot_dir, header)?;
     rustix::fs::fsync(&snapshot_dir)?;
     Ok(rustix::fs::fsync(meta_dir)?)
@@ -220,9 +220,9 @@ pub fn discard_snapshot(meta_dir: &OwnedFd) -> io::Result<()> {
         return Ok(());
     }
     delete_discarded_snapshot(meta_dir)?;
-    inject_at_disk_step("snapshot-discard")?;
+    inject_disk_fault_at("snapshot-discard")?;
     rustix::fs::renameat(meta_dir, SNAPSHOT_DIR, meta_dir, DISCARDED_DIR)?;
-    inject_at_disk_step("snapshot-discarded")?;
+    inject_disk_fault_at("snapshot-discarded")?;
     Ok(rustix::fs::fsync(meta_dir)?)
 }
 
@@ -352,8 +352,8 @@ impl PreResyncSnapshot {
         );
         if is_new {
             flush_base()?;
-            inject_at_disk_step("snapshot-activate")?;
-            log.set_stage_after_flush(Stage::Recording, boot_id)?;
+            inject_disk_fault_at("snapshot-activate")?;
+            log.set_stage_after_data_is_flushed(Stage::Recording, boot_id)?;
         }
         let parse_number = |name: &CString| name.to_str().ok()?.parse::<u64>().ok();
         let last_removed_number = copy::list_names(removed_dir.as_fd())?
@@ -400,7 +400,7 @@ impl PreResyncSnapshot {
             return Ok(());
         }
         inner.abandoning = Some(reason.to_owned());
-        let recorded = inject_at_disk_step("snapshot-abandon")
+        let recorded = inject_disk_fault_at("snapshot-abandon")
             .map_err(io::Error::from)
             .and_then(|()| inner.log.set_stage(Stage::Abandoned(reason.to_owned())));
         if let Err(err) = recorded {

@@ -17,7 +17,7 @@ use super::{
     open_snapshot_dir,
 };
 use crate::apply::{read_xattrs, update_owner_and_mode};
-use crate::faults::inject_at_disk_step;
+use crate::faults::inject_disk_fault_at;
 use crate::id::Timestamp;
 use crate::identity::boot_id;
 use crate::objects::flags::retry_with_immutable_and_append_cleared;
@@ -160,11 +160,11 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
     rollback.restore_directory_entries(&saved.names)?;
     rollback.restore_content(&saved, &log)?;
     rollback.restore_attributes(&saved.attributes)?;
-    inject_at_disk_step("rollback-flush")?;
+    inject_disk_fault_at("rollback-flush")?;
     sys::syncfs(root)?;
-    log.set_stage_after_flush(Stage::Prepared, &boot_id().unwrap_or_default())?;
+    log.set_stage_after_data_is_flushed(Stage::Prepared, &boot_id().unwrap_or_default())?;
     rollback.report.crash_consistent = log.header().consistency == Consistency::Crash;
-    rollback.remove_displaced_objects(meta_dir)?;
+    rollback.delete_files_moved_out_of_tree(meta_dir)?;
     sys::syncfs(root)?;
     Ok(rollback.report)
 }
@@ -236,7 +236,7 @@ impl Rollback<'_> {
                     if entry.was.as_ref().is_some_and(|(was, _)| *was == current) {
                         continue;
                     }
-                    inject_at_disk_step("rollback-unlink")?;
+                    inject_disk_fault_at("rollback-unlink")?;
                     self.move_out_of_tree(&dir, &entry.name)?;
                     self.report.names += 1;
                 }
@@ -259,7 +259,7 @@ impl Rollback<'_> {
             })?;
         }
         for (entry, was, directory) in missing {
-            inject_at_disk_step("rollback-link")?;
+            inject_disk_fault_at("rollback-link")?;
             let dir = self.open_required_object(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
             if directory {
                 let object_fd =
@@ -363,7 +363,7 @@ impl Rollback<'_> {
             }
             rustix::fs::ftruncate(&file, attributes.size)?;
             for chunk in chunks {
-                inject_at_disk_step("rollback-content")?;
+                inject_disk_fault_at("rollback-content")?;
                 self.restore_chunk(&file, chunk, log)?;
             }
         }
@@ -413,7 +413,7 @@ impl Rollback<'_> {
             let Some(fd) = self.open_saved_object(attributes)? else {
                 continue;
             };
-            inject_at_disk_step("rollback-attributes")?;
+            inject_disk_fault_at("rollback-attributes")?;
             apply_attributes(fd.as_fd(), attributes)?;
             self.report.objects += 1;
         }
@@ -422,14 +422,14 @@ impl Rollback<'_> {
 
     /// Deletes the objects that the resync or the rollback moved out of the tree, once all objects
     /// of the snapshot have their names again. Reflinked copies are removed later.
-    fn remove_displaced_objects(&self, meta_dir: &OwnedFd) -> Sys<()> {
+    fn delete_files_moved_out_of_tree(&self, meta_dir: &OwnedFd) -> Sys<()> {
         let never_stop = AtomicBool::new(false);
         for (parent, name) in [
             (self.snapshot_dir, REMOVED_DIR),
             (self.snapshot_dir, DISPLACED_DIR),
             (meta_dir, PARKED),
         ] {
-            inject_at_disk_step("rollback-clear")?;
+            inject_disk_fault_at("rollback-clear")?;
             remove_tree(parent, name, &never_stop)?;
         }
         Ok(())

@@ -7,7 +7,7 @@
 use super::log::{Attributes, ObjectRef, UndoRecord};
 use super::{Inner, PreResyncSnapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
-use crate::faults::inject_at_disk_step;
+use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
 use crate::limits::{SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS};
 use crate::objects::flags::retry_with_immutable_and_append_cleared;
@@ -93,7 +93,7 @@ impl PreResyncSnapshot {
 
     /// Returns true if a test has configured this copy-before-write save to be skipped, as a
     /// negative control.
-    fn is_save_skipped_by_test(&self) -> bool {
+    fn should_skip_save_for_fault_injection(&self) -> bool {
         let number = self.saves.fetch_add(1, SeqCst) + 1;
         #[cfg(test)]
         return number == self.skip_save.load(SeqCst);
@@ -123,7 +123,7 @@ impl PreResyncSnapshot {
             size = stat.st_size as u64;
             inner.files.entry(stat.st_ino).or_default().size = size;
         }
-        if self.is_save_skipped_by_test() {
+        if self.should_skip_save_for_fault_injection() {
             return Ok(Some(stat.st_ino));
         }
         let handle = sys::name_to_handle(object, c"")?;
@@ -169,7 +169,7 @@ impl PreResyncSnapshot {
             }
         };
         inner.names.insert(key);
-        if self.is_save_skipped_by_test() {
+        if self.should_skip_save_for_fault_injection() {
             return Ok(());
         }
         let dir = ObjectRef::new(inode, &sys::name_to_handle(dir, c"")?);
@@ -201,7 +201,7 @@ impl PreResyncSnapshot {
         if from >= to {
             return Ok(());
         }
-        let ahead = original.compute_save_end_with_readahead(from, to);
+        let ahead = original.extend_range_to_save_if_sequential(from, to);
         if original.saved.find_missing_ranges(from, to).is_empty() {
             return Ok(());
         }
@@ -209,7 +209,7 @@ impl PreResyncSnapshot {
         let to = if cloned { to } else { ahead };
         let missing = original.saved.find_missing_ranges(from, to);
         original.saved.add(from, to);
-        if self.is_save_skipped_by_test() {
+        if self.should_skip_save_for_fault_injection() {
             return Ok(());
         }
         if cloned
@@ -236,7 +236,7 @@ impl PreResyncSnapshot {
         let name = CString::new(inode.to_string()).map_err(|_| Errno::INVAL)?;
         let flags =
             OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        inject_at_disk_step("snapshot-clone")?;
+        inject_disk_fault_at("snapshot-clone")?;
         let clone = openat(&self.clones_dir, &*name, flags, Mode::RUSR | Mode::WUSR)?;
         match rustix::fs::ioctl_ficlone(&clone, file) {
             Ok(()) => {}
@@ -273,13 +273,13 @@ impl SnapshotWriter for PreResyncSnapshot {
             if stat.st_nlink > 1
                 || Kind::from_mode(stat.st_mode) == Kind::Directory
                 || inner.is_newly_created(stat.st_ino)
-                || self.is_save_skipped_by_test()
+                || self.should_skip_save_for_fault_injection()
             {
                 return Ok(());
             }
             inner.consume_space_budget(stat.st_blocks as u64 * 512)?;
-            let trash_name = next_removed_object_name(inner);
-            inject_at_disk_step("snapshot-move")?;
+            let trash_name = next_backup_name_for_removed_file(inner);
+            inject_disk_fault_at("snapshot-move")?;
             match rustix::fs::linkat(dir, name, &self.removed_dir, &*trash_name, AtFlags::empty()) {
                 // The file is immutable, so it cannot be linked into the snapshot. The caller's
                 // unlink fails too; it then clears the flag and calls this hook again.
@@ -307,14 +307,14 @@ impl SnapshotWriter for PreResyncSnapshot {
                 moved = Err(Errno::NOTEMPTY);
                 return Ok(());
             }
-            if self.is_save_skipped_by_test() {
+            if self.should_skip_save_for_fault_injection() {
                 return Ok(());
             }
             // Moving the directory into the snapshot also removes it from the tree, so its undo
             // record must be durable first.
             inner.log.flush()?;
-            let trash_name = next_removed_object_name(inner);
-            inject_at_disk_step("snapshot-move")?;
+            let trash_name = next_backup_name_for_removed_file(inner);
+            inject_disk_fault_at("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
                 Err(err @ (Errno::PERM | Errno::BUSY)) => moved = Err(err),
                 other => {
@@ -343,13 +343,13 @@ impl SnapshotWriter for PreResyncSnapshot {
     fn move_tree_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>> {
         let mut taken = None;
         self.save_or_abandon_snapshot(|inner| {
-            if self.is_save_skipped_by_test() {
+            if self.should_skip_save_for_fault_injection() {
                 return Ok(());
             }
             let object = open_file_or_dir(dir, name)?;
-            let trash_name = next_removed_object_name(inner);
+            let trash_name = next_backup_name_for_removed_file(inner);
             let fds: Vec<_> = object.iter().map(AsFd::as_fd).collect();
-            inject_at_disk_step("snapshot-move")?;
+            inject_disk_fault_at("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
                 Err(Errno::PERM) => {
                     fds.iter()
@@ -408,7 +408,7 @@ impl SnapshotWriter for PreResyncSnapshot {
     }
 }
 
-fn next_removed_object_name(inner: &mut Inner) -> CString {
+fn next_backup_name_for_removed_file(inner: &mut Inner) -> CString {
     inner.last_removed_number += 1;
     CString::new(inner.last_removed_number.to_string()).expect("a number should contain no NUL")
 }

@@ -557,7 +557,7 @@ impl VerifyPhase {
 
     /// Returns the priority for combining several directories. A running or failed verify outranks
     /// a completed one.
-    fn merge_priority(self) -> u8 {
+    fn precedence_when_merging_statuses(self) -> u8 {
         match self {
             VerifyPhase::Comparing | VerifyPhase::Preserving | VerifyPhase::Repairing => 3,
 
@@ -715,8 +715,9 @@ impl MergeResponses for super::estimate::Estimate {
 impl MergeResponses for VerifyStatus {
     /// The merged verify is running if any is, and reports the differences of all.
     fn merge(responses: Vec<(String, VerifyStatus)>) -> VerifyStatus {
-        let representative = responses
-            [index_of_worst(&responses, |item| item.phase.merge_priority())]
+        let representative = responses[index_of_worst(&responses, |item| {
+            item.phase.precedence_when_merging_statuses()
+        })]
         .1
         .clone();
         let sum =
@@ -772,12 +773,12 @@ impl MergeResponses for VerifyStatus {
 mod tests {
     use super::*;
 
-    fn merge_two<T: MergeResponses>(item: T, other: T) -> T {
+    fn merge_responses_of_two_directories<T: MergeResponses>(item: T, other: T) -> T {
         T::merge(vec![("data".into(), item), ("wal".into(), other)])
     }
 
     #[test]
-    fn request_may_name_a_directory() {
+    fn control_request_accepts_optional_directory_name() {
         let parse =
             |request| crate::engine::control::parse_request::<AddressedRequest>(request).unwrap();
         let addressed = AddressedRequest {
@@ -808,7 +809,7 @@ mod tests {
                     .collect(),
                 ..VerifyStatus::default()
             };
-        let merged = merge_two(
+        let merged = merge_responses_of_two_directories(
             verify_status(VerifyPhase::Done, 2, None),
             verify_status(VerifyPhase::Comparing, 1, None),
         );
@@ -822,7 +823,7 @@ mod tests {
             (true, VerifyPhase::Comparing, 3, None)
         );
         assert_eq!(merged.differences[2].directory.as_deref(), Some("wal"));
-        let ended = merge_two(
+        let ended = merge_responses_of_two_directories(
             verify_status(VerifyPhase::Stopped, 0, None),
             verify_status(VerifyPhase::Done, 1, Some(0)),
         );

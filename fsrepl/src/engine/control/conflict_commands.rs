@@ -106,7 +106,7 @@ struct CopyPart<'a> {
 }
 
 impl CopyPart<'_> {
-    fn is_whole(&self) -> bool {
+    fn is_complete_copy_of_directory(&self) -> bool {
         self.info.whole && self.info.moving != Some(MoveStage::Names)
     }
 
@@ -122,7 +122,7 @@ impl CopyPart<'_> {
 
 /// Returns the parts of the conflict copy `id`, or fails if there are none. An unreadable directory
 /// is skipped, so that a failed disk does not block access to the other parts.
-fn find_parts<'a>(
+fn find_conflict_copy_parts<'a>(
     locations: &[CopyLocation<'a>],
     verb: &str,
     id: &str,
@@ -149,7 +149,7 @@ pub(crate) fn remove_copy(
     locations: &[CopyLocation<'_>],
     id: &str,
 ) -> Result<RemoveResponse, Failure> {
-    let parts = find_parts(locations, "remove", id)?;
+    let parts = find_conflict_copy_parts(locations, "remove", id)?;
     if (parts.iter()).any(|part| part.info.moving.is_some_and(MoveStage::is_moving_files)) {
         return Err(unfinished_move_failure(id));
     }
@@ -259,7 +259,7 @@ pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
 }
 
 /// Opens the metadata of directories on which no engine is running, and runs `operation` on them.
-fn with_offline_locations<T>(
+fn with_conflict_copy_dirs_offline<T>(
     directories: &[DirectoryOptions],
     operation: impl FnOnce(&[CopyLocation<'_>]) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
@@ -301,12 +301,14 @@ pub fn handle_offline_request(
                 .collect::<Result<_, Failure>>()?;
             encode_response(ConflictCopies::merge_if_several(lists))
         }
-        Request::KeptRemove { id } => with_offline_locations(directories, |locations| {
+        Request::KeptRemove { id } => with_conflict_copy_dirs_offline(directories, |locations| {
             encode_response(remove_copy(locations, id)?)
         }),
-        Request::KeptExport { id, to } => with_offline_locations(directories, |locations| {
-            encode_response(export_copy(locations, id, to)?)
-        }),
+        Request::KeptExport { id, to } => {
+            with_conflict_copy_dirs_offline(directories, |locations| {
+                encode_response(export_copy(locations, id, to)?)
+            })
+        }
         _ => Err(Failure::new(
             FailureKind::Unreachable,
             "this command requires a running replication engine",
@@ -348,7 +350,7 @@ pub(crate) fn export_copy(
         ));
     }
     credentials::switch_to_root();
-    let parts = find_parts(locations, "copy", id)?;
+    let parts = find_conflict_copy_parts(locations, "copy", id)?;
     let has_several = locations.len() > 1;
     let is_created = match rustix::fs::mkdir(to, Mode::RWXU) {
         Ok(()) => true,
@@ -391,7 +393,8 @@ pub(crate) fn export_copy(
         schema: SCHEMA,
         exported: id.to_owned(),
         to: to.to_owned(),
-        whole: parts.len() == locations.len() && parts.iter().all(CopyPart::is_whole),
+        whole: parts.len() == locations.len()
+            && parts.iter().all(CopyPart::is_complete_copy_of_directory),
         files: parts.iter().map(|part| part.info.files).sum(),
         bytes: parts.iter().map(|part| part.info.bytes).sum(),
         paths: Vec::new(),
@@ -405,7 +408,7 @@ pub(crate) fn export_copy(
             continue;
         };
         response.paths.push(to.join(part.subdirectory_name()));
-        if !part.is_whole() {
+        if !part.is_complete_copy_of_directory() {
             response.partial_directories.push(name.clone());
         }
     }
@@ -525,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn export_names_missing_and_partial_directories() {
+    fn export_reports_missing_and_partially_copied_directories() {
         let replica = Replica::new(&["data", "wal"]);
         replica.create_part(0, true, None);
         let response = replica.export("first").unwrap();

@@ -39,7 +39,7 @@ pub(crate) fn list_directory_states(
 }
 
 /// Returns the fields of a [`EngineView`] that are common to the primary and the secondary.
-pub(crate) fn build_common_engine_view(
+pub(crate) fn build_role_independent_engine_view(
     version: u64,
     line: StateLine,
     since: SystemTime,
@@ -76,7 +76,7 @@ pub(crate) fn list_status_by_directory(
 }
 
 /// Returns the fields of a [`Status`] that are common to the primary and the secondary.
-pub(crate) fn build_common_status(line: StateLine, since: SystemTime) -> Status {
+pub(crate) fn build_role_independent_status(line: StateLine, since: SystemTime) -> Status {
     Status {
         schema: SCHEMA,
         state: line.state,

@@ -137,7 +137,9 @@ impl MountGuard {
                 .last()
                 .filter(|top| top.device == device)
                 .map(|top| top.id);
-            let mount = top.map_or(Ok(None), |top| mountinfo::open_if_on_top(&self.dir, top))?;
+            let mount = top.map_or(Ok(None), |top| {
+                mountinfo::open_mount_if_topmost(&self.dir, top)
+            })?;
             replica.refill_spare_mount_clones(
                 &mount.ok_or_else(|| io::Error::other("it was unmounted right after mounting"))?,
             )?;
@@ -282,7 +284,7 @@ impl MountGuard {
                 }
                 MountStep::Unmount(mount) => {
                     found.was_exposed = true;
-                    mountinfo::detach_if_on_top(&self.dir, mount)?;
+                    mountinfo::lazy_unmount_if_topmost(&self.dir, mount)?;
                 }
                 MountStep::Relocate(mount) => {
                     let kind = stack
@@ -352,7 +354,7 @@ impl MountGuard {
     /// Moves a mount and its submounts elsewhere, because it may contain needed data. Returns the
     /// new location, or `None` if the mount is gone.
     fn relocate_foreign_mount(&self, mount: u64) -> io::Result<Option<PathBuf>> {
-        let Some(top) = mountinfo::open_if_on_top(&self.dir, mount)? else {
+        let Some(top) = mountinfo::open_mount_if_topmost(&self.dir, mount)? else {
             return Ok(None);
         };
         let tree = clone_mount_at(
@@ -386,7 +388,7 @@ impl MountGuard {
             &target,
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
         )?;
-        mountinfo::detach_if_on_top(&self.dir, mount)?;
+        mountinfo::lazy_unmount_if_topmost(&self.dir, mount)?;
         Ok(Some(target))
     }
 }
@@ -565,7 +567,7 @@ impl ReadOnlyCover {
                 let readers = find_processes_using_dir(&self.dir);
                 // Finding the readers takes time, so another process may have removed the read-only
                 // mount by now.
-                mountinfo::detach_if_on_top(&self.dir, self.id)
+                mountinfo::lazy_unmount_if_topmost(&self.dir, self.id)
                     .map_err(|error| self.removal_failure(&error.to_string()))?;
                 Ok(readers)
             }
@@ -592,7 +594,7 @@ mod tests {
     use super::*;
     use crate::engine::mount::holders::HeldBy;
     use crate::engine::mount::private::PrivateTree;
-    use crate::sys::{mount_unresponsive_engine, run_in_private_mount_namespace};
+    use crate::sys::{mount_unresponsive_fuse_file_system, run_in_private_mount_namespace};
     use rustix::fs::{Mode, OFlags, openat};
     use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
     use std::fs;
@@ -659,7 +661,7 @@ mod tests {
     #[test]
     fn replica_is_remounted_after_every_unmount() {
         with_write_protected_dir(|dir, guard| {
-            let engine = mount_unresponsive_engine(dir);
+            let engine = mount_unresponsive_fuse_file_system(dir);
             let device = mountinfo::fuse_device_mounted_on(dir).unwrap();
             guard.keep_replica_mounted(&device).unwrap();
             for _ in 0..5 {
@@ -766,7 +768,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_are_reported_and_do_not_block_removal() {
+    fn read_only_mount_is_removed_despite_readers_and_reports_them() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();
@@ -805,7 +807,7 @@ mod tests {
             fs::write(temp.path().join("data"), "x").unwrap();
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();
             for _ in 0..2 {
-                mountinfo::detach_if_on_top(&cover.dir, cover.id).unwrap();
+                mountinfo::lazy_unmount_if_topmost(&cover.dir, cover.id).unwrap();
                 assert_eq!(fs::read(temp.path().join("data")).unwrap(), b"x");
             }
             fs::write(temp.path().join("data"), "open").unwrap();

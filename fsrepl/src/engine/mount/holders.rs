@@ -213,7 +213,7 @@ impl Scan {
     fn inspect_process(&mut self, pid: u32) -> Option<Holder> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let (program, device) = (self.program.clone(), self.device.clone());
-        let how = find_directory_use(
+        let how = find_how_process_uses_dir(
             &process,
             self.path_prefixes_for_process(&process)?,
             program.as_deref(),
@@ -274,7 +274,7 @@ fn find_visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<Path
         .collect()
 }
 
-fn find_directory_use(
+fn find_how_process_uses_dir(
     process: &Path,
     prefixes: &[PathBuf],
     program: Option<&Path>,

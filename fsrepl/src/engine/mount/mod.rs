@@ -59,7 +59,7 @@ pub(super) fn open_backing_dirs(
         .map(|directory| directory.path.as_path())
         .collect();
     ensure_no_overlap(&paths)?;
-    privilege::apply_oom_and_limit_settings();
+    privilege::raise_fd_limit_and_protect_from_oom();
     Ok(trees)
 }
 
@@ -254,7 +254,7 @@ pub(super) fn unmount(
             )));
             reported = description;
         }
-        if stop.wait_for_force(pause) {
+        if stop.wait_for_force_stop_signal(pause) {
             let users = holders::find_processes_using_dir(dir);
             if is_mounted() {
                 fuse_mount
@@ -336,7 +336,7 @@ fn disconnect_fuse_in_other_namespaces(
             )));
             reported = true;
         }
-        if stop.wait_for_force(FUSE_SESSION_END_TIMEOUT) {
+        if stop.wait_for_force_stop_signal(FUSE_SESSION_END_TIMEOUT) {
             force_disconnect(fuse_mount, writeback, dir, report)?;
             return Ok(Some(users));
         }
@@ -392,7 +392,7 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
         if leftover == StaleMountKind::Engine {
             ensure_engine_is_dead(&dir)?;
         }
-        mountinfo::detach_if_on_top(&dir, mount).map_err(|error| {
+        mountinfo::lazy_unmount_if_topmost(&dir, mount).map_err(|error| {
             cleanup_failure(
                 &dir,
                 format!("failed to unmount {} ({error})", leftover.description()),
@@ -513,7 +513,7 @@ fn cleanup_failure(dir: &Path, reason: impl Into<String>) -> Failure {
 mod tests {
     use super::*;
     use crate::engine::mount::guard::ReadOnlyCover;
-    use crate::sys::{mount_unresponsive_engine as fuse, run_in_private_mount_namespace};
+    use crate::sys::{mount_unresponsive_fuse_file_system as fuse, run_in_private_mount_namespace};
     use rustix::mount::{MountFlags, mount, mount_bind};
     use std::fs;
 

@@ -152,8 +152,8 @@ pub fn mounts_stacked_on<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<
 ///
 /// Unmounting by path could race with another process and remove the mount below, which may be the
 /// data disk itself.
-pub fn detach_if_on_top(dir: &Path, id: u64) -> io::Result<()> {
-    match open_if_on_top(dir, id)? {
+pub fn lazy_unmount_if_topmost(dir: &Path, id: u64) -> io::Result<()> {
+    match open_mount_if_topmost(dir, id)? {
         Some(top) => Ok(rustix::mount::unmount(
             format!("/proc/self/fd/{}", top.as_raw_fd()),
             UnmountFlags::DETACH,
@@ -163,7 +163,7 @@ pub fn detach_if_on_top(dir: &Path, id: u64) -> io::Result<()> {
 }
 
 /// Opens the root of mount `id`. Returns `None` if `dir` does not resolve to that mount.
-pub fn open_if_on_top(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
+pub fn open_mount_if_topmost(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
     let top = rustix::fs::open(
         dir,
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn bind_root_is_relative_to_the_file_system() {
+    fn bind_mount_source_path_is_relative_to_file_system_root() {
         let mount = parse_line(b"1 0 0:1 /vol /mnt rw - ext4 none rw").unwrap();
         assert_eq!(
             path_in_fs(&mount, Path::new("/mnt/d")).unwrap(),

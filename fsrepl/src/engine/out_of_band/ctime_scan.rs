@@ -72,7 +72,7 @@ pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Sp
         Err(err) => return Err(err),
     };
     let before = create_timestamp_file(meta_dir, STARTED)?;
-    crate::faults::inject_at_disk_step("marker-rename")?;
+    crate::faults::inject_disk_fault_at("marker-rename")?;
     if after < before {
         let name = Marker::Unscanned.file_name(Span { after, before });
         rustix::fs::renameat(meta_dir, STOPPED, meta_dir, name)?;
@@ -84,7 +84,7 @@ pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Sp
 }
 
 /// Returns the period from the epoch until now.
-pub(crate) fn period_until_now(meta_dir: &OwnedFd) -> Sys<Span> {
+pub(crate) fn period_from_unix_epoch_to_now(meta_dir: &OwnedFd) -> Sys<Span> {
     Ok(Span {
         after: Timestamp::default(),
         before: create_timestamp_file(meta_dir, STARTED)?,

@@ -75,7 +75,7 @@ impl Marker {
     pub(crate) fn create_for_periods(self, meta_dir: &OwnedFd, spans: &[Span]) -> Sys<()> {
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for span in spans {
-            crate::faults::inject_at_disk_step("marker-create")?;
+            crate::faults::inject_disk_fault_at("marker-create")?;
             let name = self.file_name(*span);
             fsync(openat(meta_dir, name, flags, Mode::RUSR | Mode::WUSR)?)?;
         }
@@ -87,7 +87,7 @@ impl Marker {
     pub(crate) fn remove_for_periods(self, meta_dir: &OwnedFd, spans: &[Span]) {
         for span in spans {
             let name = self.file_name(*span);
-            let removed = crate::faults::inject_at_disk_step("marker-remove")
+            let removed = crate::faults::inject_disk_fault_at("marker-remove")
                 .and_then(|()| unlinkat(meta_dir, &name, AtFlags::empty()));
             match removed {
                 Ok(()) | Err(Errno::NOENT) => {}

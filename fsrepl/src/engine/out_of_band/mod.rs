@@ -49,7 +49,7 @@ pub(crate) enum CopyRequestError {
 /// that has had a replication session.
 ///
 /// If the peer is empty too, this has no effect.
-pub(super) fn mark_modified_if_empty(
+pub(super) fn treat_empty_dir_as_modified_out_of_band(
     root: &OwnedFd,
     meta_dir: &OwnedFd,
     activity_log: &ActivityLog,
@@ -58,7 +58,7 @@ pub(super) fn mark_modified_if_empty(
         return Ok(());
     }
     let earlier = Marker::Modified.list_marked_periods(meta_dir)?;
-    let span = ctime_scan::period_until_now(meta_dir)?;
+    let span = ctime_scan::period_from_unix_epoch_to_now(meta_dir)?;
     Marker::Modified.create_for_periods(meta_dir, &[span])?;
     // The new marker's period contains those of the earlier markers. Remove them, or they would
     // pile up in a crash loop.
@@ -109,7 +109,7 @@ impl OutOfBand {
                     return Ok(());
                 }
                 let id = objects.table.find_by_inode(stat.st_ino);
-                state.persist_out_of_band_evidence(&spans, id, Kind::from_mode(stat.st_mode))
+                state.durably_mark_modified_out_of_band(&spans, id, Kind::from_mode(stat.st_mode))
             });
         }
         Ok(out_of_band)
@@ -117,7 +117,7 @@ impl OutOfBand {
 
     /// Durably records a modified object whose ctime is about to be overwritten, because no scan
     /// can find it afterwards.
-    fn persist_out_of_band_evidence(
+    fn durably_mark_modified_out_of_band(
         &self,
         spans: &[Span],
         id: Option<ObjectId>,
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selected_id_ranges_contain_only_given_ids() {
+    fn ranges_built_from_object_ids_contain_no_other_ids() {
         let ids = [9, 3, 4, 4, 5, 20, 21, 7].map(ObjectId).to_vec();
         let ranges = |limit| -> Vec<_> {
             let ranges = select_longest_id_ranges(ids.clone(), limit);

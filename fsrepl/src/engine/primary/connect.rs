@@ -161,7 +161,7 @@ pub fn connect_to_secondary(
     // Record the session number before anything else can fail. If only the secondary has recorded
     // it, this node's disk looks as if it had been restored from an old image.
     record_session(&welcome).map_err(ConnectError::Local)?;
-    faults::inject_at("session-noted");
+    faults::inject_fault_at("session-noted");
 
     let ordered = build_framed_link(options, stream, established, ReaderThread::Fixed)?;
     let (stream, established) = open_channel(options, Channel::Bulk, &Hello::Bulk { session })?;

@@ -9,7 +9,7 @@ use crate::engine::control::api::{
 use crate::engine::control::conflict_commands::{self, CopyLocation};
 use crate::engine::control::estimate::{Estimate, estimate_resync};
 use crate::engine::control::responses::{
-    build_common_engine_view, build_common_status, build_metadata_update_error,
+    build_metadata_update_error, build_role_independent_engine_view, build_role_independent_status,
     clamp_watch_timeout, list_directory_states, list_status_by_directory,
 };
 use crate::engine::options::select_directories;
@@ -199,7 +199,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
         kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared, &all).kept),
         resync: read_resync_progress(shared),
         identity: Some(shared.identity.lock().clone()),
-        ..build_common_engine_view(version, line, since)
+        ..build_role_independent_engine_view(version, line, since)
     };
     view.directories = list_directory_states(&view, &shared.options.directories);
     if let Some(directory) = view
@@ -288,7 +288,7 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
         by_directory: list_status_by_directory(&shared.options.directories, selected, |index| {
             build_status(shared, &[index])
         }),
-        ..build_common_status(line, since)
+        ..build_role_independent_status(line, since)
     }
 }
 

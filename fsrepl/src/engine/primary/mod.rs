@@ -99,7 +99,7 @@ fn run_replicated(
 ) -> EngineResult {
     let registry = Registry::new(&options.dirs.state);
     let (identity_store, found) = load_replica_metadata(&options.directories, trees, &registry)?;
-    let mut identity = ensure_data_may_be_served(options, &identity_store, found)?;
+    let mut identity = ensure_data_is_usable_as_primary(options, &identity_store, found)?;
     // An engine that was killed may have left writes in the page cache. Flush them now to find out
     // whether the disks reject them.
     if identity.state.page_cache_state() == Some(Cache::Intact) {
@@ -251,7 +251,13 @@ fn open_directory(
             .is_some_and(|own| own.session > 0)
     {
         tree.duplicate_root_fd()
-            .and_then(|root| out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log))
+            .and_then(|root| {
+                out_of_band::treat_empty_dir_as_modified_out_of_band(
+                    &root,
+                    &meta_dir,
+                    &activity_log,
+                )
+            })
             .map_err(failed)?;
     }
     let mut replicated_dir =
@@ -369,7 +375,7 @@ fn mark_out_of_band_changes_dirty(
 }
 
 /// Checks that this node's data may be served, and returns the replica's metadata.
-fn ensure_data_may_be_served(
+fn ensure_data_is_usable_as_primary(
     options: &MountOptions,
     store: &IdentityStore,
     found: Option<Identity>,
@@ -673,7 +679,7 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
         shared.store_identity(Identity::record_clean_close)?;
     }
     shared.advance_identity_revision();
-    crate::faults::inject_at("left-before-journal");
+    crate::faults::inject_fault_at("left-before-journal");
     for ((directory, highest_id), stable) in directories().zip(stable_seqs) {
         (directory.activity_log.close_clean(stable, highest_id))
             .map_err(|err| replication_failure(&directory.options.path, err))?;

@@ -233,14 +233,18 @@ impl PrimaryShared {
     pub fn flush_backing_fs(&self) -> Result<(), Failure> {
         // Check for degraded mode before the flush. A flush that began while the pair was still in
         // sync may miss the last mirrored writes, so it must not be recorded as covering them.
-        let completes_origin = self.degraded_generation_awaiting_flush();
+        let completes_origin = self.current_generation_if_degraded_and_unflushed();
         if completes_origin.is_some() {
             faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
         }
         let results = map_in_parallel(&self.directories, |directory| {
             directory.objects().write_pending_mtimes(0);
-            flush_directory(&directory.options, directory.objects().root())
-                .inspect_err(|_| directory.activity_log.begin_op().report_unknown_outcome())
+            flush_directory(&directory.options, directory.objects().root()).inspect_err(|_| {
+                directory
+                    .activity_log
+                    .begin_op()
+                    .report_possibly_partial_write()
+            })
         });
         results
             .into_iter()
@@ -284,7 +288,7 @@ impl PrimaryShared {
 
     /// Returns the current generation if this node is degraded and has not yet flushed the writes
     /// that it acknowledged while in sync.
-    fn degraded_generation_awaiting_flush(&self) -> Option<Uuid> {
+    fn current_generation_if_degraded_and_unflushed(&self) -> Option<Uuid> {
         let identity = self.identity.lock();
         let state = identity.state;
         (state.has_run_degraded() && state.origin() == Origin::Unflushed)
@@ -293,13 +297,16 @@ impl PrimaryShared {
 
     /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
     fn request_flush_if_degraded(&self) {
-        if self.degraded_generation_awaiting_flush().is_some() {
+        if self
+            .current_generation_if_degraded_and_unflushed()
+            .is_some()
+        {
             self.checkpoint_due.set();
         }
     }
 
     /// Returns this node's role in an in-sync pair.
-    fn role_when_in_sync(&self) -> Side {
+    fn primary_role_for_ack_mode(&self) -> Side {
         match self.options.ack {
             Ack::Async => Side::AsyncPrimary,
             Ack::Disk => Side::DiskPrimary,
@@ -352,7 +359,7 @@ impl PrimaryShared {
             .disconnect_peer("this node is stopping", EngineReason::Stopping);
     }
 
-    fn build_engine_run_info(&self) -> RunInfo {
+    fn build_handshake_info(&self) -> RunInfo {
         let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
             HELLO_DIRTY_REGIONS_EXACT
         } else {
@@ -451,7 +458,11 @@ impl Supervisor {
             // Flush before connecting, and record a failure in the identity. The secondary may hold
             // the only durable copy of some writes, and it decides whether to save them as a
             // conflict copy only once, from the identity in this node's hello.
-            if self.shared.degraded_generation_awaiting_flush().is_some() {
+            if self
+                .shared
+                .current_generation_if_degraded_and_unflushed()
+                .is_some()
+            {
                 self.received_data_flushed |= self.shared.flush_backing_fs().is_ok();
             }
             let identity = self.shared.identity.lock().clone();
@@ -465,7 +476,7 @@ impl Supervisor {
             match connect_to_secondary(
                 &self.shared.options,
                 &identity,
-                self.shared.build_engine_run_info(),
+                self.shared.build_handshake_info(),
                 record_session,
             ) {
                 Ok(connected) => {
@@ -736,7 +747,7 @@ impl Supervisor {
         // Record that this node is no longer alone before the secondary can record that it is up to
         // date, because from then on the secondary may be promoted.
         let (previous, boot) = (shared.identity.lock().state, boot_id().unwrap_or_default());
-        let side = shared.role_when_in_sync();
+        let side = shared.primary_role_for_ack_mode();
         if let Err(err) = shared.store_identity(|identity| identity.begin_mirroring(side, boot)) {
             let reason = format!(
                 "failed to record the start of mirroring: {}",
@@ -800,15 +811,15 @@ impl Supervisor {
         if shared.primary.connected_session_epoch() != Some(self.epoch) {
             return Ok(());
         }
-        faults::inject_at("in-sync-before-identity");
+        faults::inject_fault_at("in-sync-before-identity");
         let boot = boot_id().unwrap_or_default();
         shared.store_identity(|identity| {
             identity.checkpoint += 1;
-            identity.record_in_sync(shared.role_when_in_sync(), boot);
+            identity.record_in_sync(shared.primary_role_for_ack_mode(), boot);
         })?;
         shared.lost_power.store(false, SeqCst);
         shared.next_resync_start.store(0, SeqCst);
-        faults::inject_at("in-sync-before-journal");
+        faults::inject_fault_at("in-sync-before-journal");
         let (seq, _) = shared.primary.assigned_and_acked_seq();
         for directory in &shared.directories {
             directory.activity_log.set_in_sync(seq);

@@ -126,7 +126,7 @@ fn run_verify_jobs(
     if !request.repair || findings.is_empty() {
         return Ok(());
     }
-    faults::inject_at("repair-preserved");
+    faults::inject_fault_at("repair-preserved");
     overwrite_secondary_by_resync(shared, &findings)?;
     for (job, differences) in &findings {
         let remaining = count_remaining_differences(shared, job, differences)?;
@@ -236,7 +236,7 @@ fn count_remaining_differences(
     let mut attempts = 1;
     loop {
         match with_verifier(shared, job, &progress, |verify| {
-            verify.run_for_objects(&objects)
+            verify.verify_only_objects(&objects)
         }) {
             Err(VerifyError::Peer(_)) if attempts < VERIFY_RECHECKS => attempts += 1,
             result => return result.map(|recheck| recheck.count),

@@ -76,7 +76,7 @@ impl FlushRecord {
     }
 
     /// Returns the recorded consistency if the record applies to `identity`.
-    fn consistency_for(&self, identity: &Identity) -> Option<Consistency> {
+    fn consistency_if_identity_matches(&self, identity: &Identity) -> Option<Consistency> {
         let applies = self.generation == identity.current && self.session == identity.session;
         applies.then_some(self.consistency)
     }
@@ -119,7 +119,7 @@ pub(crate) fn decide_snapshot_action(
     if existing.data_state() == DataState::Inconsistent {
         return SnapshotPlan::Continue;
     }
-    let recorded = record.and_then(|record| record.consistency_for(local));
+    let recorded = record.and_then(|record| record.consistency_if_identity_matches(local));
     // Compare the boot IDs too, because `lost_power` alone would miss a primary that crashed while
     // it was degraded.
     let assumed = if lost_power || local.boot_id != boot {
@@ -173,7 +173,8 @@ fn write_flush_record(meta_dir: &OwnedFd, identity: &Identity, consistency: Cons
 /// to a crash-consistent snapshot.
 pub(crate) fn is_crash_consistent(meta_dir: &OwnedFd, identity: &Identity) -> bool {
     identity.data_state() == DataState::Outdated
-        && FlushRecord::load(meta_dir).and_then(|record| record.consistency_for(identity))
+        && FlushRecord::load(meta_dir)
+            .and_then(|record| record.consistency_if_identity_matches(identity))
             == Some(Consistency::Crash)
 }
 
@@ -194,7 +195,7 @@ pub(crate) fn read_snapshot_status(
         state: SnapshotState::GivenUp,
         reason: Some(reason),
         generation: identity.current,
-        since: estimate_session_start(meta_dir),
+        since: estimate_last_session_start_time(meta_dir),
         budget_bytes: 0,
         bytes: None,
         crash_consistent: false,
@@ -231,7 +232,7 @@ pub(crate) fn read_snapshot_status(
 
 /// Approximates the start of the last session by the time at which the replica's metadata file was
 /// written.
-fn estimate_session_start(meta_dir: &OwnedFd) -> String {
+fn estimate_last_session_start_time(meta_dir: &OwnedFd) -> String {
     let seconds = statat(meta_dir, identity::FILE, AtFlags::SYMLINK_NOFOLLOW)
         .ok()
         .and_then(|stat| u32::try_from(stat.st_mtime).ok())
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn reboot_is_clean_only_with_matching_flush_record() {
+    fn data_is_only_crash_consistent_after_reboot_without_flush_record() {
         let mut identity = create_in_sync_identity();
         let record = FlushRecord::new(&identity, Consistency::Full);
         assert_eq!(

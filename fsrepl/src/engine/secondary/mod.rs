@@ -63,7 +63,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     );
     for (directory, guard) in secondary.directories.iter().zip(&guards) {
         (secondary.start_out_of_band_scan(directory))
-            .and_then(|()| start_mount_guard(guard, directory, &secondary, &stop))
+            .and_then(|()| spawn_read_only_mount_watchdog(guard, directory, &secondary, &stop))
             .map_err(|err| build_receive_failure(&directory.path, err))?;
     }
     let control_secondary = secondary.clone();
@@ -101,7 +101,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
 
 /// Starts the thread that restores the read-only mounts over the replica's directory whenever they
 /// are removed.
-fn start_mount_guard(
+fn spawn_read_only_mount_watchdog(
     guard: &Arc<MountGuard>,
     directory: &Arc<SecondaryDirectory>,
     secondary: &Arc<Secondary>,
@@ -335,7 +335,7 @@ fn build_status(secondary: &Arc<Secondary>, selected: &[usize]) -> Status {
             ("objects".to_owned(), objects as u64),
         ]
         .into(),
-        ..responses::build_common_status(line, since)
+        ..responses::build_role_independent_status(line, since)
     }
 }
 
@@ -362,7 +362,7 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
         notices: secondary.status.notices(),
         kept: conflict_commands::summarize_newest_copies(copies),
         identity: secondary.identity(),
-        ..responses::build_common_engine_view(version, line, since)
+        ..responses::build_role_independent_engine_view(version, line, since)
     };
     view.directories = responses::list_directory_states(&view, &secondary.options.directories);
     view

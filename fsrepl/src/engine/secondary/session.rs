@@ -160,7 +160,7 @@ impl Secondary {
     /// operations are durable when this returns.
     pub fn quiesce_replication(&self) -> Result<(), QuiesceError> {
         self.close_session_permanently()?;
-        self.flush_after_last_session()
+        self.flush_replica_after_disconnect()
     }
 
     /// Closes the session and admits no primary until the engine restarts. Anything that the old
@@ -190,7 +190,7 @@ impl Secondary {
         }
     }
 
-    fn flush_after_last_session(&self) -> Result<(), QuiesceError> {
+    fn flush_replica_after_disconnect(&self) -> Result<(), QuiesceError> {
         let results = map_in_parallel(&self.directories, |directory| {
             directory.persist_object_ids();
             crate::sys::syncfs(&directory.root).map_err(|err| QuiesceError::Flush {
@@ -251,11 +251,11 @@ impl Secondary {
             self.close_session_permanently()?;
             // Only log a failed flush, which is already recorded in the replica's metadata. It must
             // not keep the peer from continuing without this node.
-            if let Err(err) = self.flush_after_last_session() {
+            if let Err(err) = self.flush_replica_after_disconnect() {
                 tracing::error!(%err, "failed to flush the replica and record a clean stop");
             }
         }
-        self.store_change_if_applicable(change)?;
+        self.store_identity_change_unless_obsolete(change)?;
         let data = self.data_state();
         self.status.update(|line| StateLine {
             data,
@@ -267,7 +267,7 @@ impl Secondary {
             .ok_or(RecordError::NotAReplica.into())
     }
 
-    fn store_change_if_applicable(
+    fn store_identity_change_unless_obsolete(
         &self,
         change: &IdentityChange,
     ) -> Result<(), IdentityChangeError> {
@@ -377,13 +377,13 @@ impl Secondary {
         }
         session.close();
         if session.has_been_in_sync() && !self.primary_stopped_cleanly.load(SeqCst) {
-            self.record_outdated();
+            self.mark_local_data_outdated();
         }
     }
 
     /// Records that this copy is outdated, after the primary has been notified to continue without
     /// it.
-    fn record_outdated(&self) {
+    fn mark_local_data_outdated(&self) {
         let mut identity = self.identity.lock();
         let Some(identity) = identity.as_mut() else {
             return;
@@ -413,7 +413,8 @@ impl Secondary {
                 return Ok(());
             };
             for (directory, admitted) in self.directories.iter().zip(&current.directories) {
-                directory.discard_ids_not_shared_with_primary(admitted, current.incarnation)?;
+                directory
+                    .discard_object_ids_that_may_differ_on_primary(admitted, current.incarnation)?;
             }
             (current.timeout, current.from, current.directories.clone())
         };
@@ -490,7 +491,7 @@ impl Secondary {
             && session.has_been_in_sync()
             && !self.primary_stopped_cleanly.load(SeqCst)
         {
-            self.record_outdated();
+            self.mark_local_data_outdated();
         }
         let mut resync_status = self.resync_status.lock();
         let failed = resync_status.take().map(|_| reason.clone());
@@ -610,9 +611,9 @@ impl Secondary {
                         QueryResult::Stats(digest::stat_files(objects, ids))
                     }
                     QueryRequest::Marks(from) => directory.build_dirty_regions_batch(*from),
-                    QueryRequest::Created => {
-                        QueryResult::Created(session.take_unreported_created_objects(index))
-                    }
+                    QueryRequest::Created => QueryResult::Created(
+                        session.take_created_objects_to_report_to_primary(index),
+                    ),
                     QueryRequest::PreserveModified {
                         request,
                         unmodified,

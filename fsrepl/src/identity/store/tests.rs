@@ -138,7 +138,7 @@ fn replaced_disk_makes_even_the_last_primary_inconsistent() {
 }
 
 #[test]
-fn added_directory_has_valid_data_only_on_last_primary() {
+fn newly_configured_directory_is_up_to_date_only_on_last_primary() {
     let names = ["new", "data", "wal", "logs"];
     for (side, expected) in [
         (Side::Primary, DataState::Uptodate),
@@ -175,7 +175,7 @@ fn readded_directory_is_out_of_date_on_the_secondary() {
 
 /// Regression test: the directory received a new set ID, so the peer refused it permanently.
 #[test]
-fn readded_directory_keeps_its_set_and_is_compared_in_full() {
+fn readded_directory_keeps_its_uuid_and_is_compared_in_full() {
     for (side, expected) in [
         (Side::Primary, DataState::Uptodate),
         (Side::Secondary, DataState::Inconsistent),
@@ -208,7 +208,7 @@ fn incomplete_directory_does_not_become_valid_by_being_readded() {
 
 /// Regression test: after a change of the path, the primary served an empty directory.
 #[test]
-fn empty_directory_cannot_take_the_place_of_a_member_on_the_last_primary() {
+fn empty_directory_cannot_replace_replicated_one_on_last_primary() {
     let names = ["data", "wal", "moved"];
     let disks = Disks::in_sync(Side::Primary);
     let loaded = disks.load(&names);
@@ -294,7 +294,7 @@ fn replica_stays_outdated_when_missing_disk_returns() {
     fs::write(disks.identity_file("data"), &old_files[0]).unwrap();
     fs::write(disks.identity_file("logs"), &old_files[2]).unwrap();
     let (store, mut identity) = disks.open_without("wal");
-    identity.yield_to_peer_generation(Uuid::new_v4());
+    identity.mark_superseded_by_peer_generation(Uuid::new_v4());
     store.store_on_any_disk(&identity).unwrap();
     assert_eq!(disks.load(&ALL), identity);
     assert_eq!(identity.data_state(), DataState::Outdated);
@@ -382,7 +382,7 @@ fn legacy_metadata_merge_keeps_most_pessimistic_sync_state() {
     assert!(adopted.state.has_unreplicated_writes());
 
     let mut yielded = create_legacy_per_directory_metadata(Side::Secondary);
-    yielded[2].yield_to_peer_generation(Uuid::new_v4());
+    yielded[2].mark_superseded_by_peer_generation(Uuid::new_v4());
     assert_eq!(adopt(&yielded).1.data_state(), DataState::Outdated);
 
     let mut torn = create_legacy_per_directory_metadata(Side::Secondary);

@@ -13,7 +13,7 @@ impl Table {
     /// Makes all changes so far durable, together with the ID high-water mark `floor`. The mark
     /// never decreases, so a lower value is ignored.
     pub fn commit(&self, floor: ObjectId) -> io::Result<()> {
-        crate::faults::inject_at_disk_step("table-commit")?;
+        crate::faults::inject_disk_fault_at("table-commit")?;
         self.write_pending(Some(floor))?;
         if self.count.load(Relaxed) > OBJECTS_IN_MEMORY {
             self.evict();
@@ -24,7 +24,7 @@ impl Table {
     /// Limits the pending changes and cached entries, without flushing to disk. Call it
     /// periodically.
     pub fn write_back_and_evict(&self) {
-        self.write_back_and_evict_with_limits(OBJECTS_PENDING, 0);
+        self.write_and_evict_entries_over_limits(OBJECTS_PENDING, 0);
     }
 
     /// Keeps memory bounded even if [`Table::write_back_and_evict`] does not run often enough.
@@ -32,11 +32,11 @@ impl Table {
         let over_limit =
             self.count.load(Relaxed) > self.evict_threshold.load(Relaxed) + OBJECTS_IN_MEMORY;
         if over_limit || self.pending_count.load(Relaxed) > OBJECTS_PENDING_MAX {
-            self.write_back_and_evict_with_limits(OBJECTS_PENDING_MAX, OBJECTS_IN_MEMORY);
+            self.write_and_evict_entries_over_limits(OBJECTS_PENDING_MAX, OBJECTS_IN_MEMORY);
         }
     }
 
-    pub(super) fn write_back_and_evict_with_limits(&self, pending: usize, slack: usize) {
+    pub(super) fn write_and_evict_entries_over_limits(&self, pending: usize, slack: usize) {
         if self.store.is_none() {
             return;
         }
@@ -116,7 +116,7 @@ impl Table {
                 shard.remove(&id.0);
                 self.count.fetch_sub(1, Relaxed);
             }
-            self.shard_version(*id).fetch_add(1, SeqCst);
+            self.shard_change_counter(*id).fetch_add(1, SeqCst);
         }
     }
 
@@ -175,8 +175,10 @@ impl Table {
                         || !entry.is_persistent()
                         || changes.has_change(id);
                     if !retain {
-                        evicted_epochs
-                            .save_resync_epochs(id, (entry.names_epoch, entry.content_epoch));
+                        evicted_epochs.save_resync_session_numbers(
+                            id,
+                            (entry.names_epoch, entry.content_epoch),
+                        );
                         dropped.push((entry.inode, id));
                     }
                     retain

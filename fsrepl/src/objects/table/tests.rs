@@ -70,7 +70,7 @@ fn fake_entry(inode: u64) -> Entry {
     }
 }
 
-fn extract_raw_ids(known: &[(ObjectId, Kind)]) -> Vec<u64> {
+fn object_ids_as_u64(known: &[(ObjectId, Kind)]) -> Vec<u64> {
     known.iter().map(|(id, _)| id.0).collect()
 }
 
@@ -93,7 +93,7 @@ fn only_committed_entries_survive_crash() {
     let next = objects.table.next_id();
     fixture.create_file("young");
     let uncommitted = lookup_object_id(&objects, "young");
-    objects.table.write_back_and_evict_with_limits(0, 0);
+    objects.table.write_and_evict_entries_over_limits(0, 0);
     let objects = fixture.crash_and_reopen(objects);
     assert_eq!(
         names
@@ -145,7 +145,7 @@ fn committed_removal_survives_crash() {
     objects.record_removal(removed, inode);
     assert!(objects.table.get(removed).is_none() && objects.table.find_by_inode(inode).is_none());
     assert_eq!(
-        extract_raw_ids(&objects.table.objects_in_range(present, removed)),
+        object_ids_as_u64(&objects.table.objects_in_range(present, removed)),
         [present.0]
     );
     objects.table.commit(removed).unwrap();
@@ -221,7 +221,7 @@ fn reused_inode_number_gets_new_id() {
     objects.table.commit(third).unwrap();
     assert_eq!(objects.table.find_by_inode(77), Some(third));
     assert_eq!(
-        extract_raw_ids(&objects.table.objects_in_range(ObjectId::FIRST, third)),
+        object_ids_as_u64(&objects.table.objects_in_range(ObjectId::FIRST, third)),
         [new.0, third.0]
     );
 }
@@ -268,7 +268,7 @@ fn removing_ids_above_a_limit_applies_to_memory_and_disk() {
     objects.table.remove_ids_above(all[9]).unwrap();
     let check = |objects: &Objects| {
         assert_eq!(
-            extract_raw_ids(
+            object_ids_as_u64(
                 &objects
                     .table
                     .objects_in_range(ObjectId::FIRST, ObjectId(u64::MAX))
@@ -325,13 +325,13 @@ fn range_query_merges_memory_and_disk() {
     let uncommitted = table.insert_with_new_id(fake_entry(30_000)).unwrap();
     table.remove(all[3]);
     table.mark_excluded(all[4]);
-    table.write_back_and_evict_with_limits(0, 0);
+    table.write_and_evict_entries_over_limits(0, 0);
     table.remove(all[5]);
     for range in [
         (first, ObjectId(first.0 + 255)),
         (first, ObjectId(u64::MAX)),
     ] {
-        let known = extract_raw_ids(&table.objects_in_range(range.0, range.1));
+        let known = object_ids_as_u64(&table.objects_in_range(range.0, range.1));
         assert_eq!(known[..4], [all[0].0, all[1].0, all[2].0, all[6].0]);
         assert_eq!(
             known.len(),
@@ -339,7 +339,7 @@ fn range_query_merges_memory_and_disk() {
         );
     }
     assert_eq!(
-        extract_raw_ids(&table.objects_in_range(last, uncommitted)),
+        object_ids_as_u64(&table.objects_in_range(last, uncommitted)),
         [last.0, uncommitted.0]
     );
     assert_eq!(table.len(), 1 + 19_998);
@@ -492,7 +492,7 @@ fn failed_write_keeps_cached_entries() {
     let old = table.insert_with_new_id(fake_entry(1)).unwrap();
     table.commit(old).unwrap();
     let uncommitted = table.insert_with_new_id(fake_entry(2)).unwrap();
-    table.write_back_and_evict_with_limits(0, 0);
+    table.write_and_evict_entries_over_limits(0, 0);
     table.remove(old);
     // Simulate a failed `write_pending`: the write has begun, and all non-durable data is lost.
     table.changes.lock().begin_write();
@@ -618,7 +618,7 @@ fn concurrent_commits_and_evictions_lose_no_changes() {
         finished.store(true, SeqCst);
         all.sort_unstable();
         assert_eq!(
-            extract_raw_ids(&table.objects_in_range(ObjectId::FIRST, ObjectId(u64::MAX))),
+            object_ids_as_u64(&table.objects_in_range(ObjectId::FIRST, ObjectId(u64::MAX))),
             all
         );
         table.commit(ObjectId(0)).unwrap();

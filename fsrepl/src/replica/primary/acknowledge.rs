@@ -65,7 +65,8 @@ impl Primary {
                     let stable = stable.iter().copied().map(Seq::from_le_bytes);
                     self.acks.acknowledge(applied, stable, completed);
                     if frame.header.aux.get() == op::NOTHING_RECEIVED {
-                        self.mtu_stall.record_nothing_received(link.send_stats());
+                        self.mtu_stall
+                            .suspect_black_hole_if_retransmitting(link.send_stats());
                     }
                 }
                 kind::FAILED => {

@@ -65,7 +65,7 @@ pub(super) struct MtuStall(AtomicU64);
 impl MtuStall {
     /// Records the secondary's report that it has received nothing. A black hole is suspected if
     /// `flow` shows that TCP is retransmitting.
-    pub fn record_nothing_received(&self, flow: Option<TcpSendStats>) {
+    pub fn suspect_black_hole_if_retransmitting(&self, flow: Option<TcpSendStats>) {
         let stalled = flow.filter(|flow| flow.has_unacked && flow.retransmits > 0);
         self.0
             .store(stalled.map_or(0, |flow| flow.bytes_acked + 1), SeqCst);
@@ -90,7 +90,7 @@ pub(super) struct BlockedRequests(AtomicUsize);
 
 impl BlockedRequests {
     /// Counts the calling request as blocked while `wait` runs.
-    pub fn count_during<T>(&self, wait: impl FnOnce() -> T) -> T {
+    pub fn count_as_blocked_during<T>(&self, wait: impl FnOnce() -> T) -> T {
         self.0.fetch_add(1, SeqCst);
         let outcome = wait();
         self.0.fetch_sub(1, SeqCst);

@@ -39,7 +39,7 @@ impl ResyncTarget {
             )?;
             with_context(
                 "truncate",
-                crate::faults::inject_at_disk_step("apply-truncate"),
+                crate::faults::inject_disk_fault_at("apply-truncate"),
             )?;
             with_context("truncate", rustix::fs::ftruncate(fd, size))?;
             was_truncated = true;

@@ -30,7 +30,7 @@ impl ResyncTarget {
             }
         }
         if self.names_complete {
-            return self.check_deferred_error();
+            return self.check_deferred_no_space_error();
         }
         if op.kind != kind::SYNC_NAMES {
             return Ok(());
@@ -47,7 +47,7 @@ impl ResyncTarget {
 
     /// Returns the deferred out-of-space error, if any. After such an error, operations are
     /// skipped, so the caller must not record them as stored.
-    pub fn check_deferred_error(&self) -> Result<(), ApplyError> {
+    pub fn check_deferred_no_space_error(&self) -> Result<(), ApplyError> {
         self.out_of_space.map_or(Ok(()), |(operation, err)| {
             Err(ApplyError::System { operation, err })
         })
@@ -81,7 +81,10 @@ impl ResyncTarget {
     ///
     /// A deleted object that turns out to be needed is recreated and sent like any other missing
     /// object.
-    pub fn reclaim_space(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+    pub fn delete_snapshot_and_outdated_files(
+        &mut self,
+        objects: &Objects,
+    ) -> Result<(), ApplyError> {
         with_context(
             "updating the pre-resync snapshot",
             objects

@@ -256,7 +256,7 @@ impl ResyncTarget {
             )? {
                 with_context(
                     "updating the pre-resync snapshot",
-                    objects.snapshot_before_clearing_flags([object.as_fd()]),
+                    objects.snapshot_before_clearing_inode_flags([object.as_fd()]),
                 )?;
                 flags::set_flags_by_fd(
                     object.as_fd(),

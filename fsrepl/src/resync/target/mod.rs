@@ -20,7 +20,7 @@ use crate::apply::remote::{
     validate_path_component, with_context,
 };
 use crate::apply::{Exclude, META_DIR, read_directory};
-use crate::faults::inject_at;
+use crate::faults::inject_fault_at;
 use crate::id::ObjectId;
 use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{
@@ -125,7 +125,7 @@ fn decode_body<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ApplyE
     op::decode(bytes).map_err(|err| InvalidOperation::Body(err).into())
 }
 
-fn name_for_set_aside_object(id: ObjectId) -> CString {
+fn temporary_name_for_outdated_object(id: ObjectId) -> CString {
     CString::new(format!("i{}", id.0)).expect("a generated name should contain no NUL byte")
 }
 
@@ -214,9 +214,9 @@ impl ResyncTarget {
             // An entry that a resync has set aside (parked) is named after its object ID. This ID
             // now belongs to another object or to none.
             if id_of_entry(objects, target.parked.as_fd(), name, inode)
-                .is_none_or(|id| name_for_set_aside_object(id) != *name)
+                .is_none_or(|id| temporary_name_for_outdated_object(id) != *name)
             {
-                target.strip_id_from_set_aside_name(name)?;
+                target.rename_outdated_entry_to_name_without_id(name)?;
             }
         }
         Ok(target)
@@ -251,9 +251,9 @@ impl ResyncTarget {
             kind::PARK => self.apply_move_into_unsynced_dir(objects, op),
             kind::PLACE => self.apply_move_into_synced_dir(objects, op),
             kind::SYNC_PURGE => {
-                inject_at("purge-before");
+                inject_fault_at("purge-before");
                 self.delete_set_aside_objects(objects)?;
-                inject_at("purge-after");
+                inject_fault_at("purge-after");
                 Ok(())
             }
             kind::SYNC_META => self.run_tolerating_tree_mismatch(objects, &[op.object], |target| {
@@ -271,7 +271,7 @@ impl ResyncTarget {
     /// pending. Deletes all objects left in the parking directory, and returns a handle to that
     /// deletion, which may still be running.
     pub fn complete_resync(mut self, objects: &Objects) -> Result<Purger, ApplyError> {
-        self.check_deferred_error()?;
+        self.check_deferred_no_space_error()?;
         self.delete_set_aside_objects(objects)?;
         self.restore_immutable_and_append_flags(objects)?;
         let still_pending = self.pending.lock().pending_ids();
@@ -424,7 +424,7 @@ impl ResyncTarget {
         };
         with_context(
             "writing the activity log",
-            crate::faults::inject_at_disk_step("resync-mark"),
+            crate::faults::inject_disk_fault_at("resync-mark"),
         )?;
         let op = activity_log.begin_op();
         op.mark_regions_dirty(objects.map(|(id, kind)| RegionKey::for_object(aspect(kind), id)))
@@ -532,9 +532,9 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         with_context(
             "moving or linking a file or directory",
-            crate::faults::inject_at_disk_step("resync-place"),
+            crate::faults::inject_disk_fault_at("resync-place"),
         )?;
-        let parked_as = name_for_set_aside_object(id);
+        let parked_as = temporary_name_for_outdated_object(id);
         if kind == Kind::Directory {
             self.move_directory(objects, dir, id, path, misplaced_ancestor)?;
         } else if let Some(stat) = stat_entry(&self.parked, &parked_as)?
@@ -555,7 +555,7 @@ impl ResyncTarget {
             )?;
             with_context(
                 "updating the pre-resync snapshot",
-                objects.snapshot_before_clearing_flags(fds.iter().copied()),
+                objects.snapshot_before_clearing_inode_flags(fds.iter().copied()),
             )?;
             with_context(
                 "moving or linking a file or directory",
@@ -586,7 +586,7 @@ impl ResyncTarget {
                     )?;
                     with_context(
                         "updating the pre-resync snapshot",
-                        objects.snapshot_before_clearing_flags([opened.as_fd(), dir.as_fd()]),
+                        objects.snapshot_before_clearing_inode_flags([opened.as_fd(), dir.as_fd()]),
                     )?;
                     with_context(
                         "moving or linking a file or directory",
@@ -642,7 +642,7 @@ impl ResyncTarget {
         }
         objects.snapshot_before_name_change(&old_parent, &name)?;
         objects.snapshot_before_name_change(dir, path)?;
-        objects.snapshot_before_clearing_flags([opened.as_fd(), old_parent.as_fd(), dir])?;
+        objects.snapshot_before_clearing_inode_flags([opened.as_fd(), old_parent.as_fd(), dir])?;
         // Preserve the old parent's modification time: if the name is excluded, the parent may
         // already have its final time.
         let _times_guard = objects.times.pause_mtime_writeback();
@@ -664,7 +664,7 @@ impl ResyncTarget {
                 objects,
                 id,
                 self.parked.as_fd(),
-                &name_for_set_aside_object(id),
+                &temporary_name_for_outdated_object(id),
             ),
         )
     }
@@ -719,10 +719,10 @@ impl ResyncTarget {
         inode: u64,
     ) -> Result<(), ApplyError> {
         let parked_as = match id_of_entry(objects, dir.as_fd(), path, inode) {
-            Some(id) => name_for_set_aside_object(id),
+            Some(id) => temporary_name_for_outdated_object(id),
             None => self.next_name_for_entry_without_id(),
         };
-        self.move_entry_aside_as(objects, dir, path, &parked_as)
+        self.move_entry_aside_under_name(objects, dir, path, &parked_as)
     }
 
     fn next_name_for_entry_without_id(&mut self) -> CString {
@@ -733,7 +733,7 @@ impl ResyncTarget {
 
     /// Gives an entry of the parking directory a name without an object ID, because the ID in its
     /// current name belongs to another object.
-    fn strip_id_from_set_aside_name(&mut self, parked_as: &CStr) -> Sys<()> {
+    fn rename_outdated_entry_to_name_without_id(&mut self, parked_as: &CStr) -> Sys<()> {
         let other = self.next_name_for_entry_without_id();
         let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).collect();
@@ -742,7 +742,7 @@ impl ResyncTarget {
         })
     }
 
-    fn move_entry_aside_as(
+    fn move_entry_aside_under_name(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -757,7 +757,7 @@ impl ResyncTarget {
         if stat_entry(&self.parked, parked_as)?.is_some_and(|stat| stat.st_ino != inode) {
             with_context(
                 "moving an outdated file or directory aside",
-                self.strip_id_from_set_aside_name(parked_as),
+                self.rename_outdated_entry_to_name_without_id(parked_as),
             )?;
         }
         with_context(
@@ -775,14 +775,14 @@ impl ResyncTarget {
         )?;
         with_context(
             "updating the pre-resync snapshot",
-            objects.snapshot_before_clearing_flags(fds.iter().copied()),
+            objects.snapshot_before_clearing_inode_flags(fds.iter().copied()),
         )?;
         let mut moved = retry_with_immutable_and_append_cleared(&fds, || {
-            crate::faults::inject_at_disk_step("resync-park")?;
+            crate::faults::inject_disk_fault_at("resync-park")?;
             rustix::fs::renameat(dir, path, &self.parked, parked_as)
         });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
-            self.reclaim_space(objects)?;
+            self.delete_snapshot_and_outdated_files(objects)?;
             moved = retry_with_immutable_and_append_cleared(&fds, || {
                 rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });
@@ -810,11 +810,11 @@ impl ResyncTarget {
                 "moving an outdated file or directory aside",
                 objects.get_or_open(name.parent),
             )?;
-            target.move_entry_aside_as(
+            target.move_entry_aside_under_name(
                 objects,
                 &dir,
                 &validate_name_in(dir.id, &name.name)?,
-                &name_for_set_aside_object(op.object),
+                &temporary_name_for_outdated_object(op.object),
             )?;
             dir.discard_buffered_dir_entries();
             objects
@@ -876,7 +876,7 @@ impl ResyncTarget {
             return Ok(());
         }
         let old_name = self.next_name_for_entry_without_id();
-        match self.replace_parking_directory(&old_name) {
+        match self.rotate_directory_for_outdated_files(&old_name) {
             // The objects that were set aside (parked) may occupy the space that is needed, so
             // remove them synchronously.
             Err(Errno::NOSPC | Errno::DQUOT) => {
@@ -924,13 +924,13 @@ impl ResyncTarget {
     }
 
     /// Creates a new parking directory and moves the old one into it as `old_name`.
-    fn replace_parking_directory(&mut self, old_name: &CStr) -> Sys<()> {
-        crate::faults::inject_at_disk_step("resync-purge")?;
+    fn rotate_directory_for_outdated_files(&mut self, old_name: &CStr) -> Sys<()> {
+        crate::faults::inject_disk_fault_at("resync-purge")?;
         rustix::fs::mkdirat(&self.meta_dir, PARKED_TEMP, Mode::RWXU)?;
         let next = open_directory(&self.meta_dir, PARKED_TEMP)?;
-        crate::faults::inject_at_disk_step("resync-purge")?;
+        crate::faults::inject_disk_fault_at("resync-purge")?;
         rustix::fs::renameat(&self.meta_dir, PARKED, &next, old_name)?;
-        crate::faults::inject_at_disk_step("resync-purge")?;
+        crate::faults::inject_disk_fault_at("resync-purge")?;
         rustix::fs::renameat(&self.meta_dir, PARKED_TEMP, &self.meta_dir, PARKED)?;
         self.parked = next;
         Ok(())

@@ -47,7 +47,7 @@ impl PendingObjects {
 
     /// Takes the next batch of objects to report to the primary. Call it again while the batch is
     /// full.
-    pub fn take_unreported(&mut self) -> Vec<CreatedRange> {
+    pub fn take_batch_to_report_to_primary(&mut self) -> Vec<CreatedRange> {
         let mut ranges = Vec::new();
         for (first, last) in self
             .unreported
@@ -95,10 +95,10 @@ mod tests {
             empty,
         };
         assert_eq!(
-            pending.take_unreported(),
+            pending.take_batch_to_report_to_primary(),
             [range(1, 2, true), range(3, 3, false), range(4, 5, true)]
         );
-        assert!(pending.take_unreported().is_empty());
+        assert!(pending.take_batch_to_report_to_primary().is_empty());
         (1..=4).for_each(|id| pending.mark_resolved(ObjectId(id)));
         assert_eq!(pending.pending_ids(), [ObjectId(5)]);
     }

@@ -20,7 +20,10 @@ fn create_in_sync_pair(prepare: impl FnOnce(&Pair)) -> Pair {
 
 /// Asserts that the trees are equal and that no resync was needed.
 fn assert_equal_without_resync(pair: &Pair, context: &str) {
-    assert!(!pair.take_disconnected(), "{context}: a resync was needed");
+    assert!(
+        !pair.take_secondary_disconnected_flag(),
+        "{context}: a resync was needed"
+    );
     pair.disconnect_replicas();
     pair.assert_equal(context);
 }
@@ -29,7 +32,7 @@ fn assert_equal_without_resync(pair: &Pair, context: &str) {
 /// equal.
 fn assert_equal_after_resync(pair: &mut Pair, context: &str) {
     assert!(
-        pair.take_disconnected(),
+        pair.take_secondary_disconnected_flag(),
         "{context}: the secondary was not disconnected"
     );
     let plan = pair.build_resync_plan();
@@ -74,7 +77,7 @@ fn rename_exchange_with_excluded_name_is_replicated() {
 
 /// Mimics mail delivery: write a temporary file, link it, and remove the first name.
 #[test]
-fn file_is_replicated_while_it_has_a_replicated_name() {
+fn hard_linked_file_is_replicated_while_any_of_its_names_is_not_excluded() {
     let pair = create_in_sync_pair(|_| ());
     let v = &pair.primary;
     create_file_with_content(v, "mail.tmp", b"mail").unwrap();
@@ -157,7 +160,7 @@ fn directory_with_excluded_entries_can_be_removed_and_replaced() {
     mkdir(&v, "empty").unwrap();
     rename(&v, "empty", "new", 0).unwrap();
     rename(&v, "data", "cache", 0).unwrap();
-    assert!(pair.take_disconnected());
+    assert!(pair.take_secondary_disconnected_flag());
     pair.run_session(pair.build_resync_plan(), &|| (), None)
         .unwrap();
     remove(&v, "cache/file").unwrap();

@@ -185,7 +185,7 @@ impl Model {
             .min(data + CHUNK);
         self.send_primary_bytes(data, until);
         self.examined += until - from;
-        file.record_sent_until(until);
+        file.advance_sent_offset(until);
     }
 
     fn compare_range(&mut self, file: &mut FileSync, (from, to): Range) {
@@ -205,7 +205,7 @@ impl Model {
             }
         }
         self.examined += until - from;
-        if !file.record_compared_until(until, unsure) {
+        if !file.advance_compared_offset(until, unsure) {
             return;
         }
         for (at, end, hole) in differing {
@@ -213,7 +213,7 @@ impl Model {
                 if file.needs_hole_punch(at, end - at) {
                     self.queue_op(Op::Punch(at, end));
                 }
-            } else if file.has_fine_digests(at) {
+            } else if file.has_sub_block_digests(at) {
                 let data = &self.primary[at as usize..end as usize];
                 let primary: Vec<_> = data
                     .chunks(COMPARE_FINE)
@@ -301,7 +301,7 @@ impl Model {
                             .iter()
                             .map(|at| self.compute_secondary_digests(*at, BLOCK, COMPARE_FINE))
                             .collect();
-                        file.add_fine_digests(digests.iter());
+                        file.add_sub_block_digests(digests.iter());
                     }
                     NextAction::Wait => {}
                     NextAction::Finish => {

@@ -236,7 +236,7 @@ impl BulkChannel for TestBulkChannel<'_> {
                 let pending = state.target.as_ref().map(|target| target.pending.clone());
                 QueryResult::Created(
                     pending
-                        .map(|pending| pending.lock().take_unreported())
+                        .map(|pending| pending.lock().take_batch_to_report_to_primary())
                         .unwrap_or_default(),
                 )
             }
@@ -352,7 +352,9 @@ fn clear_activity_log(activity_log: &ActivityLog, seq: Seq, id_high_water: Objec
     activity_log.set_in_sync(seq);
     for _ in 0..crate::limits::ACTIVITY_LOG_IDLE_CUTS + 2 {
         activity_log.end_epoch(id_high_water);
-        activity_log.advance_stable_seq(u64::MAX).unwrap();
+        activity_log
+            .clear_regions_durable_up_to_seq(u64::MAX)
+            .unwrap();
     }
     activity_log.set_out_of_sync();
     assert!(
@@ -537,7 +539,7 @@ impl Pair {
     }
 
     /// Runs `query` with a bulk connection to the secondary of a pair that is in sync.
-    pub fn with_bulk_channel<T>(
+    pub fn with_query_connection_to_secondary<T>(
         &self,
         query: impl FnOnce(&Arc<Pipe>, &mut dyn BulkChannel) -> T,
     ) -> T {
@@ -589,7 +591,7 @@ impl Pair {
     }
 
     /// Returns true if the primary has disconnected the secondary since the last call.
-    pub fn take_disconnected(&self) -> bool {
+    pub fn take_secondary_disconnected_flag(&self) -> bool {
         std::mem::take(&mut self.pipe.state.lock().disconnected)
     }
 

@@ -93,7 +93,7 @@ fn run_random_resync_scenario(seed: u64, scenario: Scenario) {
                     assert!(!expect_no_mismatch || stats.mismatches == 0, "{stats:?}");
                     // Run a few more operations while the pair is in sync.
                     (0..rng.next_below(5)).for_each(|_| primary.run_random_op(&pair.primary));
-                    if !pair.take_disconnected() {
+                    if !pair.take_secondary_disconnected_flag() {
                         break;
                     }
                     note("secondary disconnected".into());
@@ -101,7 +101,7 @@ fn run_random_resync_scenario(seed: u64, scenario: Scenario) {
                 }
                 Err(err) => {
                     assert!(
-                        cut.is_some() || pair.take_disconnected(),
+                        cut.is_some() || pair.take_secondary_disconnected_flag(),
                         "the session failed: {err}"
                     );
                     note(format!("interrupted: {err}"));

@@ -62,7 +62,7 @@ fn rename_resends_no_content_or_entries() {
 /// Without dirty directories, the resync sends no operation before its first query, so the
 /// secondary must answer that query without waiting for an operation.
 #[test]
-fn resync_without_dirty_directories_sends_first_query_immediately() {
+fn resync_completes_when_only_file_content_is_dirty() {
     let mut pair = create_disconnected_pair(|pair| {
         create_file_with_content(&pair.primary, "slot", b"before").unwrap()
     });
@@ -198,7 +198,7 @@ fn directory_moves_into_its_former_child_during_resync() {
 }
 
 /// Returns a pair whose secondary has lost a directory that neither activity log marks as dirty.
-fn create_pair_with_lost_directory() -> Pair {
+fn create_pair_with_dir_missing_on_secondary() -> Pair {
     let pair = create_disconnected_pair(|pair| {
         ["known", "known/below", "known/below/deep"]
             .iter()
@@ -214,15 +214,15 @@ fn create_pair_with_lost_directory() -> Pair {
 }
 
 #[test]
-fn recreated_objects_are_sent_in_full() {
-    let mut pair = create_pair_with_lost_directory();
+fn files_lost_on_secondary_are_resent_in_full() {
+    let mut pair = create_pair_with_dir_missing_on_secondary();
     let stats = resync_and_compare(&mut pair);
     assert_eq!(stats.content, 30_000, "{stats:?}");
 }
 
 #[test]
-fn operations_on_recreated_objects_do_not_abort_resync() {
-    let mut pair = create_pair_with_lost_directory();
+fn changing_files_lost_on_secondary_does_not_abort_resync() {
+    let mut pair = create_pair_with_dir_missing_on_secondary();
     let (plan, volume, step) = (pair.build_resync_plan(), pair.primary.clone(), Cell::new(0));
     let between = || {
         step.set(step.get() + 1);
@@ -242,9 +242,9 @@ fn operations_on_recreated_objects_do_not_abort_resync() {
 }
 
 #[test]
-fn recreated_objects_stay_dirty_after_interruption() {
+fn files_lost_on_secondary_are_resent_after_interrupted_resync() {
     for cut in 2..12 {
-        let mut pair = create_pair_with_lost_directory();
+        let mut pair = create_pair_with_dir_missing_on_secondary();
         let plan = pair.build_resync_plan();
         let outcome = pair.run_session(plan, &|| (), Some(cut));
         assert!(

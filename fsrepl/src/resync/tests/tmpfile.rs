@@ -24,7 +24,10 @@ fn create_in_sync_pair() -> Pair {
 /// Asserts that the trees are equal without a further resync, and that the secondary's staging
 /// directory for incoming `O_TMPFILE` files is empty.
 fn assert_replicated(pair: &Pair) {
-    assert!(!pair.take_disconnected(), "the secondary was disconnected");
+    assert!(
+        !pair.take_secondary_disconnected_flag(),
+        "the secondary was disconnected"
+    );
     pair.disconnect_replicas();
     pair.assert_equal("after the link");
     let staging = pair.secondary_root.join(META_DIR).join("unnamed");

@@ -88,12 +88,14 @@ impl IdentityChange {
     pub fn apply(&self, identity: &mut Identity) {
         match self {
             IdentityChange::MoveLease { holder, .. } => identity.lease_holder = *holder,
-            IdentityChange::YieldTo { next, .. } => identity.yield_to_peer_generation(*next),
+            IdentityChange::YieldTo { next, .. } => {
+                identity.mark_superseded_by_peer_generation(*next)
+            }
             IdentityChange::Superseded => identity.mark_superseded(),
             IdentityChange::RecordIntent(next) => {
-                identity.record_generation_intent(*next);
+                identity.record_pending_generation_request(*next);
             }
-            IdentityChange::AbandonIntent => identity.abandon_generation_intent(),
+            IdentityChange::AbandonIntent => identity.abandon_pending_generation_request(),
             IdentityChange::SupersedeGenerations(generations) => {
                 identity.supersede_generations(generations)
             }
@@ -137,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn generation_intent_is_kept_until_abandoned() {
+    fn pending_request_for_new_generation_is_kept_until_abandoned() {
         let (mut identity, first, second) = (
             Identity::for_new_replica_set("n"),
             Uuid::new_v4(),

@@ -174,7 +174,7 @@ impl ReplicaState {
     }
 
     /// Returns true if the copy has every write that was acknowledged while the pair was in sync.
-    pub fn has_all_mirrored_writes(self) -> bool {
+    pub fn has_all_writes_acked_while_in_sync(self) -> bool {
         matches!(
             self.last_activity(),
             Some(Activity::Mirrored(_, Cache::Intact) | Activity::Flushed | Activity::Clean(_))
@@ -397,19 +397,22 @@ mod tests {
             if lost.page_cache_state().is_some() {
                 assert_eq!(lost.mark_cleanly_closed(), lost);
                 assert_eq!(lost.mark_secondary_flushed(), lost);
-                assert!(!lost.mark_outdated().has_all_mirrored_writes(), "{state:?}");
+                assert!(
+                    !lost.mark_outdated().has_all_writes_acked_while_in_sync(),
+                    "{state:?}"
+                );
             }
         }
     }
 
     #[test]
-    fn clean_copy_survives_cache_loss() {
+    fn cleanly_closed_replica_keeps_all_writes_after_page_cache_loss() {
         for state in all_states()
             .into_iter()
-            .filter(|s| s.has_all_mirrored_writes())
+            .filter(|s| s.has_all_writes_acked_while_in_sync())
         {
             let clean = state.mark_cleanly_closed().mark_page_cache_lost();
-            assert!(clean.has_all_mirrored_writes(), "{state:?}");
+            assert!(clean.has_all_writes_acked_while_in_sync(), "{state:?}");
             assert_eq!(
                 (clean.role(), clean.data_state()),
                 (state.role(), state.data_state())

@@ -146,7 +146,7 @@ impl World {
 
     /// Treats the early-acknowledged (write-behind) operations numbered below `before` as fully
     /// acknowledged, so that losing them from now on counts as data loss.
-    pub(super) fn treat_write_behind_ops_as_fully_acked(&mut self, node: usize, before: u32) {
+    pub(super) fn require_durability_of_write_behind_ops(&mut self, node: usize, before: u32) {
         let Some(primary) = self.primary(node) else {
             return;
         };
@@ -229,7 +229,7 @@ impl World {
         };
         match (frame, primary.mode) {
             (Frame::Inconsistent, Mode::Syncing) => self.send_frame(node, Frame::Copy(has)),
-            (Frame::Copied, Mode::Syncing) => self.record_mirroring_and_finish_resync(node),
+            (Frame::Copied, Mode::Syncing) => self.record_peer_in_sync_and_finish_resync(node),
             (Frame::InSync, Mode::FinishingSync) => {
                 primary.mode = Mode::Mirror;
                 self.report_to_daemon(node);
@@ -259,7 +259,7 @@ impl World {
 
     /// Records in the primary's metadata that the secondary may from now on be up to date. This
     /// must be durable before the secondary records that it is in sync.
-    fn record_mirroring_and_finish_resync(&mut self, node: usize) {
+    fn record_peer_in_sync_and_finish_resync(&mut self, node: usize) {
         let boot = self.hosts[node].boot_id();
         let side = if self.config.durable {
             Side::DiskPrimary
@@ -308,7 +308,7 @@ impl World {
         let fresh = self.random_uuid();
         let mut next = fresh;
         if !self.update_identity(node, |identity| {
-            next = identity.record_generation_intent(fresh)
+            next = identity.record_pending_generation_request(fresh)
         }) {
             return;
         }
@@ -447,7 +447,7 @@ impl World {
             .engine(node)
             .is_some_and(|engine| !engine.fails_requests)
         {
-            self.treat_write_behind_ops_as_fully_acked(node, u32::MAX);
+            self.require_durability_of_write_behind_ops(node, u32::MAX);
         }
         self.remove_engine(node);
         self.send_to_daemon(node, Input::EngineExited(None));

@@ -115,7 +115,7 @@ impl DatabaseCluster<'_> {
 
     /// Waits for the benchmark to exit after its server is gone, then checks its tables on the
     /// server that has taken over.
-    pub(super) fn verify_benchmark(&self, process: Option<Child>) {
+    pub(super) fn await_benchmark_exit_and_check_tables(&self, process: Option<Child>) {
         let Some((benchmark, mut process)) = self.product.benchmark.zip(process) else {
             return;
         };

@@ -236,7 +236,7 @@ impl DatabaseCluster<'_> {
         }
         self.wait_for_benchmark_commits();
         let outage = self.kill_primary_host(primary, clients);
-        self.verify_benchmark(benchmark);
+        self.await_benchmark_exit_and_check_tables(benchmark);
         eprintln!(
             "{}: available again after {:.2} s, heavy: {}",
             self.product.template,
@@ -252,7 +252,7 @@ impl DatabaseCluster<'_> {
         let clients = self.start_and_warm_up_clients(rng);
         self.wait_for_benchmark_commits();
         self.switch_over_with_clients(primary, clients);
-        self.verify_benchmark(benchmark);
+        self.await_benchmark_exit_and_check_tables(benchmark);
     }
 
     /// Switches the module over from `primary` while `clients` are running.

@@ -44,14 +44,18 @@ impl SerialMonitor {
             ready.send(()).expect("the caller is waiting");
             for stream in listener.incoming().flatten() {
                 let reports = shared.clone();
-                std::thread::spawn(move || read_reports(&stream, &reports));
+                std::thread::spawn(move || read_guest_serial_output(&stream, &reports));
             }
         });
         opened.recv().expect("the listener opens");
         SerialMonitor { reports }
     }
 
-    fn wait_for_reports(&self, description: &str, condition: impl Fn(&Reports) -> bool) {
+    fn wait_for_guest_serial_output(
+        &self,
+        description: &str,
+        condition: impl Fn(&Reports) -> bool,
+    ) {
         let (lock, changed) = &*self.reports;
         let end = Instant::now() + TIMEOUT;
         let mut reports = lock.lock().expect("the lock is not poisoned");
@@ -82,7 +86,7 @@ impl SerialMonitor {
             .expect("the lock is not poisoned")
             .acknowledged
             + n;
-        self.wait_for_reports(&format!("line {wanted} on {node}"), |reports| {
+        self.wait_for_guest_serial_output(&format!("line {wanted} on {node}"), |reports| {
             reports.last_node == node && reports.acknowledged >= wanted
         });
         self.reports
@@ -95,7 +99,7 @@ impl SerialMonitor {
     /// Waits until the guest has booted `times` times, and asserts that it booted on `node` and
     /// found all acknowledged lines on its disk.
     pub fn wait_for_boot(&self, times: usize, node: &str) {
-        self.wait_for_reports(&format!("a boot on {node}"), |reports| {
+        self.wait_for_guest_serial_output(&format!("a boot on {node}"), |reports| {
             reports.boots.len() >= times
         });
         let (by, found, acked) = self
@@ -115,7 +119,7 @@ impl SerialMonitor {
 }
 
 /// Reads one guest's reports. The node is identified by its address, and only complete lines count.
-fn read_reports(stream: &TcpStream, reports: &(Mutex<Reports>, Condvar)) {
+fn read_guest_serial_output(stream: &TcpStream, reports: &(Mutex<Reports>, Condvar)) {
     let Ok(SocketAddr::V4(from)) = stream.peer_addr() else {
         return;
     };

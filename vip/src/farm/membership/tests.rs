@@ -164,7 +164,7 @@ impl SimFarm {
 
     /// Returns the total number of accepted hash buckets (groups of clients), and whether any
     /// bucket is accepted twice.
-    fn count_accepted_hash_buckets(&self, nodes: &[&Membership]) -> (u32, bool) {
+    fn count_accepted_buckets_and_detect_overlap(&self, nodes: &[&Membership]) -> (u32, bool) {
         let mut ranges: Vec<(u32, u32)> = nodes
             .iter()
             .filter_map(|node| node.loaded_plan())
@@ -180,7 +180,7 @@ impl SimFarm {
 
     fn assert_no_client_accepted_by_two_servers(&self) {
         let (_, overlaps) =
-            self.count_accepted_hash_buckets(&self.live_nodes().collect::<Vec<_>>());
+            self.count_accepted_buckets_and_detect_overlap(&self.live_nodes().collect::<Vec<_>>());
         let maps: Vec<_> = self
             .live_nodes()
             .map(|node| {
@@ -215,7 +215,10 @@ impl SimFarm {
                 .count(),
             1
         );
-        assert_eq!(self.count_accepted_hash_buckets(&nodes), (BUCKETS, false));
+        assert_eq!(
+            self.count_accepted_buckets_and_detect_overlap(&nodes),
+            (BUCKETS, false)
+        );
     }
 
     fn arp_responders(&self) -> Vec<Member> {
@@ -271,7 +274,7 @@ fn crashed_server_is_replaced_within_deadline() {
         farm.kill_server(dead);
         let died = farm.now;
         let count = farm.live_nodes().count();
-        while farm.count_accepted_hash_buckets(&farm.live_nodes().collect::<Vec<_>>())
+        while farm.count_accepted_buckets_and_detect_overlap(&farm.live_nodes().collect::<Vec<_>>())
             != (BUCKETS, false)
             || farm.arp_responders().len() != 1
         {
@@ -398,7 +401,7 @@ fn partitioned_farm_serves_both_sides_and_merges() {
 
 /// Two servers can reach a third but not each other. The membership map must not flap.
 #[test]
-fn partial_partition_does_not_flap() {
+fn partial_partition_does_not_make_membership_flap() {
     let mut farm = SimFarm::new(3);
     farm.run_for(SETTLE_TIME);
     farm.check_overlap = false;

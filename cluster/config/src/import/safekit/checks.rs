@@ -41,7 +41,7 @@ fn read_failure_policy(
 
 /// Returns true if SafeKit ran the check on the node that runs the application, or before the
 /// application's start, according to its `when` attribute. Otherwise adds an import note.
-fn is_check_for_serving_node(
+fn validate_check_when_attribute(
     reader: &mut Reader<'_>,
     when: Option<String>,
     line: u32,
@@ -102,13 +102,13 @@ fn read_process_check<'a>(
         .filter_map(|name| attrs.take(name))
         .collect();
     let max_count = reader.take_number::<i32>(&mut attrs, "atmax").unwrap_or(-1);
-    reader.report_attributes_with_alternative(
+    reader.report_unsupported_attributes_with_hint(
         &mut attrs,
         &["restart_services"],
         "a restart always applies to the whole application",
     );
     reader.report_unused_attributes(attrs);
-    if !is_check_for_serving_node(reader, class, line, element) {
+    if !validate_check_when_attribute(reader, class, line, element) {
         return;
     }
     if max_count >= 0 {
@@ -200,7 +200,7 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
     };
     let on_failure = read_failure_policy(reader, &mut attrs, fallback, &element);
     reader.report_unused_attributes(attrs);
-    if !is_check_for_serving_node(reader, when, line, &element) {
+    if !validate_check_when_attribute(reader, when, line, &element) {
         return;
     }
     for to in child_elements(node) {

@@ -67,7 +67,7 @@ pub fn import_module(
             .notes
             .add_action_required_note(line, "<service>", note);
     }
-    draft.adapt_failure_actions_to_module_kind();
+    draft.replace_unsupported_on_failure_actions();
     let files = match draft.application {
         Some(_) => convert_scripts(scripts, draft.kind, &mut notes),
         None => Vec::new(),
@@ -103,17 +103,17 @@ fn read_service<'a>(
     if attrs.consume_attribute_and_compare("boot", "off") {
         draft.boot = "off";
     }
-    reader.report_attributes_with_alternative(
+    reader.report_unsupported_attributes_with_hint(
         &mut attrs,
         &["boot_delay"],
         "understudy has no start delay; use `depends_on` to wait for another module",
     );
-    reader.report_attributes_with_alternative(
+    reader.report_unsupported_attributes_with_hint(
         &mut attrs,
         &["automatic_reboot"],
         "understudy never reboots a node",
     );
-    read_primary_selection_settings(reader, &mut attrs, &mut draft);
+    read_failover_and_default_primary(reader, &mut attrs, &mut draft);
     let (max_restarts, restart_window) = (
         reader.take_number(&mut attrs, "maxloop"),
         reader
@@ -156,7 +156,7 @@ fn read_service<'a>(
 }
 
 /// Reads the settings that select the primary.
-fn read_primary_selection_settings(
+fn read_failover_and_default_primary(
     reader: &mut Reader<'_>,
     attrs: &mut Attributes,
     draft: &mut Draft,
@@ -197,7 +197,7 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
     let mut attrs = reader.read_attributes(node);
     let timing_note =
         "failure detection timings are set for the whole cluster, with `profile` in cluster.toml";
-    reader.report_attributes_with_alternative(
+    reader.report_unsupported_attributes_with_hint(
         &mut attrs,
         &[
             "port",
@@ -226,7 +226,11 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
                 .notes
                 .add_action_required_note(attrs.line, format!("<{network}>"), text);
         }
-        reader.report_attributes_with_alternative(&mut attrs, &["pulse", "timeout"], timing_note);
+        reader.report_unsupported_attributes_with_hint(
+            &mut attrs,
+            &["pulse", "timeout"],
+            timing_note,
+        );
         reader.report_unused_attributes(attrs);
         // SafeKit versions before 7.2 listed the server addresses as children of this element.
         reader.report_children_as_unknown(child);
@@ -239,7 +243,7 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
     let stop = reader
         .take_duration(&mut attrs, "nicestoptimeout", "s")
         .unwrap_or(SCRIPT_TIMEOUT);
-    reader.report_attributes_with_alternative(
+    reader.report_unsupported_attributes_with_hint(
         &mut attrs,
         &["forcestoptimeout"],
         "not imported, because understudy kills the remaining processes a fixed time after a \
@@ -375,7 +379,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     }
     let outdated = "an outdated copy never takes over automatically; use `understudy promote \
          MODULE --accept outdated` to promote it";
-    reader.report_attributes_with_alternative(&mut attrs, &["syncdelta"], outdated);
+    reader.report_unsupported_attributes_with_hint(&mut attrs, &["syncdelta"], outdated);
     // Ignore these attributes: understudy always replicates ACLs, and the others only tune
     // SafeKit's own replication.
     attrs.ignore_attributes(&[

@@ -195,7 +195,7 @@ impl<'a> Reader<'a> {
 
     /// Consumes the attributes in `names` that are set, and adds a note that lists them with
     /// `replacement`, a description of what to use instead.
-    pub(super) fn report_attributes_with_alternative(
+    pub(super) fn report_unsupported_attributes_with_hint(
         &mut self,
         attrs: &mut Attributes,
         names: &[&str],

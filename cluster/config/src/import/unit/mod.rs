@@ -43,7 +43,7 @@ pub struct Proposal {
 impl Proposal {
     /// Returns the rendered `module.toml` with the explanations as a leading comment and the extra
     /// tables appended.
-    pub fn annotate_module_file(&self, module: &[u8]) -> Vec<u8> {
+    pub fn add_explanation_and_tables_to_module_toml(&self, module: &[u8]) -> Vec<u8> {
         let reasons: String = self
             .render_explanation()
             .lines()
@@ -227,9 +227,9 @@ pub fn propose_module(facts: &ServiceFacts, directory: Option<&str>) -> Result<P
     add_replicated_directories(facts, &directories, &mut proposal);
     add_port_checks(facts, &mut proposal);
     propose_start_and_stop_timeouts(unit, &mut proposal);
-    add_settings_that_must_match_on_both_nodes(facts, &directories, &mut proposal);
+    add_user_and_config_files_to_proposal(facts, &directories, &mut proposal);
     add_triggers_and_dependencies_to_proposal(unit, &mut proposal);
-    add_questions_for_operator(facts, &mut proposal);
+    add_manual_review_items_to_proposal(facts, &mut proposal);
     proposal
         .values
         .insert("unit".into(), unit.name().to_owned());
@@ -408,7 +408,7 @@ fn add_replicated_directories(
             let Some(pattern) = path
                 .strip_prefix(directory)
                 .ok()
-                .and_then(build_exact_exclude_pattern)
+                .and_then(path_to_literal_exclude_pattern)
             else {
                 continue;
             };
@@ -431,7 +431,7 @@ fn add_replicated_directories(
             .collect();
         let reasons: Vec<&str> = signs
             .iter()
-            .map(|evidence| explain_why_directory_holds_data(*evidence))
+            .map(|evidence| describe_data_directory_evidence(*evidence))
             .collect();
         let reasons = if reasons.is_empty() {
             "it was specified with --set".to_owned()
@@ -474,7 +474,7 @@ fn add_replicated_directories(
         .insert("clear".into(), join_within_length_limit(clear, " "));
 }
 
-fn explain_why_directory_holds_data(evidence: Evidence) -> &'static str {
+fn describe_data_directory_evidence(evidence: Evidence) -> &'static str {
     match evidence {
         Evidence::Open => "files in it are open for writing",
         Evidence::Changed => "files in it have changed since the service started",
@@ -500,7 +500,7 @@ fn join_within_length_limit(items: Vec<String>, separator: &str) -> String {
 
 /// Returns a pattern that matches only `path`, or `None` if the path contains characters that are
 /// special in patterns or lists.
-fn build_exact_exclude_pattern(path: &Path) -> Option<String> {
+fn path_to_literal_exclude_pattern(path: &Path) -> Option<String> {
     let text = path.to_str()?;
     (!text.contains(['*', '?', '[', ']', '{', '}', '\\', '!', ',', '"']))
         .then(|| format!("/{text}"))
@@ -604,7 +604,7 @@ fn propose_start_and_stop_timeouts(unit: &Unit, proposal: &mut Proposal) {
 
 /// Records the user and the settings files, which are not replicated but must be equal on both
 /// servers.
-fn add_settings_that_must_match_on_both_nodes(
+fn add_user_and_config_files_to_proposal(
     facts: &ServiceFacts,
     directories: &[PathBuf],
     proposal: &mut Proposal,
@@ -691,7 +691,7 @@ const DEDICATED_TEMPLATES: [(&str, &str); 10] = [
     ("qemu-system-x86_64", "kvm"),
 ];
 
-fn add_questions_for_operator(facts: &ServiceFacts, proposal: &mut Proposal) {
+fn add_manual_review_items_to_proposal(facts: &ServiceFacts, proposal: &mut Proposal) {
     let names: BTreeSet<&str> = facts
         .programs
         .iter()

@@ -62,7 +62,7 @@ fn render_and_validate_module(proposal: &Proposal) -> toml::Table {
         &proposal.values,
     )
     .unwrap_or_else(|err| panic!("{err}"));
-    files[0].bytes = proposal.annotate_module_file(&files[0].bytes);
+    files[0].bytes = proposal.add_explanation_and_tables_to_module_toml(&files[0].bytes);
     for file in &files {
         let path = module_dir.join(&file.path);
         std::fs::write(&path, &file.bytes).expect("written");

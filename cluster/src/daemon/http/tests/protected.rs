@@ -139,7 +139,7 @@ fn metrics_and_status_require_token() {
 }
 
 #[test]
-fn reload_accepts_renewed_and_ignores_broken_files() {
+fn tls_reload_accepts_renewed_files_and_ignores_invalid_ones() {
     let (dir, old) = create_valid_tls_files();
     let mut protected = TlsEndpoint::from_config(&build_http_config(dir.path()))
         .unwrap()

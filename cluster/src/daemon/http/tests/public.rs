@@ -130,7 +130,7 @@ fn metrics_and_status_are_served_on_loopback() {
 }
 
 #[test]
-fn serves_many_sequential_requests() {
+fn http_server_handles_many_sequential_requests() {
     let (_http, source, address) = start_public_server_on("127.0.0.9", &ConnectionSlots::default());
     source.set_serving("pg", true);
     let (requests, started) = (2000, Instant::now());

@@ -263,7 +263,7 @@ impl Actor {
         // All processes have exited, so their pending exit messages can be ignored.
         self.watched.clear();
         (self.leader, self.wake_at, self.forced, self.stop_issued) = (None, None, false, false);
-        StartRecord::remove(&self.spec.run_file_path("app.json"));
+        StartRecord::remove(&self.spec.runtime_file_path("app.json"));
         (self.report)(AppEvent::Stopped);
     }
 }

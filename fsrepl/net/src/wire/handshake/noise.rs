@@ -18,7 +18,7 @@ pub(super) const MESSAGE_LEN: usize = X25519_KEY_LEN + TAG_LEN;
 
 /// Returns a builder for either side of a key exchange. The exchange succeeds only if both sides
 /// pass the same arguments.
-pub(super) fn configure_exchange<'a>(
+pub(super) fn create_noise_handshake_builder<'a>(
     shared_key: &'a [u8; 32],
     prologue: &'a [u8],
 ) -> Result<Builder<'a>, Error> {
@@ -219,7 +219,7 @@ mod tests {
         ]
         .map(decode_hex);
         let [initiator, responder] = ephemeral_keys.each_ref().map(|key| {
-            configure_exchange(b"This is my Austrian perspective!", b"John Galt")
+            create_noise_handshake_builder(b"This is my Austrian perspective!", b"John Galt")
                 .expect("valid parameters")
                 .fixed_ephemeral_key_for_testing_only(key)
         });

@@ -188,7 +188,7 @@ fn handshake_matches_documented_format() {
     assert_eq!(theirs[16..32], [1; 16]);
 
     let prologue = [&ours[..], &theirs].concat();
-    let mut responder = noise::configure_exchange(&[1; 32], &prologue)
+    let mut responder = noise::create_noise_handshake_builder(&[1; 32], &prologue)
         .and_then(snow::Builder::build_responder)
         .expect("valid parameters");
     let first: [u8; 48] = read_array(&mut near).expect("a Noise message");
@@ -479,7 +479,7 @@ impl Write for Playback<'_> {
     }
 }
 
-fn panic_on_hello(_: Channel, _: &[u8]) -> Result<Vec<u8>, String> {
+fn hello_handler_that_must_not_be_called(_: Channel, _: &[u8]) -> Result<Vec<u8>, String> {
     panic!("an unauthenticated hello reached the application")
 }
 
@@ -528,7 +528,12 @@ fn replayed_connector_handshake_is_rejected() {
     let auth = auth_with_keys(&[1]);
     let (recording, _) = record_handshake(&auth);
     let mut replay = Playback(&recording, 0);
-    let outcome = run_acceptor_handshake(&mut replay, VERSIONS, &auth, panic_on_hello);
+    let outcome = run_acceptor_handshake(
+        &mut replay,
+        VERSIONS,
+        &auth,
+        hello_handler_that_must_not_be_called,
+    );
     assert!(matches!(outcome, Err(HandshakeError::DifferentKeys { .. })));
     let hello = &recording[GREETING_LEN + noise::MESSAGE_LEN..];
     assert_eq!(replay.0, hello, "the hello must remain unread");
@@ -580,7 +585,7 @@ proptest! {
             all.extend_from_slice(&random);
             all
         };
-        let far = run_acceptor_handshake(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, panic_on_hello);
+        let far = run_acceptor_handshake(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, hello_handler_that_must_not_be_called);
         prop_assert!(far.is_err());
         let mut connector = Playback(&bytes(super::ACCEPTOR_MAGIC), 0);
         prop_assert!(run_connector_handshake(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret").is_err());

@@ -38,7 +38,7 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
         let has_work = || {
             // Visit every directory, because one checkpoint covers the changes of all.
             let changed = (shared.directories.iter())
-                .filter(|directory| directory.activity_log.take_unreplicated_changes())
+                .filter(|directory| directory.activity_log.take_changed_while_out_of_sync_flag())
                 .count();
             changed > 0 || seq != last_seq || shared.directories.iter().any(is_clearable)
         };
@@ -76,7 +76,7 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     let both_flushed = matches!(remote_flush, Ok(Ok(())))
         && mirrored.is_some()
         && shared.in_sync_session_epoch() == mirrored;
-    faults::inject_at("checkpoint");
+    faults::inject_fault_at("checkpoint");
     // Commit the object IDs in degraded mode too, because applications see them as inode numbers.
     let commit = |(directory, highest_id): (&PrimaryDirectory, ObjectId)| {
         let table = &directory.objects().table;
@@ -88,7 +88,7 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     };
     let committed = (local_flush.map_err(std::io::Error::other))
         .and_then(|()| directories().try_for_each(commit));
-    faults::inject_at("checkpoint-committed");
+    faults::inject_fault_at("checkpoint-committed");
     let record = |identity: &mut Identity| {
         identity.checkpoint = number;
         identity.last_sync = Some(humantime::format_rfc3339_millis(started).to_string());
@@ -102,7 +102,7 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     shared.advance_identity_revision();
     let trimmed = committed.and_then(|()| {
         (shared.directories.iter().filter(|_| both_flushed))
-            .try_for_each(|directory| directory.activity_log.advance_stable_seq(seq))
+            .try_for_each(|directory| directory.activity_log.clear_regions_durable_up_to_seq(seq))
     });
     if let Err(err) = trimmed {
         tracing::error!(%err, "failed to trim the activity log");

@@ -17,14 +17,14 @@ impl PrimaryShared {
     /// generation.
     pub fn enter_degraded_mode(&self, reason: &str, code: EngineReason) -> Result<(), Failure> {
         self.mark_activity_logs_out_of_sync();
-        faults::inject_at("alone-before-identity");
-        let superseded = self.request_permission_to_degrade(reason, code)?;
+        faults::inject_fault_at("alone-before-identity");
+        let superseded = self.request_permission_to_run_without_peer(reason, code)?;
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| {
-            let next = identity.record_generation_intent(Uuid::new_v4());
+            let next = identity.record_pending_generation_request(Uuid::new_v4());
             identity.begin_generation(next, &superseded, boot);
         })?;
-        faults::inject_at("alone-after-identity");
+        faults::inject_fault_at("alone-after-identity");
         self.request_flush_if_degraded();
         // Set the state first, so that an observer that sees I/O resumed also sees `ALONE`.
         self.status
@@ -39,14 +39,14 @@ impl PrimaryShared {
     ///
     /// The intent to start a generation is durable before the request is sent, so a retry after a
     /// crash requests the same generation.
-    fn request_permission_to_degrade(
+    fn request_permission_to_run_without_peer(
         &self,
         reason: &str,
         code: EngineReason,
     ) -> Result<Vec<Uuid>, Failure> {
         if self.arbiter.requires_consent_to_degrade() {
             self.store_identity(|identity| {
-                identity.record_generation_intent(Uuid::new_v4());
+                identity.record_pending_generation_request(Uuid::new_v4());
             })?;
             *self.suspension.lock() = Some((Instant::now(), reason.to_owned()));
             self.status.set(
@@ -68,14 +68,14 @@ impl PrimaryShared {
             &|| self.is_stopping() || self.fenced.load(SeqCst),
         ) {
             ArbiterDecision::Granted { .. } if self.fenced.load(SeqCst) => {
-                Err(build_degraded_mode_refusal(
+                Err(build_degraded_mode_denied_error(
                     Cause::Cancelled,
                     "this node was fenced and may no longer act as the primary",
                 ))
             }
             ArbiterDecision::Granted { superseded } => Ok(superseded),
             ArbiterDecision::Refused { cause, reason } => {
-                Err(build_degraded_mode_refusal(cause, &reason))
+                Err(build_degraded_mode_denied_error(cause, &reason))
             }
         }
     }
@@ -107,7 +107,7 @@ impl PrimaryShared {
     }
 }
 
-fn build_degraded_mode_refusal(cause: Cause, reason: &str) -> Failure {
+fn build_degraded_mode_denied_error(cause: Cause, reason: &str) -> Failure {
     let hint = if cause == Cause::Superseded {
         "the peer is now the primary; this node becomes its secondary"
     } else {

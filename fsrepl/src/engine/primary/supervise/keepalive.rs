@@ -54,7 +54,7 @@ fn monitor_session(
     let mut apply_stall = StallDetector::new(APPLY_STALL_TIMEOUT.max(timeout));
     let mut flush_stall = StallDetector::new(FLUSH_STALL_TIMEOUT.max(timeout));
     let mut congested = false;
-    while primary.may_session_be_connected(epoch) {
+    while primary.is_session_connected_or_lock_busy(epoch) {
         let (last_received, last_sent) = primary.last_receive_and_send_times();
         let now = primary.time_since_start();
         std::thread::sleep(send_stalls.iter().fold(
@@ -115,7 +115,7 @@ fn monitor_session(
             shared,
             links,
             &mut send_stalls,
-            (now, keepalive.last_local_stall_end()),
+            (now, keepalive.last_resume_after_process_pause()),
         )
         .filter(|_| is_receiving)
         {
@@ -130,7 +130,7 @@ fn monitor_session(
             && primary.has_ops_submitted_after(acknowledged);
         if let Some(stalled_for) = apply_stall.check_for_stall(
             now,
-            keepalive.last_local_stall_end(),
+            keepalive.last_resume_after_process_pause(),
             is_waiting,
             acknowledged.wrapping_add(bytes_acked),
         ) {
@@ -144,7 +144,7 @@ fn monitor_session(
         let flush = primary.oldest_pending_flush();
         if let Some(stalled_for) = flush_stall.check_for_stall(
             now,
-            keepalive.last_local_stall_end(),
+            keepalive.last_resume_after_process_pause(),
             flush.is_some(),
             flush.unwrap_or_default(),
         ) {

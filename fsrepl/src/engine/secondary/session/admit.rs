@@ -274,7 +274,8 @@ impl Secondary {
                 };
                 let hint = match self.options.listen {
                     Listen::FromDaemon(_) => {
-                        build_cluster_hint(reason_code, &self.options.name).unwrap_or(hint)
+                        refusal_hint_for_cluster_mode(reason_code, &self.options.name)
+                            .unwrap_or(hint)
                     }
                     _ => hint,
                 };
@@ -322,7 +323,7 @@ impl Secondary {
                 let generation = identity.as_ref().map_or(Uuid::nil(), |local| local.current);
                 let reason = "this data existed before the initial sync from the other node";
                 let id = copy_id.get_or_insert_with(|| {
-                    conflict_copy::choose_shared_copy_id(
+                    conflict_copy::choose_copy_id_for_all_directories(
                         self.directories.iter().map(|directory| &directory.meta_dir),
                         generation,
                         |copy| copy.moving == Some(conflict_copy::MoveStage::Names),
@@ -360,7 +361,7 @@ impl Secondary {
             .map_or(0, |local| local.session)
             .max(sender.session)
             + 1;
-        record_admission(&mut next, sender, &accepted, boot);
+        update_identity_for_accepted_primary(&mut next, sender, &accepted, boot);
         self.identity_store
             .store(&next)
             .map_err(|failure| record_failed(failure.without_hint()))?;
@@ -451,7 +452,7 @@ impl Secondary {
 
 /// Updates the replica's metadata for the resync that `accepted` describes. `identity` must already
 /// have the new session number.
-fn record_admission(
+fn update_identity_for_accepted_primary(
     identity: &mut Identity,
     sender: &Identity,
     accepted: &[Accepted],
@@ -548,7 +549,7 @@ impl Secondary {
 
 /// Returns the hint for a refusal in a cluster, which has no `mount`, `receive` or
 /// `--discard-local`. Returns `None` if the standalone hint also applies to a cluster.
-fn build_cluster_hint(reason_code: EngineReason, module: &str) -> Option<String> {
+fn refusal_hint_for_cluster_mode(reason_code: EngineReason, module: &str) -> Option<String> {
     match reason_code {
         EngineReason::OtherSet | EngineReason::UnrelatedData => Some(format!(
             "check that the right disk is mounted on both nodes, because these files may be the \
@@ -580,7 +581,7 @@ mod tests {
             (EngineReason::LocalNewer, "understudy start db"),
             (EngineReason::SenderLostPower, "understudy start db"),
         ] {
-            let hint = build_cluster_hint(code, "db").expect("a cluster hint");
+            let hint = refusal_hint_for_cluster_mode(code, "db").expect("a cluster hint");
             assert!(hint.contains(command), "{hint}");
             assert!(!hint.contains("--discard-local"), "{hint}");
         }

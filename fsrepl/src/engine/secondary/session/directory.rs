@@ -86,7 +86,7 @@ impl SecondaryDirectory {
         if !spans.is_empty() {
             scan.begin(&spans);
         } else if own.is_some_and(|own| own.session > 0) {
-            out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log)?;
+            out_of_band::treat_empty_dir_as_modified_out_of_band(&root, &meta_dir, &activity_log)?;
         }
         conflict_copy::remove_unfinished_copies(&meta_dir)?;
         rollback::remove_stale_snapshot(&meta_dir, identity);
@@ -181,7 +181,7 @@ impl SecondaryDirectory {
     /// Discards the object IDs that may differ from the primary's. Before a full comparison, all
     /// are discarded. If the primary has restarted, only IDs up to the highest one known to both
     /// nodes are retained, because the primary may have assigned higher ones to other objects.
-    pub(super) fn discard_ids_not_shared_with_primary(
+    pub(super) fn discard_object_ids_that_may_differ_on_primary(
         &self,
         admitted: &AdmittedDirectory,
         primary_run_id: Uuid,

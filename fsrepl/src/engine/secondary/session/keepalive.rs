@@ -69,7 +69,7 @@ fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) 
         if bulk_stall
             .check_for_stall(
                 now,
-                keepalive.last_local_stall_end(),
+                keepalive.last_resume_after_process_pause(),
                 stats.has_unacked,
                 stats.bytes_acked,
             )

@@ -33,7 +33,7 @@ impl Secondary {
                 scope,
                 session: number,
             } => {
-                let id = conflict_copy::choose_shared_copy_id(
+                let id = conflict_copy::choose_copy_id_for_all_directories(
                     self.directories.iter().map(|directory| &directory.meta_dir),
                     identity.current,
                     |copy| copy.session == Some(number),
@@ -48,7 +48,7 @@ impl Secondary {
                     let objects = &session.directories()[directory.index].objects;
                     self.attempt_conflict_copy(directory, || {
                         directory.write_conflict_copy(objects, admitted, scope, provenance)?;
-                        Ok(crate::faults::inject_at_disk_step("conflict-copy-made")?)
+                        Ok(crate::faults::inject_disk_fault_at("conflict-copy-made")?)
                     })?;
                 }
             }

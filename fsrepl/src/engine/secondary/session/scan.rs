@@ -69,7 +69,7 @@ impl Secondary {
             );
         }
         if directory.scan.has_findings() {
-            self.close_session_to_resync_modifications();
+            self.disconnect_to_resync_out_of_band_changes();
         }
         let objects = directory.objects.lock();
         if let Some(objects) = &*objects {
@@ -86,7 +86,7 @@ impl Secondary {
             && !self.stopping.load(SeqCst)
         {
             directory.mark_modified_objects_dirty(&[span], &findings);
-            self.close_session_to_resync_modifications();
+            self.disconnect_to_resync_out_of_band_changes();
         }
     }
 
@@ -166,7 +166,7 @@ impl Secondary {
 
     /// Ends the session, so that the next one covers the new dirty regions, and waits until it
     /// applies no more operations.
-    fn close_session_to_resync_modifications(&self) {
+    fn disconnect_to_resync_out_of_band_changes(&self) {
         if let Some(session) = self.active_session() {
             let reason = "the directory was modified while replication was stopped";
             session.close_with_reason(reason.into(), EngineReason::ModifiedOutOfBand);

@@ -86,7 +86,7 @@ impl TestReplica {
 /// Regression test: the failed write discarded the change in memory, so the next write to the
 /// working disk made the replica up to date again.
 #[test]
-fn outdated_is_recorded_although_one_disk_has_failed() {
+fn outdated_state_is_persisted_although_one_disk_has_failed() {
     for failed in 0..2 {
         let replica = TestReplica::create();
         let secondary = replica.build_secondary();
@@ -98,7 +98,7 @@ fn outdated_is_recorded_although_one_disk_has_failed() {
         fs::write(&meta_dir, "").unwrap();
         assert!(secondary.update_identity(|_| ()).is_err());
 
-        secondary.record_outdated();
+        secondary.mark_local_data_outdated();
         assert_eq!(secondary.data_state(), DataState::Outdated);
         secondary.advance_identity_revision();
 
@@ -111,7 +111,7 @@ fn outdated_is_recorded_although_one_disk_has_failed() {
 /// Regression test: only a conflict copy was required, so the next resync did not revert the
 /// modifications and the nodes kept different data.
 #[test]
-fn out_of_band_scan_that_fails_after_a_finding_forces_a_full_comparison() {
+fn scan_error_after_out_of_band_change_forces_full_comparison() {
     run_in_private_mount_namespace(|| {
         let replica = TestReplica::create();
         let tree = PrivateTree::open(&replica.directories[0].path).unwrap();
@@ -120,7 +120,7 @@ fn out_of_band_scan_that_fails_after_a_finding_forces_a_full_comparison() {
         directory.root = std::io::pipe().unwrap().0.into();
         let (secondary, directory) = (replica.build_secondary(), Arc::new(directory));
         let run_scan = || {
-            let period = ctime_scan::period_until_now(&directory.meta_dir).unwrap();
+            let period = ctime_scan::period_from_unix_epoch_to_now(&directory.meta_dir).unwrap();
             directory.scan.begin(&[period]);
             secondary.start_out_of_band_scan(&directory).unwrap();
             let deadline = Instant::now() + Duration::from_secs(60);
