@@ -142,7 +142,7 @@ pub enum VipError {
         interface: String,
         /// The error from the kernel.
         #[source]
-        err: AddressError,
+        err: Box<AddressError>,
     },
     /// The interfaces could not be listed.
     #[error("failed to list this node's interfaces: {0}")]
@@ -367,7 +367,7 @@ async fn remove_stale_addresses(
                         operation: "remove",
                         ip: entry.ip,
                         interface: entry.interface.clone(),
-                        err,
+                        err: Box::new(err),
                     });
                     retained.push(entry);
                 }

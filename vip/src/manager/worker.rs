@@ -329,7 +329,7 @@ impl Worker {
                 operation: "add",
                 ip: placement.desired.ip,
                 interface: placement.interface.name.clone(),
-                err,
+                err: Box::new(err),
             })?;
             if let Some(announcer) = self.announcers.get(&placement.interface.index) {
                 announcer.announce(placement.desired.ip);
@@ -401,7 +401,7 @@ impl Worker {
             operation: "remove",
             ip,
             interface: name.clone(),
-            err,
+            err: Box::new(err),
         };
         let snapshot = self
             .netlink
