@@ -16,11 +16,13 @@ use std::time::{Duration, Instant};
 
 const PORT: u16 = 5432;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-const SCALE: &str = "10";
-const CLIENTS: &str = "4";
+/// The scale factor of the pgbench tables.
+pub const SCALE: &str = "10";
+/// The default number of pgbench clients.
+pub const CLIENTS: &str = "4";
 /// PostgreSQL settings for every benchmark configuration. Commits are fully durable, and
 /// checkpoints and vacuum never start on their own.
-const SETTINGS: [&str; 6] = [
+pub const SETTINGS: [&str; 6] = [
     "shared_buffers=256MB",
     "max_wal_size=8GB",
     "checkpoint_timeout=1h",
@@ -351,7 +353,8 @@ fn start_server(
     Ok(server)
 }
 
-fn parse_pgbench(output: &str) -> Option<PgbenchResult> {
+/// Parses the report that `pgbench` prints.
+pub fn parse_pgbench(output: &str) -> Option<PgbenchResult> {
     let number = |prefix: &str| -> Option<f64> {
         let line = output.lines().find_map(|line| line.strip_prefix(prefix))?;
         line.split_whitespace().next()?.parse().ok()

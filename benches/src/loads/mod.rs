@@ -8,6 +8,7 @@ mod pgbench;
 mod resources;
 mod resync;
 mod resync_first;
+mod separate_wal;
 mod sysbench;
 mod tree;
 mod verify;
@@ -67,6 +68,10 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("read", Box::new(io::Read)),
         ("tree", Box::new(tree::Tree::default())),
         ("pgbench", Box::new(pgbench::Pgbench::default())),
+        (
+            "pgbench-wal",
+            Box::new(separate_wal::SeparateWal::default()),
+        ),
         ("sysbench", Box::new(sysbench::Sysbench::default())),
         ("recovery", Box::new(pgbench::Recovery::default())),
         ("rtt", Box::new(io::Rtt::default())),
