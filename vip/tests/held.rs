@@ -577,7 +577,7 @@ fn event_listener_may_call_the_manager() {
         manager
             .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
             .unwrap();
-        // The listener is blocked until this point.
+        // The event callback above waits for `manager_cell`, and then calls back into the manager.
         assert!(manager_cell.set(manager).is_ok());
         assert_eq!(counts.recv_timeout(TIMEOUT).unwrap(), 2);
         manager_cell.wait().release_addresses("pg").unwrap();

@@ -176,7 +176,7 @@ const THREADS: usize = 3;
 /// The timeout for a connection or a response, after which a client retries. It limits the
 /// resolution of the measurements.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(50);
-/// The maximum random delay under load before an event.
+/// The longest random time for which the clients run before a failure is injected.
 const MAX_EVENT_DELAY: Duration = Duration::from_millis(1000);
 
 /// A cluster of two nodes and a witness, and its current primary.

@@ -480,8 +480,9 @@ async fn finish_setup_and_start_daemon(
         Failure::new(
             FailureKind::Refused,
             "cannot complete the setup",
-            "the start of the daemon or witness has already been requested",
-            "see the output of `understudy console`",
+            "another request is already completing it",
+            "wait until the daemon or witness has started; if it fails to, `understudy console` \
+             prints the error",
         )
     };
     let (browser, result_receiver) = oneshot::channel();

@@ -344,7 +344,7 @@ impl EtcdStore {
         Ok((etcd, stored))
     }
 
-    /// Writes `value` to `target` if none of the keys in `read` has changed since it was read.
+    /// Writes `value` to `target` if none of the `compared_values` has changed in etcd.
     /// Returns false if one has.
     fn compare_and_swap(
         &self,

@@ -306,8 +306,9 @@ fn required_conflict_copy_scope(
         || is_overruled
         || is_sender_restored_from_image(sender, local_identity)
         || local_identity.state.has_unreplicated_writes();
-    // If the sender may lack acknowledged writes, a conflict copy is needed even if the receiver
-    // has lost its page cache too: the two kernels may have written back different pages.
+    // A sender that has lost its page cache may lack acknowledged writes, which requires a conflict
+    // copy. The receiver's own page cache does not matter: even if it was lost as well, the two
+    // kernels may have written back different pages.
     if !may_differ_anywhere && !origin.may_lack_writes() {
         return None;
     }

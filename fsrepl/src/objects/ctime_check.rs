@@ -36,7 +36,7 @@ pub(super) struct CtimeChecks {
 
 impl Objects {
     /// Calls `inspect` before each change from now on. Call it before the first change of the tree.
-    pub fn start_ctime_checks(
+    pub fn start_checking_for_out_of_band_edits(
         &self,
         inspect: impl Fn(&Objects, &Stat) -> Sys<()> + Send + Sync + 'static,
     ) {
@@ -45,7 +45,7 @@ impl Objects {
     }
 
     /// Ends the ctime checks for out-of-band modifications.
-    pub fn stop_ctime_checks(&self) {
+    pub fn stop_checking_for_out_of_band_edits(&self) {
         self.ctime_checks.is_enabled.store(false, SeqCst);
         *self.ctime_checks.inspector.write() = None;
         *self.ctime_checks.moved.lock() = FxHashMap::default();

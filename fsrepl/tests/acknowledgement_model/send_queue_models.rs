@@ -39,7 +39,7 @@ impl NumberedQueue {
     }
 
     /// Waits for `count` bytes, checks their order and closes the queue.
-    fn expect_bytes(&self, count: usize) {
+    fn wait_for_bytes_in_order(&self, count: usize) {
         let received = self.queue.link().read_at_least(count);
         assert_eq!(received, Vec::from_iter(0..count as u8));
         loom::stop_exploring();
@@ -59,7 +59,7 @@ fn model_writers(path: Path, flush: fn(&SendQueue)) {
         };
         numbered.spawn(move |numbered| (0..2).for_each(|_| write(numbered)));
         write(&numbered);
-        numbered.expect_bytes(6);
+        numbered.wait_for_bytes_in_order(6);
     });
 }
 
@@ -122,7 +122,7 @@ fn model_full_queue(unblock: fn(&NumberedQueue)) {
 fn blocked_writer_resumes_when_the_path_recovers() {
     model_full_queue(|numbered| {
         numbered.queue.link().set_path(Path::Clear);
-        numbered.expect_bytes(3 * SEND_QUEUE_BYTES);
+        numbered.wait_for_bytes_in_order(3 * SEND_QUEUE_BYTES);
     });
 }
 

@@ -357,8 +357,8 @@ impl Identity {
     /// Records that a replication session with a primary begins. The data is inconsistent until the
     /// resync ends.
     ///
-    /// While a conflict copy is outstanding, the replica only becomes outdated: its data is still
-    /// complete, and nothing may be applied to it.
+    /// If a required conflict copy has not been made yet, the replica only becomes outdated: its data
+    /// is still complete, and nothing may be applied to it.
     pub fn begin_receiving(&mut self, boot: String) {
         self.mark_superseded();
         if self.needs_conflict_copy() {

@@ -36,7 +36,7 @@ pub enum Fault {
         period: Ms,
         /// The number of down-and-up cycles.
         times: u32,
-        /// A bit mask of the directions.
+        /// A bit mask of the directions: 1 is towards the second node, and 2 towards the first.
         directions: u8,
     },
     /// Packets are dropped, duplicated and delayed.

@@ -211,8 +211,9 @@ fn connections_survive_unless_their_server_dies() {
         "the drained server must still have connections"
     );
 
-    // The new ARP responder has never forwarded any of these connections. They include those of the
-    // drained server, and those that other servers accepted before server 3 returned.
+    // Power off the ARP responder. Its successor must forward the existing connections although it
+    // has never seen them: those of the drained server, and those that other servers accepted
+    // before server 3 returned.
     servers.power_off(1);
     servers.wait_converged(&[2, 3]);
     assert_ne!(servers.arp_responder(2), server_name(1));

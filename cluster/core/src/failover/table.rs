@@ -223,9 +223,9 @@ const PRIMARY_ROWS: &[Row] = rows_of![
 /// Rows for a switchover and for a clean shutdown. A switchover can be aborted until the peer has
 /// recorded that it takes over and this node has recorded that it yields.
 const HANDOVER_ROWS: &[Row] = rows_of![
-    // The application keeps failing here after a switchover from the peer, which must be in sync
-    // before it can take the primary role back. By then, the application has failed too often on
-    // this node to move here again, so the application cannot move back and forth.
+    // After a switchover to this node, the application keeps failing. It returns to the peer as
+    // soon as the peer is in sync. This node has used up its restarts, so it will not receive the
+    // application again.
     &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses], "waiting for {peer} to be in sync and take the application back", Returning;
     &[Returning], Evaluate, PEER_READY => Some(HandSeal), [Quiesce, StartTimer(Timer::Quiesce)], "{peer} is in sync and is taking the application back", HandingBack;
     &[HandStop], AppStopped, HANDOVER_ABORTED => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
@@ -272,8 +272,8 @@ const SECONDARY_ROWS: &[Row] = rows_of![
     &[Leaving], Consented, ALWAYS => Some(Stopped), [StopEngine], "stopped; {peer} continues without a secondary", Stopped;
     &[Leaving], PeerClean, ALWAYS => Some(Stopped), [StopEngine], "stopped; both replicas are identical and clean", Stopped;
     &[Leaving], EngineDied, ALWAYS => Some(Stopped), [StopEngine], "stopped", Stopped;
-    // A primary without an in-sync secondary sends no LEAVE (clean shutdown) message and needs no
-    // consent from this node, so there is nothing to wait for.
+    // This secondary is stopping, and its primary is already degraded, stopped or lost. The primary
+    // will neither announce a clean shutdown nor ask for consent, so there is nothing to wait for.
     &[Leaving], Evaluate, PEER_DONE => Some(Stopped), [StopEngine], "stopped; the replication connection to {peer} is closed", Stopped;
     &[Leaving], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped; {peer} did not respond", Stopped;
 ];
@@ -372,7 +372,7 @@ pub fn render_transition_table_markdown(rows: &[Row]) -> String {
         "\n\
          ## Rules\n\
          \n\
-         The first matching row is taken. A row with the event “(condition)” is taken whenever \
+         The first matching row is taken. A row with the event “(no event)” is taken whenever \
          its condition holds.\n\
          \n",
     );

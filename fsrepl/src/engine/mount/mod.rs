@@ -307,7 +307,8 @@ fn disconnect_fuse_in_other_namespaces(
             let drained = fuse_mount
                 .wait_for_pending_requests(LEAVE_TIMEOUT)
                 .unwrap_or_else(|err| {
-                    tracing::warn!(%err, "cannot check for pending writes of memory-mapped files");
+                    tracing::warn!(%err, "cannot check whether memory-mapped files have pending writes; unmounting anyway, \
+                         which can lose changes that the application did not flush");
                     true
                 });
             if !drained {

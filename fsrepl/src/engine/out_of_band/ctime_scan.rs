@@ -7,7 +7,7 @@
 //! if the clock was set back or after a crash, where the activity log and the resync's comparison
 //! apply instead.
 //!
-//! The tree is in use during the scan. Until it ends, [`Objects::start_ctime_checks`] checks each
+//! The tree is in use during the scan. Until it ends, [`Objects::start_checking_for_out_of_band_edits`] checks each
 //! object's `ctime` before the engine changes it, because the change would erase the evidence.
 
 use super::markers::Marker;

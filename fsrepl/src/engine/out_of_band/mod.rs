@@ -104,7 +104,7 @@ impl OutOfBand {
         if !unscanned.is_empty() {
             out_of_band.scan.begin(unscanned);
             let (state, spans) = (out_of_band.clone(), unscanned.to_vec());
-            objects.start_ctime_checks(move |objects, stat| {
+            objects.start_checking_for_out_of_band_edits(move |objects, stat| {
                 if !ctime_scan::is_ctime_in_periods(&spans, stat) {
                     return Ok(());
                 }
@@ -213,7 +213,7 @@ impl OutOfBand {
         // If the scan was interrupted, keep checking each object's ctime before a change until the
         // engine exits, so that no evidence is erased on objects that were not scanned.
         if !is_interrupted {
-            objects.stop_ctime_checks();
+            objects.stop_checking_for_out_of_band_edits();
             self.scan.finish();
         }
     }

@@ -661,7 +661,8 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
                 (0, table.id_high_water())
             };
             table.commit(high_water).map(|()| stable).unwrap_or_else(|error| {
-            // A full disk must not prevent shutdown. Keep the dirty regions instead.
+            // A full disk must not prevent shutdown. Report sequence number 0 as stable, so that no
+            // dirty region is cleared and the next resync compares them all.
             tracing::warn!(
                 %error,
                 "failed to save the inode number table at shutdown: some files will have new \

@@ -118,7 +118,7 @@ impl SecondaryDirectory {
         // On a secondary, this only removes the unlinked files that a killed primary engine left
         // behind.
         objects.init_unlinked_files_dir(&self.meta_dir)?;
-        self.start_ctime_checks(&objects);
+        self.start_checking_for_out_of_band_edits(&objects);
         *cached = Some(objects.clone());
         Ok(objects)
     }

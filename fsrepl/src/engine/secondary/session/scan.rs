@@ -73,7 +73,7 @@ impl Secondary {
         }
         let objects = directory.objects.lock();
         if let Some(objects) = &*objects {
-            objects.stop_ctime_checks();
+            objects.stop_checking_for_out_of_band_edits();
         }
         directory.scan.finish();
     }
@@ -182,12 +182,12 @@ impl Secondary {
 impl SecondaryDirectory {
     /// While the startup scan is running, checks each object's ctime before it is changed, and
     /// refuses all changes once an out-of-band modification has been found.
-    pub(super) fn start_ctime_checks(&self, objects: &Objects) {
+    pub(super) fn start_checking_for_out_of_band_edits(&self, objects: &Objects) {
         let Some(spans) = self.scan.periods_being_scanned() else {
             return;
         };
         let scan = self.scan.clone();
-        objects.start_ctime_checks(move |_, stat| {
+        objects.start_checking_for_out_of_band_edits(move |_, stat| {
             if is_ctime_in_periods(&spans, stat) {
                 scan.record_modification_found();
             }
