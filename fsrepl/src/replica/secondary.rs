@@ -94,7 +94,8 @@ pub enum SessionEnd {
     /// The primary violated the protocol.
     #[error("invalid message from the primary: {0}")]
     ProtocolError(#[from] ProtocolError),
-    /// A flush on this node failed or could not be acknowledged.
+    /// A flush on this node failed, so this replica is outdated. A flush that succeeded but could not
+    /// be acknowledged is a [`SessionEnd::Wire`] error.
     #[error("this node failed to complete a flush; see its log for the cause")]
     FlushFailed,
 }
@@ -579,14 +580,17 @@ impl Session {
             if let FlushScope::StartWriteback(object, end_flag) = &job.scope {
                 // Any error is reported by the flush at the end of the resync.
                 let _ = sys::start_writeback(&**object, *end_flag);
-            } else if !self.flush_and_acknowledge(&job) {
-                return;
+            } else if self.flush_and_acknowledge(&job).is_err() {
+                break;
             }
         }
+        // The connection is closed. Keep the queue open until the session thread has noticed that,
+        // so that it does not mistake a lost primary for a local failure.
+        jobs.iter().for_each(drop);
     }
 
-    /// Performs a flush and acknowledges it. Returns false if the session has ended.
-    fn flush_and_acknowledge(&self, job: &Flush) -> bool {
+    /// Performs a flush and acknowledges it. Closes the connection if either step fails.
+    fn flush_and_acknowledge(&self, job: &Flush) -> Result<(), SessionEnd> {
         let began = Instant::now();
         crate::faults::delay_flush(&self.directories[job.directory].name);
         if let Err(err) = self.perform_flush(job) {
@@ -595,11 +599,12 @@ impl Session {
                 "the secondary failed to flush its disk: {err}"
             ));
             self.close();
-            return false;
+            return Err(SessionEnd::FlushFailed);
         }
         self.flush_us
             .store(began.elapsed().as_micros() as u64, SeqCst);
-        self.send_frame(kind::ACK, &job.seq.to_le_bytes()).is_ok()
+        let sent = self.send_frame(kind::ACK, &job.seq.to_le_bytes());
+        Ok(sent.inspect_err(|_| self.close())?)
     }
 
     fn perform_flush(&self, job: &Flush) -> Result<(), FlushError> {
@@ -780,17 +785,13 @@ impl Applier<'_> {
         let is_single_flush = self.pending_flushes.len() == 1
             && matches!(self.pending_flushes[0].scope, FlushScope::Objects(_));
         if is_single_flush && self.inline_flush.should_flush_inline(self.session) {
-            let is_alive = self
+            let result = self
                 .pending_flushes
                 .pop()
-                .is_none_or(|flush| self.session.flush_and_acknowledge(&flush));
+                .map_or(Ok(()), |flush| self.session.flush_and_acknowledge(&flush));
             self.inline_flush
                 .pause_inline_flushes_if_ops_queued(self.session);
-            return if is_alive {
-                Ok(())
-            } else {
-                Err(SessionEnd::FlushFailed)
-            };
+            return result;
         }
         for flush in self.pending_flushes.drain(..) {
             // The queue is bounded. If the disk falls far behind, receiving blocks, which throttles
