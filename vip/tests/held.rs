@@ -374,7 +374,8 @@ fn addresses_of_dead_daemon_are_removed() {
             .unwrap_err()
             .to_string();
         assert!(
-            error.contains("version is 9") && error.contains("manually remove"),
+            error.contains("version is 9")
+                && error.contains("remove any leftover virtual addresses"),
             "{error}"
         );
     });
