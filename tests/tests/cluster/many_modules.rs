@@ -5,7 +5,8 @@ use std::time::Duration;
 use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
 
-const MODULES: usize = 32;
+/// The number of modules in the full tier.
+const MODULES: u64 = 32;
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The pause between client requests. Without it, 32 clients would saturate two CPUs.
 const CLIENT_PAUSE: Duration = Duration::from_millis(50);
@@ -13,16 +14,17 @@ const CLIENT_PAUSE: Duration = Duration::from_millis(50);
 #[test]
 fn many_modules_fail_over_together() {
     run_scenario("c-many", Duration::from_secs(400), |lab| {
+        let modules = testbed::scale_case_count_to_test_tier(MODULES) as usize;
         let mut site = Site::create_without_starting(
             lab,
             Setup {
-                modules: MODULES,
+                modules,
                 witness: true,
                 ..Setup::default()
             },
         );
         site.perform_first_start_of_all_modules(WORK_TIMEOUT * 4);
-        let clients: Vec<_> = (0..MODULES)
+        let clients: Vec<_> = (0..modules)
             .map(|number| site.start_module_clients(number, CLIENT_TIMEOUT, CLIENT_PAUSE))
             .collect();
         clients

@@ -2,6 +2,7 @@
 //! holds an older tree with different objects under the same names. Both trees must end up equal.
 
 use std::time::Duration;
+use testbed::scale_case_count_to_test_tier;
 use tests::engine::OutputEvent;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
@@ -12,8 +13,8 @@ use tests::tree::Ignore;
 const LIMIT: Duration = Duration::from_secs(400);
 /// The timeout for a resync under heavy load in a debug build.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(150);
-/// The number of small resyncs.
-const ROUNDS: u64 = 6;
+/// The number of small resyncs in the full tier. The default tier runs one for each `ack` mode.
+const ROUNDS: u64 = 9;
 const THREADS: usize = 4;
 const SHAPE: Shape = Shape {
     outer: 20,
@@ -82,9 +83,14 @@ fn finish_resync_and_compare_trees(pair: Pair, storm: Storm, shape: Shape) {
 fn resync_converges_under_random_load() {
     run_scenario("resync-live", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
+        let shape = Shape {
+            files: scale_case_count_to_test_tier(SHAPE.files),
+            big: scale_case_count_to_test_tier(SHAPE.big >> 20) << 20,
+            ..SHAPE
+        };
         let storm =
-            start_resync_under_load(&mut pair, SHAPE, choose_and_print_seed("resync-live"), &[]);
-        finish_resync_and_compare_trees(pair, storm, SHAPE);
+            start_resync_under_load(&mut pair, shape, choose_and_print_seed("resync-live"), &[]);
+        finish_resync_and_compare_trees(pair, storm, shape);
     });
 }
 
@@ -92,7 +98,7 @@ fn resync_converges_under_random_load() {
 fn small_resyncs_converge_under_random_load() {
     run_scenario("resync-small", LIMIT, |lab| {
         let mut rng = Rng::new(choose_and_print_seed("resync-small"));
-        for round in 0..ROUNDS {
+        for round in 0..scale_case_count_to_test_tier(ROUNDS) {
             let (seed, options) = (
                 rng.next_u64(),
                 &["--ack", ["memory", "fsync", "disk"][round as usize % 3]][..],
