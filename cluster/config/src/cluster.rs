@@ -60,7 +60,7 @@ pub struct Network {
 }
 
 /// The quorum that arbitrates between isolated nodes. It is also passed to engines at startup
-/// ([`cluster::engine::EngineSpec`]).
+/// (`cluster::engine::EngineSpec`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quorum {

@@ -91,7 +91,7 @@ pub struct Identity {
     /// The IDs of peer replicas that were replaced. Their disks are rejected if they ever return.
     #[serde(default)]
     pub replaced: Vec<Uuid>,
-    /// The directories, in the order of the configuration. [`IdentityStore`] fills them in.
+    /// The directories, in the order of the configuration. `IdentityStore` fills them in.
     #[serde(default)]
     pub directories: Vec<Member>,
 }
