@@ -164,16 +164,9 @@ impl Database {
         seconds: u64,
     ) -> Result<PgbenchResult> {
         let mut pgbench = self.client_command("pgbench");
-        pgbench.args([
-            "--no-vacuum",
-            "--client",
-            clients,
-            "--jobs",
-            "2",
-            "--time",
-            &seconds.to_string(),
-            "postgres",
-        ]);
+        pgbench
+            .args(build_pgbench_arguments(clients, &seconds.to_string()))
+            .arg("postgres");
         let output = run_and_capture_stdout(&mut pgbench)?;
         self.server.ensure_running()?;
         self.standby
@@ -181,7 +174,6 @@ impl Database {
             .map_or(Ok(()), Server::ensure_running)?;
         self.check_standby_is_synchronous()?;
         parse_pgbench(&output)
-            .with_context(|| format!("cannot parse the output of pgbench: {output}"))
     }
 
     /// Writes `rows` rows of 1 KiB, stops the server without a checkpoint, and returns the time
@@ -353,13 +345,29 @@ fn start_server(
     Ok(server)
 }
 
+/// Returns the arguments with which `pgbench` runs its standard transaction for `seconds`.
+pub fn build_pgbench_arguments<'a>(clients: &'a str, seconds: &'a str) -> [&'a str; 7] {
+    [
+        "--no-vacuum",
+        "--client",
+        clients,
+        "--jobs",
+        "2",
+        "--time",
+        seconds,
+    ]
+}
+
 /// Parses the report that `pgbench` prints.
-pub fn parse_pgbench(output: &str) -> Option<PgbenchResult> {
-    let number = |prefix: &str| -> Option<f64> {
-        let line = output.lines().find_map(|line| line.strip_prefix(prefix))?;
-        line.split_whitespace().next()?.parse().ok()
+pub fn parse_pgbench(output: &str) -> Result<PgbenchResult> {
+    let number = |prefix: &str| -> Result<f64> {
+        output
+            .lines()
+            .find_map(|line| line.strip_prefix(prefix))
+            .and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok())
+            .with_context(|| format!("cannot parse the output of pgbench: {output}"))
     };
-    Some(PgbenchResult {
+    Ok(PgbenchResult {
         tps: number("tps = ")?,
         latency_ms: number("latency average = ")?,
     })
@@ -376,12 +384,12 @@ mod tests {
              initial connection time = 5.1 ms\n\
              tps = 3048.734 (without initial connection time)\n";
         assert_eq!(
-            parse_pgbench(output),
+            parse_pgbench(output).ok(),
             Some(PgbenchResult {
                 tps: 3048.734,
                 latency_ms: 1.312
             })
         );
-        assert_eq!(parse_pgbench("tps = nothing"), None);
+        assert!(parse_pgbench("tps = nothing").is_err());
     }
 }

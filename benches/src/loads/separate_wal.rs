@@ -4,10 +4,10 @@
 use super::failover::catch_panic;
 use super::{Load, Needs};
 use crate::options::BenchConfig;
-use crate::postgres::{CLIENTS, SCALE, SETTINGS, parse_pgbench};
+use crate::postgres::{CLIENTS, SCALE, SETTINGS, build_pgbench_arguments, parse_pgbench};
 use crate::rig::Rig;
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use std::sync::Arc;
 use testbed::sql::{AS_POSTGRES, find_postgresql_program};
 use tests::cluster::{Setup, Site};
@@ -100,26 +100,13 @@ impl DatabaseCluster {
         self.run("psql", &["-c", "CHECKPOINT"])?;
         rig.flush_file_system()?;
         let seconds = seconds.to_string();
-        let output = self.run(
-            "pgbench",
-            &[
-                "--no-vacuum",
-                "--client",
-                CLIENTS,
-                "--jobs",
-                "2",
-                "--time",
-                &seconds,
-            ],
-        )?;
+        let output = self.run("pgbench", &build_pgbench_arguments(CLIENTS, &seconds))?;
         let codes = catch_panic(&self.lab, || self.site.nodes[0].logged_reason_codes())?;
         anyhow::ensure!(
             !codes.iter().any(|code| code == "degraded"),
             "the pair did not stay in sync"
         );
-        let result = parse_pgbench(&output)
-            .with_context(|| format!("cannot parse the output of pgbench: {output}"))?;
-        Ok(result.tps)
+        Ok(parse_pgbench(&output)?.tps)
     }
 }
 
