@@ -319,8 +319,12 @@ fn reconcile_metadata_with_configured_directories(
                 let is_rolled_back = is_behind && member.state == MemberState::Current;
                 (member, is_rolled_back.then_some(MemberState::RolledBack))
             }
-            // The directory was recorded as new while its disk was not mounted.
-            (None, Some(member)) if member.state == MemberState::Added && readded.is_some() => {
+            // The directory was removed and added again. It is already listed if it was recorded as
+            // new while its disk was not mounted.
+            (None, _)
+                if readded.is_some()
+                    && missing.is_none_or(|member| member.state == MemberState::Added) =>
+            {
                 identity.require_full_resync();
                 directories.extend(readded);
                 continue;
@@ -333,11 +337,6 @@ fn reconcile_metadata_with_configured_directories(
             }
             (None, Some(member)) => (member, Some(MemberState::Replaced)),
             (None, None) => {
-                if let Some(member) = readded {
-                    identity.require_full_resync();
-                    directories.push(member);
-                    continue;
-                }
                 // An empty directory that appears while another disappears may be a changed path
                 // without its disk. The last primary would otherwise serve it as valid data.
                 let is_substitute = role == Role::Primary
