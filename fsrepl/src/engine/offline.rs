@@ -44,7 +44,7 @@ impl OfflineReplica {
     /// An engine is running, no directory is available, or the directories do not belong together.
     pub fn open(directories: &[DirectoryOptions], state: &Path) -> Result<OfflineReplica, Failure> {
         let registry = Registry::new(state);
-        let (mut trees, mut locations, mut unavailable) = (Vec::new(), Vec::new(), None);
+        let (mut trees, mut results) = (Vec::new(), Vec::new());
         for DirectoryOptions { name, path, .. } in directories {
             let cleaned = remove_stale_mounts(path);
             if let Err(
@@ -56,35 +56,20 @@ impl OfflineReplica {
             {
                 return Err(failure);
             }
-            let opened = cleaned
-                .and_then(|()| PrivateTree::open(path))
-                .and_then(|tree| {
-                    let root = tree
-                        .duplicate_root_fd()
-                        .map_err(|err| mount::replication_failure(path, err))?;
-                    Ok((
-                        mount::read_replica_metadata_in_directory(
-                            name,
-                            tree.path(),
-                            root,
-                            &registry,
-                        )?,
-                        tree,
-                    ))
-                });
-            match opened {
-                Ok((location, tree)) => {
-                    locations.push(location);
-                    trees.push(tree);
-                }
-                Err(failure) => {
-                    locations.push(Location::unavailable(name, path.clone()));
-                    unavailable.get_or_insert(failure);
-                }
-            }
+            results.push(cleaned.and_then(|()| {
+                let tree = PrivateTree::open(path)?;
+                let root = tree
+                    .duplicate_root_fd()
+                    .map_err(|err| mount::replication_failure(path, err))?;
+                let location =
+                    mount::read_replica_metadata_in_directory(name, tree.path(), root, &registry)?;
+                trees.push(tree);
+                Ok(location)
+            }));
         }
+        let (locations, failures) = collect_locations(directories, results);
         let (store, identity) = IdentityStore::open(locations)?;
-        match unavailable {
+        match failures.into_iter().next() {
             Some(failure) if identity.is_none() => Err(failure),
             unavailable => Ok(OfflineReplica {
                 trees,
@@ -117,13 +102,8 @@ impl OfflineReplica {
                 &registry,
             )
         };
-        let (mut locations, mut failures) = (Vec::new(), Vec::new());
-        for directory in directories {
-            match read(directory) {
-                Ok(location) => locations.push(location),
-                Err(failure) => failures.push(failure),
-            }
-        }
+        let (locations, mut failures) =
+            collect_locations(directories, directories.iter().map(read));
         if failures.is_empty() {
             failures.extend(IdentityStore::open(locations).err());
         }
@@ -196,6 +176,22 @@ impl OfflineReplica {
             .map_err(|failure| self.unavailable.clone().unwrap_or(failure))?;
         Ok(identity)
     }
+}
+
+/// Returns a location for each of `directories`, given the `results` of reading them, and the
+/// failures in the same order. A directory that could not be read is unavailable.
+fn collect_locations(
+    directories: &[DirectoryOptions],
+    results: impl IntoIterator<Item = Result<Location, Failure>>,
+) -> (Vec<Location>, Vec<Failure>) {
+    let (mut locations, mut failures) = (Vec::new(), Vec::new());
+    for (DirectoryOptions { name, path, .. }, result) in directories.iter().zip(results) {
+        locations.push(result.unwrap_or_else(|failure| {
+            failures.push(failure);
+            Location::unavailable(name, path.clone())
+        }));
+    }
+    (locations, failures)
 }
 
 fn build_not_a_replica_error() -> Failure {
