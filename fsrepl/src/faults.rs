@@ -2,6 +2,7 @@
 //!
 //! None of the faults can lose data. Each is announced once in the log.
 
+use fsrepl_net::faults::read_test_variable;
 use rustix::io::Errno;
 use std::io::Write;
 use std::sync::OnceLock;
@@ -193,12 +194,4 @@ pub fn hold(variable: &str, should_stop: impl Fn() -> bool) {
 /// Returns the boot ID from `UNDERSTUDY_TEST_BOOT_ID=TEXT`, which simulates a reboot.
 pub fn boot_id_override() -> Option<String> {
     read_test_variable("UNDERSTUDY_TEST_BOOT_ID")
-}
-
-fn read_test_variable(variable: &str) -> Option<String> {
-    if cfg!(debug_assertions) {
-        std::env::var(variable).ok()
-    } else {
-        None
-    }
 }

@@ -19,6 +19,7 @@ use super::WireError;
 use super::frame::{Header, LENGTH_LEN, Opener, Sealer};
 use super::keys::{Auth, Hex, Key};
 
+use crate::faults::protocol_version_override;
 use crate::limits;
 use snow::HandshakeState;
 use std::io::{self, Read, Write};
@@ -33,23 +34,6 @@ const VERSIONS: VersionRange = VersionRange {
     oldest: 4,
     newest: 4,
 };
-
-/// Returns the only protocol version to advertise, if `UNDERSTUDY_TEST_PROTOCOL_VERSION=N` is set.
-/// Release builds ignore the variable.
-fn protocol_version_override() -> Option<u16> {
-    static VERSION: std::sync::OnceLock<Option<u16>> = std::sync::OnceLock::new();
-    if !cfg!(debug_assertions) {
-        return None;
-    }
-    *VERSION.get_or_init(|| {
-        let version = std::env::var("UNDERSTUDY_TEST_PROTOCOL_VERSION")
-            .ok()?
-            .parse()
-            .ok()?;
-        tracing::warn!(version, "fault injection: protocol version overridden");
-        Some(version)
-    })
-}
 
 /// Returns the versions that this node advertises.
 fn advertised_versions() -> VersionRange {
