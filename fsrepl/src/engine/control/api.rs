@@ -11,8 +11,7 @@ use crate::engine::options::Ack;
 use crate::op::{PreserveFailure, Preserved};
 use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
-use fsrepl_types::identity::IdentityChange;
-use fsrepl_types::identity::{Identity, Role};
+use fsrepl_types::identity::{Identity, IdentityChange, Role};
 use fsrepl_types::report::{
     Cause, DataState, EngineNotice, EngineReason, Failure, OpenEnum, State,
 };

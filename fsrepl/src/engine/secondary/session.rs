@@ -13,8 +13,7 @@ pub(crate) use directory::SecondaryDirectory;
 
 use self::error::{IdentityChangeError, QuiesceError, ResyncBlocked};
 use crate::identity::{IdentityStore, boot_id};
-use fsrepl_types::identity::IdentityChange;
-use fsrepl_types::identity::{Cache, Identity, Side};
+use fsrepl_types::identity::{Cache, Identity, IdentityChange, Side};
 
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
