@@ -30,6 +30,13 @@ pub const APPLY_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A secondary that takes this long for one flush is disconnected, because its disk has hung. A
 /// slow disk with a full cache is still faster.
 pub const FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a health request waits for its disk probes before it reports them as pending.
+pub const DISK_PROBE_WAIT: Duration = Duration::from_millis(300);
+/// The most that the time between two health requests adds to the duration of a disk stall.
+pub const DISK_PROBE_MAX_STEP: Duration = Duration::from_millis(1500);
+/// How long a primary with a failed disk waits for the secondary to receive the writes that were
+/// acknowledged early.
+pub const RETIRE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// With `ack = fsync`, the bytes that may be in flight to the secondary before writers block.
 ///
 /// A flush has to wait for this backlog, and a crash of the primary's host can lose it. It amounts

@@ -5,6 +5,7 @@
 //!
 //! - [`replica`]: the state of a node's data, and which of two nodes becomes primary;
 //! - [`heartbeat`]: whether a node is reachable;
+//! - [`node_health`]: whether this node's disks, engine and client network work;
 //! - [`quorum`]: which node may continue without its peer;
 //! - [`failover`]: the state machine of one module on one node, as a table;
 //! - [`controller`]: combines the above for one module.
@@ -12,6 +13,7 @@
 pub mod controller;
 pub mod failover;
 pub mod heartbeat;
+pub mod node_health;
 pub mod quorum;
 pub mod replica;
 

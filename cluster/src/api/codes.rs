@@ -25,6 +25,8 @@ pub enum HealthCode {
     #[strum(serialize = "peer_cannot_follow")]
     PeerCannotReplicate,
     PeerDirectoryUnavailable,
+    NodeSuspect,
+    PeerUnhealthy,
     ResyncBlocked,
     PeerSplit,
     PeerWaits,
@@ -46,6 +48,7 @@ pub enum HealthCode {
     PartlyUp,
 
     // Critical.
+    NodeFailed,
     BothServe,
     Split,
     Moving,

@@ -7,6 +7,7 @@ use crate::api::codes::{FailoverReason, FindingCode, HealthCode};
 use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{LastFailure, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
+use cluster_core::node_health::Condition;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync};
 use fsrepl_types::report::{DataState, OpenEnum};
@@ -232,6 +233,10 @@ pub struct ModuleState {
     /// On a primary, true if a flush has failed, so that its disk may lack acknowledged writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub flush_failed: bool,
+    /// The worst problem of this node's disks, engine and client network. It is omitted if there is
+    /// none.
+    #[serde(skip_serializing_if = "Condition::is_healthy")]
+    pub health: Condition,
     /// When and how the service started on this node.
     pub service: Option<Service>,
     /// While the other node is serving, the errors of the TCP checks that this node runs against

@@ -14,6 +14,7 @@ use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use cluster_core::failover::{AdvertisedState, Command, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::Presence;
+use cluster_core::node_health::{Component, Condition};
 use cluster_core::quorum::lease::{self, LeaseMessage};
 use cluster_core::quorum::{ConsentRequest, ConsentResponse, witness};
 use cluster_core::replica::Generation;
@@ -70,6 +71,8 @@ pub enum ModuleMessage {
     Presence(Presence),
     /// Whether the peer has been reachable for long enough to be relied on.
     Steady(bool),
+    /// The condition of one of this node's components has changed.
+    Health(Component, Condition),
     /// An event from the application.
     App(AppEvent),
     Check(CheckEvent),

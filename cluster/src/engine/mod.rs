@@ -5,11 +5,12 @@
 //!   of `fsrepl::engine` in the engine's process.
 //! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
 //!   engine's status (`fsrepl::engine::control::api`) by long polling on the control socket.
+//! - `health` measures whether the engine and its disks respond.
 //! - `arbitration` contains the requests that an engine makes without the daemon, to the peer and
 //!   the quorum.
 
 mod arbitration;
-
+mod health;
 mod process;
 mod run;
 mod spec;

@@ -8,10 +8,12 @@
 use super::spec::EngineSpec;
 use crate::module::process::ProcessStat;
 use cluster_config::{Fence, Quorum};
+use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::{Confirmed, EngineView, Request};
 use fsrepl_types::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -29,9 +31,6 @@ const LONG_POLL: Duration = Duration::from_secs(20);
 /// The minimum and maximum delay between polls of an unresponsive engine. The delay grows while the
 /// engine stays unresponsive.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
-/// The time allowed for a killed process to exit. If it takes longer, the process is blocked in the
-/// kernel.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size in bytes above which an engine's log is rotated. One previous log is kept. The run
 /// directory is usually in memory, so both files use RAM.
 const MAX_LOG_SIZE: u64 = 1 << 20;
@@ -61,6 +60,8 @@ pub enum EngineExit {
 pub enum ProcessEvent {
     /// The engine reported its status.
     Status(Box<EngineView>),
+    /// The condition of the engine or of its disks has changed.
+    Health(Component, Condition),
     /// The engine has exited.
     Exited(EngineExit),
 }
@@ -154,7 +155,7 @@ impl Engine {
         paths: &EnginePaths,
         spec: &EngineSpec,
 
-        on_event: impl Fn(ProcessEvent) + Send + 'static,
+        on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
     ) -> Result<Engine, Failure> {
         let module = spec.module.clone();
         fs::create_dir_all(&paths.run).map_err(|err| build_start_error(&module, err))?;
@@ -192,7 +193,7 @@ impl Engine {
             is_stop_requested: Arc::default(),
         };
         engine
-            .spawn_status_and_exit_watcher(Some(child), on_event)
+            .spawn_watchers(Some(child), spec.profile.disk_timeout, on_event)
             .map_err(|err| build_start_error(&spec.module, err))?;
         Ok(engine)
     }
@@ -201,7 +202,8 @@ impl Engine {
     pub fn reattach(
         paths: &EnginePaths,
         module: &str,
-        on_event: impl Fn(ProcessEvent) + Send + 'static,
+        disk_timeout: Duration,
+        on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
     ) -> Option<(Engine, EngineView)> {
         let view = query_status(paths, module)?;
         let engine = Engine {
@@ -211,7 +213,7 @@ impl Engine {
             exited: Arc::default(),
             is_stop_requested: Arc::default(),
         };
-        engine.spawn_status_and_exit_watcher(None, on_event).ok()?;
+        engine.spawn_watchers(None, disk_timeout, on_event).ok()?;
         Some((engine, view))
     }
 
@@ -230,16 +232,26 @@ impl Engine {
         self.exited.load(SeqCst)
     }
 
-    fn spawn_status_and_exit_watcher(
+    fn spawn_watchers(
         &self,
         child: Option<Child>,
-        on_event: impl Fn(ProcessEvent) + Send + 'static,
+        disk_timeout: Duration,
+        on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
     ) -> io::Result<()> {
+        let on_event = Arc::new(on_event);
+        let (engine, on_health) = (self.clone(), on_event.clone());
+        std::thread::Builder::new()
+            .name("engine-health".into())
+            .spawn(move || {
+                super::health::watch_health(&engine, disk_timeout, |component, condition| {
+                    on_health(ProcessEvent::Health(component, condition))
+                })
+            })?;
         let engine = self.clone();
         std::thread::Builder::new()
             .name("engine".into())
             .spawn(move || {
-                let exit = engine.watch_until_exit(child, &on_event);
+                let exit = engine.watch_until_exit(child, &*on_event);
                 engine.exited.store(true, SeqCst);
                 on_event(ProcessEvent::Exited(exit));
             })?;
@@ -328,6 +340,15 @@ impl Engine {
         super::call_engine::<Confirmed>(&self.run, &self.module, request).map(drop)
     }
 
+    /// Sends a request, and waits up to `timeout` for the response.
+    pub fn call<R: DeserializeOwned>(
+        &self,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<R, Failure> {
+        control::call_engine(&self.run, &self.module, request, timeout)
+    }
+
     /// Requests a clean shutdown with SIGTERM.
     pub fn terminate(&self) {
         self.is_stop_requested.store(true, SeqCst);
@@ -348,22 +369,8 @@ impl Engine {
         }
     }
 
-    /// Waits up to `timeout` for the engine to exit after `terminate`, and otherwise kills it.
-    /// Returns true if it exited in time.
-    ///
-    /// This does not send a second SIGTERM, which would make a primary engine stop serving its
-    /// directories even though processes still use them.
-    pub fn wait_or_kill(&self, timeout: Duration) -> bool {
-        let has_exited = self.wait_for_exit(timeout);
-        if !has_exited {
-            self.kill();
-            self.wait_for_exit(KILL_TIMEOUT);
-        }
-        has_exited
-    }
-
     /// Waits up to `timeout` for the engine to exit. Returns true if it did.
-    fn wait_for_exit(&self, timeout: Duration) -> bool {
+    pub fn wait_for_exit(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while !self.has_exited() {
             if Instant::now() >= deadline {

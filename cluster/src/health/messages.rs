@@ -32,6 +32,9 @@ cases! {
     /// The overall state of a module, from the operator's point of view.
     // The module is being served.
     InSync
+    NodeSuspect
+    NodeFailed
+    PeerUnhealthy
     PeerUnreachable
     ConnectionLost
     PeerStopped
@@ -97,6 +100,30 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              {node} fails.",
             "{lost}",
             "",
+        ),
+        Case::NodeSuspect => (
+            Warning,
+            HealthCode::NodeSuspect,
+            "{module} is running on {node}{since}, but clients may be blocked: {why}.",
+            "",
+            "Check {node}. If the fault lasts and {peer} is in sync and healthy, {peer} takes over, \
+             unless automatic failover is off.",
+        ),
+        Case::NodeFailed => (
+            Critical,
+            HealthCode::NodeFailed,
+            "{module} cannot serve clients on {node}: {why}.",
+            "",
+            "Repair the fault on {node}. {peer} takes over only if it is in sync and healthy, and \
+             automatic failover is on; `understudy status {module}` shows its state.",
+        ),
+        Case::PeerUnhealthy => (
+            Warning,
+            HealthCode::PeerUnhealthy,
+            "{module} is running on {node}{since}{before}. {peer} may be unable to take over: \
+             {why}.",
+            "{lost}",
+            "Repair the fault on {peer}. Until then, keep {node} running.",
         ),
         Case::PeerUnreachable => (
             Warning,

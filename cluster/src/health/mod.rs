@@ -104,6 +104,8 @@ fn classify_health_of_running_mirror_module(
 ) -> Case {
     let failover = &module.can_fail_over;
     match peer.state.known() {
+        _ if node.health.has_failed() => Case::NodeFailed,
+        _ if !node.health.is_healthy() => Case::NodeSuspect,
         // A connected engine proves that the peer's host is alive.
         _ if !peer.reachable && node.session == Some(true) => Case::PeerDaemonGone,
         _ if !peer.reachable => Case::PeerUnreachable,
@@ -119,6 +121,7 @@ fn classify_health_of_running_mirror_module(
         {
             Case::PeerSplit
         }
+        _ if !peer.health.is_healthy() => Case::PeerUnhealthy,
         _ if peer.reason_code == ReasonCode::ResyncBlocked => Case::ResyncBlocked,
         _ if peer.reason_code == ReasonCode::Exhausted => Case::FailedOnPeer,
         Some(State::Second) if failover.reason_code == FailoverReason::OtherConfiguration => {
@@ -401,6 +404,7 @@ impl MessageRenderer<'_> {
         let about_peer = matches!(
             case,
             Case::PeerGaveUp
+                | Case::PeerUnhealthy
                 | Case::ResyncBlocked
                 | Case::PeerCannotReplicate
                 | Case::PeerDirectoryUnavailable
@@ -415,6 +419,13 @@ impl MessageRenderer<'_> {
         let failure = match &node_status.trouble {
             _ if matches!(case, Case::Settling | Case::PeerCannotReachQuorum) => {
                 return self.module.can_fail_over.reason.clone();
+            }
+            _ if matches!(
+                case,
+                Case::NodeSuspect | Case::NodeFailed | Case::PeerUnhealthy
+            ) =>
+            {
+                return node_status.health.reason().to_owned();
             }
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
                 return self.describe_nodes_not_serving();

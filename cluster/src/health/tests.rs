@@ -50,7 +50,8 @@ fn all_health_messages_match_the_snap_file() {
     module["can_fail_over"]["reason"] =
         json!("the secondary has not yet confirmed that it can run the application");
     let trouble = json!({ "trouble": { "of": "application", "why": "the start script exited with status 1" },
-                          "said": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node" });
+                          "said": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node",
+                          "health": { "level": "suspect", "reason": "the disk of /srv/pg is not responding" } });
     let module = override_node_status_fields(
         override_node_status_fields(module, 0, &trouble),
         1,

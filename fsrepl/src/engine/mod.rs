@@ -25,7 +25,8 @@
 //!            disk-N         flush; a full queue blocks the session, and so the primary
 //!            times          write deferred mtimes and the object table
 //! both       pulse          send keepalives and detect timeouts
-//!            mounts         watch the mount table
+//!            disk-probe     write and flush a small file; may block for as long as a disk hangs
+//!            mounts          watch the mount table
 //!            ctime-scan     scan for out-of-band changes
 //!            control        serve the control socket, with one more thread per client
 //! ```
@@ -35,6 +36,7 @@
 
 pub mod admission;
 pub mod control;
+mod disk_probe;
 pub mod mount;
 pub mod offline;
 pub mod options;

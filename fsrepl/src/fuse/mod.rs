@@ -9,7 +9,7 @@ mod device;
 mod invalidate;
 mod session;
 
-pub use session::{FuseMount, mount};
+pub use session::{FuseMount, abort_connection, mount};
 
 use crate::apply::{Caller, NewObject, ObjectStat, ReplicatedDir};
 use crate::id::ObjectId;

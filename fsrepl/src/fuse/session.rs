@@ -178,6 +178,17 @@ fn open_fusectl_file(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sy
     openat(directory, name, access | OFlags::CLOEXEC, Mode::empty())
 }
 
+/// Aborts the FUSE connection of the mount with the device number `device` (`0:minor`), so that its
+/// pending and future requests fail. This needs no help from the process that serves the mount.
+pub fn abort_connection(device: &str) -> Sys<()> {
+    let minor = device
+        .split_once(':')
+        .and_then(|(_, minor)| minor.parse().ok());
+    let control = open_fusectl_directory(minor.ok_or(Errno::INVAL)?);
+    let abort = open_fusectl_file(&control, "abort", OFlags::WRONLY)?;
+    rustix::io::write(abort, b"1").map(drop)
+}
+
 impl FuseMount {
     /// Returns the device number of the mount as it appears in the mount table (`0:minor`).
     pub fn device(&self) -> &str {

@@ -27,6 +27,8 @@ use uuid::Uuid;
 pub struct IdentityStore {
     directories: Vec<StoredDirectory>,
     revisions: Mutex<Revisions>,
+    /// Never locked during disk I/O.
+    last_stored: Mutex<Option<Identity>>,
 }
 
 #[derive(Debug)]
@@ -106,6 +108,7 @@ impl IdentityStore {
         let store = IdentityStore {
             directories,
             revisions: Mutex::new(revisions),
+            last_stored: Mutex::default(),
         };
         Ok((store, identity))
     }
@@ -151,7 +154,15 @@ impl IdentityStore {
     pub fn store(&self, identity: &Identity) -> Result<(), Failure> {
         // Fail before writing anything if a directory is already known to be unavailable.
         (self.directories.iter()).try_for_each(|directory| directory.root().map(drop))?;
-        self.write_all(identity).into_iter().collect()
+        (self.write_all(identity).into_iter()).collect::<Result<(), _>>()?;
+        *self.last_stored.lock() = Some(identity.clone());
+        Ok(())
+    }
+
+    /// Returns the last identity that this store has written to all directories. Does not block,
+    /// even while a write is waiting for a disk.
+    pub fn last_stored(&self) -> Option<Identity> {
+        self.last_stored.lock().clone()
     }
 
     /// Applies `change` to `identity` and stores the result. On failure, `identity` is unchanged.

@@ -553,7 +553,7 @@ impl World {
             Effect::StartSecondary(keeping) => self.start_secondary(node, keeping),
             Effect::Promote(promotion) => self.promote(node, promotion),
             Effect::RequestEngineExit => self.send_shutdown_notice(node),
-            Effect::StopEngine => self.remove_engine(node),
+            Effect::StopEngine | Effect::AbandonEngine(_) => self.remove_engine(node),
             Effect::Quiesce => self.quiesce_engine(node),
             Effect::KillEngine => self.kill_engine(node),
             Effect::FenceEngine => self.with_engine(node, |engine| {

@@ -179,6 +179,7 @@ pub(super) const SHORT_PROFILE: Profile = Profile {
     startup_wait: ms(900),
     suspend_timeout: ms(2500),
     settle: ms(1500),
+    disk_timeout: ms(4000),
 };
 
 const fn ms(ms: u64) -> Duration {

@@ -79,7 +79,7 @@ fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
     let Some(times) = root.read_section("times") else {
         return profile_name.map(|_| profile);
     };
-    let fields: [(&'static str, &mut Duration); 10] = [
+    let fields: [(&'static str, &mut Duration); 11] = [
         ("pulse", &mut profile.heartbeat_interval),
         ("degrade", &mut profile.degrade),
         ("promote", &mut profile.promote),
@@ -90,6 +90,7 @@ fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
         ("look", &mut profile.startup_wait),
         ("hold", &mut profile.suspend_timeout),
         ("settle", &mut profile.settle),
+        ("disk_timeout", &mut profile.disk_timeout),
     ];
     let mut is_valid = true;
     for (key, time) in fields {

@@ -104,7 +104,12 @@ impl Controller {
 
     /// Handles the exit of the engine. If it was killed, its last status report may contain the
     /// real cause.
-    pub(super) fn handle_engine_exit(&mut self, failure: Option<(Cause, String)>) {
+    pub(super) fn handle_engine_exit(&mut self, mut failure: Option<(Cause, String)>) {
+        // The signal that killed an unresponsive engine is not the cause of its failure.
+        let condition = &self.machine.decision_inputs().health.engine;
+        if let (Some((Cause::Failed, reason)), true) = (&mut failure, condition.has_failed()) {
+            condition.reason().clone_into(reason);
+        }
         let last = std::mem::take(&mut self.report);
         self.engine_running = false;
         self.lease.stop_managing_lease();

@@ -22,6 +22,7 @@ pub use fsrepl_types::report::Cause;
 pub use lease::LeaseState;
 
 use crate::failover::{Accept, Action, Command, Event, Machine, Phase, ReasonCode, State, Step};
+use crate::node_health::{Component, Condition};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
 use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent_to_peer_request};
@@ -144,8 +145,11 @@ pub enum Effect {
     /// [`Input::EngineExited`]). A secondary stops accepting operations and exits (→
     /// [`Input::Stored`]).
     Quiesce,
-    /// Kills an engine that has failed, whatever it is still doing.
+    /// Kills an engine that has failed, whatever it is still doing (→ [`Input::EngineExited`]).
     KillEngine,
+    /// Stops an engine whose disk has failed for this reason, without accessing the disk, and marks
+    /// the directories as unavailable (→ [`Input::Stored`]).
+    AbandonEngine(String),
     /// Makes the engine stop acknowledging writes and fail requests with errors.
     FenceEngine,
     /// Makes the engine connect immediately, because the secondary is ready.
@@ -264,6 +268,8 @@ pub struct Controller {
     wants_addresses: bool,
     action: ScriptAction,
     last_refusal: Option<Refusal>,
+    /// The description of the most recent failure of a disk.
+    last_disk_failure: String,
     queue: VecDeque<Event>,
     effects: Vec<Effect>,
 }
@@ -291,6 +297,7 @@ impl Controller {
             wants_addresses: false,
             action: ScriptAction::Start,
             last_refusal: None,
+            last_disk_failure: String::new(),
             queue: VecDeque::new(),
             effects: Vec::new(),
         }
@@ -444,6 +451,14 @@ impl Controller {
                     self.effects.push(Effect::ConnectNow);
                 }
             }
+            // The disks are measured through the engine, so these are results for an earlier one.
+            Event::Health(Component::Disk | Component::Engine, _) if !self.engine_running => return,
+            Event::Health(Component::Engine, Condition::Failed(_)) => {
+                self.effects.push(Effect::KillEngine)
+            }
+            Event::Health(Component::Disk, Condition::Failed(reason)) => {
+                self.last_disk_failure.clone_from(reason)
+            }
             Event::AppStopped => self.stopping = StopProgress::Idle,
             Event::Command(_) => self.last_refusal = None,
             _ => {}
@@ -507,6 +522,12 @@ impl Controller {
                 self.clear_engine_state();
                 Effect::StopEngine
             }
+            Action::AbandonEngine => {
+                self.clear_engine_state();
+                self.lease.stop_managing_lease();
+                Effect::AbandonEngine(self.last_disk_failure.clone())
+            }
+            Action::Resign => Effect::Record(IdentityChange::Resign),
             Action::Quiesce => return self.quiesce_engine(),
             Action::RequestPromotion => Effect::RequestPromotion(
                 self.machine.decision_inputs().to_primary_candidate(),
@@ -751,6 +772,8 @@ fn script_action_for_transition_reason(from: Phase, code: ReasonCode) -> ScriptA
         ReasonCode::ApplicationFailed
         | ReasonCode::CheckFailover
         | ReasonCode::StartFailed
+        | ReasonCode::DiskFailed
+        | ReasonCode::ClientNetworkFailed
         | ReasonCode::EngineDied => ScriptAction::Failover,
         ReasonCode::Stopping
         | ReasonCode::Stopped

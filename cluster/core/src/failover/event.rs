@@ -3,6 +3,7 @@
 
 use super::State;
 use crate::heartbeat::Presence;
+use crate::node_health::{Component, Condition, HealthLevel};
 use crate::replica::{Candidate, Replica};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,9 @@ pub struct AdvertisedState {
     pub offers: bool,
     /// True if the module is being stopped on both nodes.
     pub stops_all: bool,
+    /// The condition of the node's least healthy component.
+    #[serde(default, skip_serializing_if = "HealthLevel::is_healthy")]
+    pub health: HealthLevel,
 }
 
 /// An input to the state machine, as reported by the I/O layer.
@@ -30,6 +34,8 @@ pub enum Event {
     Replica(Replica),
     /// The reason why one of this node's directories cannot be used, or `None` once all can.
     DirectoryUnavailable(Option<String>),
+    /// The condition of one of this node's components has changed.
+    Health(Component, Condition),
     /// The state that the peer advertises.
     Peer(AdvertisedState),
     /// The reachability of the peer.
@@ -251,6 +257,11 @@ pub enum Action {
     CloseSession,
     /// Stop the engine. It has exited when the action returns.
     StopEngine,
+    /// Stop the engine without accessing its disks, of which one has failed. The directories are
+    /// unavailable afterwards.
+    AbandonEngine,
+    /// Record, on any working disk, that this node no longer claims the primary role.
+    Resign,
     /// Stop accepting and acknowledging operations, complete those in flight, unmount (primary) or
     /// close the replication session (secondary), and flush. Results in `Quiesced`.
     Quiesce,
@@ -335,6 +346,8 @@ impl Action {
             Action::StartSecondaryWithConflictCopy => "save a conflict copy and become secondary",
             Action::CloseSession => "close the replication session",
             Action::StopEngine => "stop the replication engine",
+            Action::AbandonEngine => "kill the replication engine",
+            Action::Resign => "record that this node gives up the primary role",
             Action::Quiesce => "stop and flush I/O",
             Action::RequestPromotion => "request promotion",
             Action::CancelPromotionRequest => "cancel promotion request",

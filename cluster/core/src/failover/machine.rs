@@ -271,6 +271,10 @@ impl Machine {
                 view.unavailable = reason;
                 None
             }
+            Event::Health(component, condition) => {
+                view.health.set(component, condition);
+                None
+            }
             Event::PeerStale(stale) => {
                 view.peer_config_differs = stale;
                 None
@@ -394,13 +398,10 @@ impl Machine {
         };
         let from = self.view.phase;
         let to = row.to.unwrap_or(from);
-        // A row that only repeats the current state produces no step. A directory that is now
-        // unavailable for another reason is not a repetition.
-        let has_new_reason = row.code == ReasonCode::DirectoryUnavailable
-            && self.render_reason(row.because) != self.reason;
+        // A row that only repeats the current state produces no step.
         if to == from
             && row.code == self.code
-            && !has_new_reason
+            && !(row.has_changing_reason() && self.render_reason(row.because) != self.reason)
             && row.actions.iter().all(|action| action.is_internal())
         {
             self.run_internal_actions(row.actions);
@@ -441,6 +442,9 @@ impl Machine {
             // The engine has exited or is about to.
             view.in_sync = false;
             view.replication = false;
+        }
+        if matches!(to, Phase::Waiting | Phase::Stopped | Phase::Asking) {
+            view.health.clear_engine_measurements();
         }
         if to == Phase::Joining && view.phase == Phase::Waiting {
             view.was_in_sync = false;
@@ -521,6 +525,7 @@ impl Machine {
             .replace("{accepted}", accept_name(view.accept))
             .replace("{pause}", &pause.to_string())
             .replace("{check}", check)
+            .replace("{health}", view.health.worst().reason())
             .replace(
                 "{unavailable}",
                 view.unavailable.as_deref().unwrap_or_default(),

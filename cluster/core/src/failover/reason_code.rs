@@ -58,6 +58,8 @@ pub enum ReasonCode {
     Killing,
     ApplicationFailed,
     CheckFailover,
+    DiskFailed,
+    ClientNetworkFailed,
     StartFailed,
     Returning,
     #[strum(serialize = "handover_given_up")]
@@ -131,6 +133,7 @@ pub enum ReasonCode {
     Output,
     CheckFailed,
     CheckPassed,
+    NodeHealth,
     DirectoryInUse,
     DirectoryCutOff,
     StillHeld,

@@ -10,11 +10,11 @@ use super::Phase::{
 };
 use super::ReasonCode;
 use super::event::Action::{
-    self, AddAddresses, Backoff, CancelPromotionRequest, CloseSession, CreateSet, FailRequests,
-    FencePeer, KillApplication, Offer, OverrideQuorum, PromoteEngine, Quiesce, RecordFailure,
-    RecordOutdated, Refuse, RemoveAddresses, RequestPromotion, StartApplication, StartSecondary,
-    StartSecondaryWithConflictCopy, StartTimer, StopAcknowledging, StopApplication, StopEngine,
-    ThenStop,
+    self, AbandonEngine, AddAddresses, Backoff, CancelPromotionRequest, CloseSession, CreateSet,
+    FailRequests, FencePeer, KillApplication, Offer, OverrideQuorum, PromoteEngine, Quiesce,
+    RecordFailure, RecordOutdated, Refuse, RemoveAddresses, RequestPromotion, Resign,
+    StartApplication, StartSecondary, StartSecondaryWithConflictCopy, StartTimer,
+    StopAcknowledging, StopApplication, StopEngine, ThenStop,
 };
 use super::event::{Timer, Trigger};
 use super::view::Guard;
@@ -34,11 +34,19 @@ pub struct Row {
     /// The actions to perform, in order.
     pub actions: &'static [Action],
     /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`,
-    /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}`, `{unavailable}` and
-    /// `{replaced}` are substituted.
+    /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}`, `{unavailable}`,
+    /// `{health}` and `{replaced}` are substituted.
     pub because: &'static str,
     /// The stable reason code.
     pub code: ReasonCode,
+}
+
+impl Row {
+    /// Returns true if the row's reason describes a current condition, which can change while the
+    /// row keeps matching. Such a change is reported like a transition.
+    pub(super) fn has_changing_reason(&self) -> bool {
+        self.on == Trigger::Evaluate && self.to.is_none()
+    }
 }
 
 macro_rules! rows_of {
@@ -80,6 +88,18 @@ const UNAVAILABLE_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, UNAVAILABLE => None, [], "{unavailable}", DirectoryUnavailable;
     &[Asking], Evaluate, UNAVAILABLE => Some(Waiting), [CancelPromotionRequest], "{unavailable}", DirectoryUnavailable;
     &[Stopped, Waiting, Asking], Promote, UNAVAILABLE => None, [Refuse], "{unavailable}", DirectoryUnavailable;
+];
+
+/// Rows for a node with a failed component. A primary that cannot hand over keeps its role, because
+/// the component may recover.
+const HEALTH_ROWS: &[Row] = rows_of![
+    // The application cannot stop cleanly without its disk, so it is killed. The resignation is
+    // durable before the peer learns of the offer.
+    &[Starting, Prim, Restarting, Pausing, HandStop, HandSeal], Evaluate, DISK_FAILED_PEER_HEALTHY => Some(HandOffer),
+        [AbandonEngine, RemoveAddresses, KillApplication, Resign, Offer, StartTimer(Timer::Offer)], "{health}; {peer} is taking over", DiskFailed;
+    SECONDARY_PHASES, Evaluate, DISK_FAILED => Some(Waiting), [AbandonEngine, Backoff], "{health}", DiskFailed;
+    &[Prim, Pausing], Evaluate, NETWORK_FAILED_PEER_HEALTHY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
+        "{health}; {peer} is taking over", ClientNetworkFailed;
 ];
 
 /// Rows for operator commands.
@@ -334,6 +354,7 @@ pub fn build_transition_table() -> Vec<Row> {
         COMMAND_ROWS,
         PRIMARY_ROWS,
         HANDOVER_ROWS,
+        HEALTH_ROWS,
         SECONDARY_ROWS,
         WAIT_ROWS,
     ]

@@ -34,6 +34,7 @@ fn make_advertised_state(node: u16, replica: &Replica, state: State) -> Advertis
         state,
         offers: false,
         stops_all: false,
+        health: Default::default(),
     }
 }
 

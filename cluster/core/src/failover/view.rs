@@ -4,6 +4,7 @@
 use super::event::{Accept, AdvertisedState};
 use super::{Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
+use crate::node_health::{HealthLevel, NodeHealth};
 use crate::quorum::QuorumKind;
 use crate::quorum::fence::{Requirement, precondition_for_running_without_peer};
 use crate::replica::{
@@ -96,6 +97,8 @@ pub struct View {
     pub replaced: Option<String>,
     /// The reason why one of this node's directories cannot be used, if one cannot.
     pub unavailable: Option<String>,
+    /// The measured health of this node.
+    pub health: NodeHealth,
     /// The end of the current retry backoff. The node attempts neither promotion nor replication
     /// before then.
     pub backoff_until: Moment,
@@ -130,6 +133,7 @@ impl View {
             stops_all: false,
             replaced: None,
             unavailable: None,
+            health: NodeHealth::default(),
             backoff_until: Moment::ZERO,
         }
     }
@@ -166,6 +170,7 @@ impl View {
             state: self.phase.state(self.in_sync),
             offers: self.phase == Phase::HandOffer,
             stops_all: self.stops_all && self.phase.is_stopping_or_handing_over(),
+            health: self.health.worst().level(),
         }
     }
 
@@ -191,14 +196,17 @@ impl View {
 
     /// Returns the result of the election between both nodes, or `None` if the peer is unreachable.
     ///
-    /// A peer that cannot read its replica may have the newest data. This node then wins only if it
-    /// could also become primary with the peer lost.
+    /// A peer that cannot read its replica may have the newest data, and cannot record its consent.
+    /// This node then wins only if it could also become primary with the peer lost, and only if a
+    /// witness records the decision or the operator has made it.
     pub fn elect_primary(&self) -> Option<Election> {
         let peer = &self.reachable_peer()?.candidate;
+        let is_arbitrated = self.policy.kind.remembers_which_node_may_be_primary();
+
         let may_promote = || match self.promotion_blocker() {
-            None => true,
-            // With automatic failover off, only the operator's `promote` leads to this phase.
-            Some(PromotionBlocker::FailoverOff) => self.phase == Phase::Asking,
+            None if is_arbitrated => true,
+            // In these cases, only the operator's `promote` leads to this phase.
+            None | Some(PromotionBlocker::FailoverOff) => self.phase == Phase::Asking,
             Some(_) => false,
         };
         if peer.replica.is_unreadable && !may_promote() {
@@ -238,7 +246,9 @@ impl View {
     /// primary.
     pub fn is_peer_ready_for_promotion(&self) -> bool {
         let ready = |peer_state: &AdvertisedState| {
-            peer_state.state == State::Second && peer_state.candidate.willing
+            peer_state.state == State::Second
+                && peer_state.candidate.willing
+                && peer_state.health != HealthLevel::Failed
         };
         // The peer's advertised replica state may predate the end of the resync, so it is not
         // consulted.
@@ -294,7 +304,6 @@ impl View {
             DataState::Uptodate if secondary && !self.policy.failover && self.policy.is_async => {
                 Some(PromotionBlocker::MayLag)
             }
-
             // Unless the quorum records which node it has allowed to continue, this node cannot
             // learn whether the primary continued without it.
             DataState::Uptodate
@@ -426,10 +435,27 @@ fn is_secondary_ready(view: &View) -> bool {
     view.in_sync && view.is_peer_ready_for_promotion()
 }
 
+/// Returns true if a primary with a failed component may hand over. The peer must be entirely
+/// healthy, because a fault that affects both nodes is not detected on both at the same moment.
+fn may_hand_over_to_healthier_peer(view: &View) -> bool {
+    let is_healthy = |peer: &AdvertisedState| peer.health.is_healthy();
+    view.policy.failover
+        && !view.policy.is_async
+        && is_secondary_ready(view)
+        && view.reachable_peer().is_some_and(is_healthy)
+}
+
 guards! {
     ALWAYS "" |_| true;
     REPLACED "this server has been replaced" |view| view.replaced.is_some();
     UNAVAILABLE "a directory is unavailable" |view| view.unavailable.is_some();
+    DISK_FAILED "a disk has failed" |view| view.health.disk.has_failed();
+    DISK_FAILED_PEER_HEALTHY "a disk has failed; secondary ready and healthy, failover on" |view| {
+        view.health.disk.has_failed() && may_hand_over_to_healthier_peer(view)
+    };
+    NETWORK_FAILED_PEER_HEALTHY "the client network has failed; secondary ready and healthy, failover on" |view| {
+        view.health.client_network.has_failed() && may_hand_over_to_healthier_peer(view)
+    };
     BACKING_OFF "backing off" |view| view.now < view.backoff_until;
     CHECK_FAILS "a failing check suspends the service" |view| view.blocking_check.is_some();
     EXHAUSTED "failed too often" View::has_exhausted_restarts;

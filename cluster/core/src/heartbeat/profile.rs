@@ -42,7 +42,18 @@ pub struct Profile {
     pub suspend_timeout: Duration,
     /// How long the pair must be healthy before a module fails back to its preferred node.
     pub settle: Duration,
+    /// How long a disk may make no progress before it counts as failed. It exceeds the stalls of a
+    /// working disk, such as a snapshot or a path failover of a storage array.
+    #[serde(default = "default_disk_timeout")]
+    pub disk_timeout: Duration,
 }
+
+fn default_disk_timeout() -> Duration {
+    Profile::LAN.disk_timeout
+}
+
+/// The smallest valid `disk_timeout`.
+const MIN_DISK_TIMEOUT: Duration = ms(4_000);
 
 const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -62,6 +73,7 @@ impl Profile {
         startup_wait: ms(3_000),
         suspend_timeout: ms(30_000),
         settle: ms(60_000),
+        disk_timeout: ms(10_000),
     };
 
     /// The default. Scheduling delays under load and switch relearning stay below half a second.
@@ -76,6 +88,7 @@ impl Profile {
         startup_wait: ms(5_000),
         suspend_timeout: ms(60_000),
         settle: ms(60_000),
+        disk_timeout: ms(12_000),
     };
 
     /// For virtual machines, which may be paused for up to 10 s (snapshot, migration) without
@@ -91,6 +104,7 @@ impl Profile {
         startup_wait: ms(20_000),
         suspend_timeout: ms(120_000),
         settle: ms(300_000),
+        disk_timeout: ms(45_000),
     };
 
     /// For links with a latency of tens of milliseconds that drop packets for seconds while routes
@@ -106,6 +120,7 @@ impl Profile {
         startup_wait: ms(15_000),
         suspend_timeout: ms(120_000),
         settle: ms(300_000),
+        disk_timeout: ms(30_000),
     };
 
     /// Returns the profile with this name in `cluster.toml`, or `None` if there is none.
@@ -137,6 +152,8 @@ impl Profile {
             )
         } else if self.suspend_timeout < self.promote {
             Some("the I/O suspension limit `hold` must not be shorter than the timeout `promote`")
+        } else if self.disk_timeout < MIN_DISK_TIMEOUT {
+            Some("`disk_timeout` must be at least 4 s, because disks are probed every 3 s")
         } else {
             None
         }

@@ -2,6 +2,8 @@
 //! state comes from the engine while it runs, and is read from disk otherwise.
 
 use super::super::node::LocalConfig;
+use super::deferred::{DeferredOutdate, apply_deferred_outdate};
+use super::disk_worker::DiskWorker;
 use super::{
     AVAILABILITY_POLL_INTERVAL, FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL,
     Mirror,
@@ -23,12 +25,11 @@ use fsrepl::engine::mount::mountinfo::fuse_device_mounted_on;
 use fsrepl::engine::offline::OfflineReplica;
 use fsrepl::engine::options::DirectoryOptions;
 use fsrepl::identity::META_DIR;
-use fsrepl_types::identity::IdentityChange;
-use fsrepl_types::identity::{Identity, LeaseHolder};
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::identity::{Identity, IdentityChange, LeaseHolder};
+use fsrepl_types::report::{DataState, Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::process::Signal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 use uuid::Uuid;
@@ -53,12 +54,59 @@ pub struct LocalReplica {
     next_poll: Instant,
     /// The errors of the previous such check.
     last_poll_errors: Vec<String>,
-    /// True if the directories hold a replica, but none of them could be read.
+    /// True if the directories hold a replica whose state is unknown, or that cannot be recorded as
+    /// outdated on any disk.
     is_unreadable: bool,
+    /// True if a primary engine may have acknowledged writes in a generation that `identity` does
+    /// not show yet.
+    may_be_stale: bool,
+    /// A killed engine that has not exited because it is blocked on a disk.
+    blocked_engine: Option<Engine>,
+    /// Performs all access to the directories.
+    worker: DiskWorker,
+    /// Writes the deferred record to the state directory, which may be on the hung disk too.
+    state_worker: DiskWorker,
+}
+
+/// The result of reading a replica while no engine is running.
+struct OfflineState {
+    conflict_copies: Vec<ConflictCopyInfo>,
+    /// The metadata, or the reason why no directory could be read.
+    identity: Result<Option<Identity>, Failure>,
+    /// The reason why the replica cannot be used although its metadata was read.
+    unavailable: Option<Failure>,
+}
+
+impl OfflineState {
+    fn read(directories: &[DirectoryOptions], state: &Path) -> OfflineState {
+        let listings = directories.iter().map(|directory| {
+            let listing = conflict_commands::list_copies_offline(&directory.path);
+            (directory.name.clone(), listing.unwrap_or_default())
+        });
+        let copies = ConflictCopies::merge_if_several(listings.collect()).kept;
+        let mut unavailable = None;
+        let identity = OfflineReplica::open(directories, state).map(|mut offline| {
+            let mut identity = offline.identity().cloned();
+            let transferred = (identity.as_mut()).map_or(Ok(()), |found| {
+                apply_deferred_outdate(state, &mut offline, found)
+            });
+            unavailable = offline.unavailable_reason().cloned().or(transferred.err());
+            identity
+        });
+        OfflineState {
+            conflict_copies: conflict_commands::summarize_newest_copies(copies),
+            identity,
+            unavailable,
+        }
+    }
 }
 
 impl LocalReplica {
     pub fn new(config: &LocalConfig, module: &Module) -> LocalReplica {
+        let paths: Vec<_> = (module.replicate.iter())
+            .map(|replicate| replicate.directory.display().to_string())
+            .collect();
+        let disk_timeout = config.cluster.profile.disk_timeout;
         LocalReplica {
             directories: module.directory_options(),
             identity: None,
@@ -72,7 +120,60 @@ impl LocalReplica {
             next_poll: Instant::now(),
             last_poll_errors: Vec::new(),
             is_unreadable: false,
+            may_be_stale: false,
+            blocked_engine: None,
+            worker: DiskWorker::new(paths.join(", "), disk_timeout),
+            state_worker: DiskWorker::new(config.paths.state.display().to_string(), disk_timeout),
         }
+    }
+
+    /// Returns true while an earlier operation on the replica is blocked on a disk. It may still
+    /// change the replica, so nothing that is read now would be reliable.
+    fn is_blocked(&self) -> bool {
+        let is_running = |engine: &Engine| !engine.has_exited();
+        self.blocked_engine.as_ref().is_some_and(is_running)
+            || self.worker.is_blocked()
+            || self.state_worker.is_blocked()
+    }
+
+    /// Runs `operation` on the directories and the state directory, with a time limit.
+    fn access_disks<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&[DirectoryOptions], &Path) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        if self.is_blocked() {
+            return Err(self.worker.not_responding());
+        }
+        let (directories, state) = (self.directories.clone(), self.state.clone());
+        self.worker.run(move || operation(&directories, &state))
+    }
+
+    /// Notes that the cached metadata may lag from now on.
+    pub fn mark_primary_engine_running(&mut self) {
+        self.may_be_stale = true;
+    }
+
+    /// Stores the metadata that a primary engine reported after its last acknowledgement.
+    pub fn set_final_identity(&mut self, identity: Option<Identity>) {
+        if identity.is_some() {
+            (self.identity, self.may_be_stale) = (identity, false);
+        }
+    }
+
+    /// Makes the replica unavailable until the killed `engine` has exited.
+    pub fn wait_for_blocked_engine(&mut self, engine: Engine) {
+        self.blocked_engine = Some(engine);
+        self.mark_disk_failed(self.worker.not_responding().to_string());
+    }
+
+    /// Makes the replica unavailable until it can be read again. No engine may be running.
+    pub fn mark_disk_failed(&mut self, reason: String) {
+        self.is_unreadable |= self.may_be_stale;
+        // A failed disk may have lost its unflushed writes, and the peer has them all.
+        if let Some(identity) = &mut self.identity {
+            identity.state = identity.state.mark_page_cache_lost();
+        }
+        self.set_unavailable(Some(reason));
     }
 
     /// Returns the conflict copies in the directories. It is current only while no engine is
@@ -83,7 +184,7 @@ impl LocalReplica {
 
     /// Returns the state of the replica, on which decisions are based.
     pub fn replica_state(&self) -> Replica {
-        match &self.identity {
+        match self.identity.as_ref().filter(|_| !self.is_unreadable) {
             Some(identity) => Replica::from_identity(identity, &self.boot, self.durable),
             None => Replica {
                 is_unreadable: self.is_unreadable,
@@ -136,27 +237,29 @@ impl LocalReplica {
     /// Reads the replica's metadata from disk. No engine may be running. If no directory can be
     /// read, the last known metadata is kept.
     pub fn read_from_disk(&mut self) {
-        let listings = self.directories.iter().map(|directory| {
-            let listing = conflict_commands::list_copies_offline(&directory.path);
-            (directory.name.clone(), listing.unwrap_or_default())
-        });
-        let copies = ConflictCopies::merge_if_several(listings.collect()).kept;
-        self.conflict_copies = conflict_commands::summarize_newest_copies(copies);
-        let failure = match OfflineReplica::open(&self.directories, &self.state) {
-            Ok(offline) => {
-                self.identity = offline.identity().cloned();
-                offline.unavailable_reason().cloned()
+        let failure = match self.access_disks(OfflineState::read) {
+            Ok(found) => {
+                self.conflict_copies = found.conflict_copies;
+                match found.identity {
+                    Ok(identity) => {
+                        (self.identity, self.blocked_engine) = (identity, None);
+                        (self.may_be_stale, self.is_unreadable) = (false, false);
+                        found.unavailable
+                    }
+                    Err(failure) => Some(failure),
+                }
             }
+            // The original reason is more specific.
+            Err(_) if self.unavailable.is_some() => return,
             Err(failure) => Some(failure),
         };
-        self.is_unreadable = self.identity.is_none()
+        self.is_unreadable |= self.identity.is_none()
             && failure.is_some()
-            && OfflineReplica::may_exist(&self.directories, &self.state);
-        self.set_unavailable(failure.as_ref());
+            && (self.is_blocked() || OfflineReplica::may_exist(&self.directories, &self.state));
+        self.set_unavailable(failure.as_ref().map(Failure::to_string));
     }
 
-    fn set_unavailable(&mut self, failure: Option<&Failure>) {
-        let reason = failure.map(Failure::to_string);
+    fn set_unavailable(&mut self, reason: Option<String>) {
         if reason.is_some() && reason != self.unavailable {
             tracing::warn!(
                 module = self.module,
@@ -176,7 +279,9 @@ impl LocalReplica {
             return false;
         }
         self.next_poll = Instant::now() + AVAILABILITY_POLL_INTERVAL;
-        let failures = OfflineReplica::probe(&self.directories, &self.state);
+        let Ok(failures) = self.access_disks(OfflineReplica::probe) else {
+            return false;
+        };
         let errors = failures.iter().map(Failure::to_string).collect();
         let previous = std::mem::replace(&mut self.last_poll_errors, errors);
         failures.is_empty() || self.last_poll_errors != previous
@@ -187,6 +292,10 @@ impl LocalReplica {
         &mut self,
         dry_run: bool,
     ) -> Result<Option<RollbackReport>, Failure> {
+        // A rollback can take much longer than `disk_timeout`, so it has no time limit.
+        if self.is_blocked() {
+            return Err(self.worker.not_responding());
+        }
         let mut offline = OfflineReplica::open(&self.directories, &self.state)?;
         let result = offline.restore_snapshot(dry_run);
         self.identity = offline.identity().cloned();
@@ -255,7 +364,8 @@ impl LocalReplica {
         engine_running: bool,
         app_running: bool,
     ) -> Result<(), Failure> {
-        let from = match (&self.identity, &self.unavailable) {
+        let identity = self.identity.as_ref().filter(|_| !self.is_unreadable);
+        let from = match (identity, &self.unavailable) {
             (Some(identity), _) => identity.current,
             // Do not consent: the unavailable disk may hold the newest data, and the consent cannot
             // be recorded on it.
@@ -303,6 +413,30 @@ impl LocalReplica {
                 Err(_) => {}
             }
         }
+        let Err(failure) = self.record_on_replica_disks(change, app_running) else {
+            return Ok(());
+        };
+        if change.ends_session() && self.unavailable.is_some() {
+            let deferred = self.record_in_state_directory(change);
+            // Without a record of the resignation, the peer may take over only through a witness.
+            self.is_unreadable |= *change == IdentityChange::Resign && !deferred;
+            return if deferred { Ok(()) } else { Err(failure) };
+        }
+        // This node may be promoted only after it has recorded that intent on disk. A write that
+        // has timed out may still take effect. In both cases, the replica must be read again.
+        if matches!(change, IdentityChange::RecordIntent(_)) && self.is_replica()
+            || self.is_blocked()
+        {
+            self.set_unavailable(Some(failure.to_string()));
+        }
+        Err(failure)
+    }
+
+    fn record_on_replica_disks(
+        &mut self,
+        change: &IdentityChange,
+        app_running: bool,
+    ) -> Result<(), Failure> {
         if app_running {
             let reason = "the replication engine has exited, but the application is still using \
                           the replicated directory";
@@ -313,20 +447,45 @@ impl LocalReplica {
                 "wait until the daemon has stopped the application",
             ));
         }
-        let recorded = OfflineReplica::open(&self.directories, &self.state)
-            .and_then(|mut offline| offline.record_identity_change(change).cloned());
-        match recorded {
-            Ok(identity) => self.identity = Some(identity),
-            Err(failure) => {
-                // This node may be promoted only after it has recorded that intent on disk, so
-                // treat the replica as unavailable.
-                if matches!(change, IdentityChange::RecordIntent(_)) && self.is_replica() {
-                    self.set_unavailable(Some(&failure));
-                }
-                return Err(failure);
+        let change = change.clone();
+        let identity = self.access_disks(move |directories, state| {
+            OfflineReplica::open(directories, state)
+                .and_then(|mut offline| offline.record_identity_change(&change).cloned())
+        })??;
+        self.identity = Some(identity);
+        (self.may_be_stale, self.is_unreadable) = (false, false);
+        Ok(())
+    }
+
+    /// Records a change that makes the replica outdated in the state directory. Returns false if
+    /// the write fails, or if the cached metadata may not show the replica's newest generation.
+    fn record_in_state_directory(&mut self, change: &IdentityChange) -> bool {
+        let Some(mut identity) = (self.identity.clone())
+            .filter(|identity| !self.may_be_stale && change.applies_to(identity))
+        else {
+            return false;
+        };
+        change.apply(&mut identity);
+        // A node that has run alone does not resign.
+        if identity.data_state() == DataState::Uptodate {
+            return true;
+        }
+        let (state, recorded) = (self.state.clone(), identity.clone());
+        let stored = (self.state_worker).run(move || DeferredOutdate::store(&state, &recorded));
+        match stored.and_then(|result| result) {
+            Ok(()) => {
+                self.identity = Some(identity);
+                true
+            }
+            Err(err) => {
+                tracing::warn!(
+                    module = self.module,
+                    %err,
+                    "failed to record in the state directory that the replica is outdated"
+                );
+                false
             }
         }
-        Ok(())
     }
 }
 

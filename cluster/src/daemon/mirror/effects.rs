@@ -21,7 +21,7 @@ use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use cluster_core::replica::{Candidate, Generation};
 use fsrepl::engine::control::api;
 use fsrepl_types::identity::IdentityChange;
-use fsrepl_types::report::FailureKind;
+use fsrepl_types::report::{Cause, FailureKind};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -80,7 +80,22 @@ impl Mirror {
                     module = self.module.name,
                     "the replication engine has failed; killing it"
                 );
-                self.engine.iter().for_each(|(_, engine)| engine.kill());
+                if let Some((_, engine)) = self.engine.clone()
+                    && !self.kill_engine(&engine)
+                {
+                    (self.engine, self.view) = (None, None);
+                    let reason = "it is blocked on a disk".to_owned();
+                    inputs.extend([
+                        Input::Stored(self.disk.build_controller_input_from_disk_metadata()),
+                        Input::EngineExited(Some((Cause::Failed, reason))),
+                    ]);
+                }
+            }
+            Effect::AbandonEngine(reason) => {
+                self.abandon_engine(reason);
+                inputs.push_back(Input::Stored(
+                    self.disk.build_controller_input_from_disk_metadata(),
+                ));
             }
             Effect::FenceEngine => self.stop_engine_from_acknowledging_writes(),
             Effect::ConnectNow => self.request_immediate_peer_connection(),
@@ -114,7 +129,10 @@ impl Mirror {
                         );
                         // A hung engine would block every repetition of the request for as long.
                         // Without the engine, the consent is recorded directly on disk.
-                        if failure.kind == FailureKind::TimedOut && !self.app.is_running() {
+                        if failure.kind == FailureKind::TimedOut
+                            && self.engine.is_some()
+                            && !self.app.is_running()
+                        {
                             self.execute_effect(Effect::KillEngine, inputs);
                         }
                     }
@@ -264,7 +282,9 @@ impl Mirror {
                 (false, true) => self.begin_unmounting_directories(&engine),
                 (false, false) => engine.terminate(),
             }
-            if !engine.wait_or_kill(timeout) {
+            // A second SIGTERM would make a primary stop serving directories that are still in use.
+            if !engine.wait_for_exit(timeout) {
+                self.kill_engine(&engine);
                 tracing::warn!(
                     module = self.module.name,
                     "the replication engine did not shut down in time and was killed"

@@ -2,14 +2,15 @@
 
 use super::super::mailbox::ModuleMessage;
 use super::fence::FenceError;
-use super::{APP_KILL_TIMEOUT, Mirror};
+use super::{APP_KILL_TIMEOUT, ENGINE_KILL_TIMEOUT, ENGINE_RETIRE_TIMEOUT, Mirror};
 use crate::daemon::warnings::runs_different_binary;
 use crate::engine::{Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
 use crate::module::stale::StaleError;
 use crate::module::systemd::Systemd;
 use cluster_core::controller::{EngineReport, Input};
 use cluster_core::failover::{Event, ReasonCode};
-use fsrepl::engine::control::api::{EngineView, Request};
+use fsrepl::engine::control::api::{EngineView, RecordResponse, Request};
+use fsrepl::engine::mount::abort_fuse_connection;
 use fsrepl_types::report::{Cause, EngineReason, Failure, OpenEnum, State};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -38,6 +39,9 @@ impl Mirror {
     pub(super) fn start_engine(&mut self, role: RoleSpec) -> Result<(), EngineStartError> {
         if !self.ensure_application_stopped() {
             return Err(EngineStartError::ApplicationNotStopped);
+        }
+        if matches!(role, RoleSpec::Primary(_)) {
+            self.disk.mark_primary_engine_running();
         }
         let spec = self.build_engine_spec(role);
         let (id, on_event) = self.create_event_handler();
@@ -157,15 +161,21 @@ impl Mirror {
     pub(super) fn reattach_engine_and_application(&mut self) {
         self.write_quorum_to_engine_spec();
         let (id, on_event) = self.create_event_handler();
-        let Some((engine, view)) =
-            Engine::reattach(&self.node.config.paths, &self.module.name, on_event)
-        else {
+        let Some((engine, view)) = Engine::reattach(
+            &self.node.config.paths,
+            &self.module.name,
+            self.node.config.cluster.profile.disk_timeout,
+            on_event,
+        ) else {
             return self.stop_leftover_processes();
         };
         self.engine_outdated = runs_different_binary(engine.pid());
         self.register_engine_pid(engine.pid());
         self.engine = Some((id, engine));
         self.view = Some(view.clone());
+        if view.is_primary() {
+            self.disk.mark_primary_engine_running();
+        }
         if view.is_retired {
             // The engine was already shutting down, so it cannot be reused.
             return self.stop_leftover_processes();
@@ -263,6 +273,9 @@ impl Mirror {
                 self.feed_input_to_controller(Input::Engine(report));
                 self.notify_controller_if_verify_state_changed(is_verifying);
             }
+            ProcessEvent::Health(component, condition) => {
+                self.on_health_change(component, condition)
+            }
             ProcessEvent::Exited(exit) => {
                 (self.engine, self.view) = (None, None);
                 self.reload_replica_metadata_from_disk();
@@ -275,6 +288,45 @@ impl Mirror {
                 }));
             }
         }
+    }
+
+    /// Kills `engine` and aborts its FUSE connections. Returns false if it has not exited because
+    /// it is blocked on a disk. It executes nothing further then, but the directories stay
+    /// unavailable until its last system call has returned.
+    pub(super) fn kill_engine(&mut self, engine: &Engine) -> bool {
+        engine.kill();
+        for replicate in &self.module.replicate {
+            // The connection is already gone if the engine has exited.
+            if let Err(err) = abort_fuse_connection(&replicate.directory)
+                && !engine.has_exited()
+            {
+                tracing::warn!(module = self.module.name, %err, "failed to abort the FUSE connection");
+            }
+        }
+        let has_exited = engine.wait_for_exit(ENGINE_KILL_TIMEOUT);
+        if !has_exited {
+            self.disk.wait_for_blocked_engine(engine.clone());
+        }
+        has_exited
+    }
+
+    /// Stops an engine whose disk has failed, and marks the directories as unavailable.
+    pub(super) fn abandon_engine(&mut self, reason: String) {
+        let is_primary = self.view.take().is_some_and(|view| view.is_primary());
+        if let Some((_, engine)) = self.engine.take() {
+            if is_primary {
+                match engine.call::<RecordResponse>(&Request::Retire {}, ENGINE_RETIRE_TIMEOUT) {
+                    Ok(response) => self.disk.set_final_identity(response.identity),
+                    Err(err) => tracing::warn!(
+                        module = self.module.name,
+                        err = %err.without_hint(),
+                        "the replication engine did not report its final state"
+                    ),
+                }
+            }
+            self.kill_engine(&engine);
+        }
+        self.disk.mark_disk_failed(reason);
     }
 
     /// Makes the engine connect immediately, because the peer's engine has just started as

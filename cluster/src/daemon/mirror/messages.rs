@@ -10,6 +10,7 @@ use crate::module::checks::CheckEvent;
 use cluster_core::controller::Input;
 use cluster_core::failover::{Command, Event, OnFailure, Phase, ReasonCode, Step};
 use cluster_core::heartbeat::Presence;
+use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::{Request, RestoreResponse, SCHEMA};
 use fsrepl_types::identity::IdentityChange;
@@ -41,6 +42,9 @@ impl Mirror {
                 self.feed_event_to_controller(Event::Presence(presence));
             }
             ModuleMessage::Steady(steady) => self.feed_event_to_controller(Event::Steady(steady)),
+            ModuleMessage::Health(component, condition) => {
+                self.on_health_change(component, condition)
+            }
             ModuleMessage::App(event) => self.on_application_event(event),
             ModuleMessage::Check(event) => self.on_check_event(event),
             ModuleMessage::PromotionDecided(id, decision) => {
@@ -127,6 +131,25 @@ impl Mirror {
             ModuleMessage::Drift(lines) => self.drift_values = lines,
             ModuleMessage::Shutdown => {}
         }
+    }
+
+    pub(super) fn on_health_change(&mut self, component: Component, condition: Condition) {
+        let health = &self
+            .controller
+            .failover_state_machine()
+            .decision_inputs()
+            .health;
+        if *health.get(component) == condition {
+            return;
+        }
+        let text = match (&condition, component) {
+            (Condition::Healthy, Component::Disk) => "the disks are responding again",
+            (Condition::Healthy, Component::Engine) => "the replication engine is responding again",
+            (Condition::Healthy, Component::ClientNetwork) => "the client network works again",
+            (condition, _) => condition.reason(),
+        };
+        (self.status_store).log_notice(&self.module.name, text, ReasonCode::NodeHealth);
+        self.feed_event_to_controller(Event::Health(component, condition));
     }
 
     fn on_promotion_decided(&mut self, id: u64, decision: ArbiterDecision) {

@@ -9,10 +9,14 @@
 //! - `effects` performs the controller's effects.
 //! - `engine` manages the engine processes.
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount.
+//! - `disk_worker` limits the wait for a hung disk.
+//! - `deferred` records that the replica is outdated when its own disks have failed.
 //! - `scripted` handles addresses that are moved by scripts.
 //! - `stale` handles application instances that predate the mount.
 
 mod data;
+mod deferred;
+mod disk_worker;
 mod effects;
 mod engine;
 mod fence;
@@ -436,6 +440,10 @@ pub const HOLDER_KILL_DELAY: Duration = Duration::from_secs(1);
 /// The time after which the remaining users of a directory are cut off, so that an unrelated
 /// process cannot delay a switchover further.
 pub const FORCED_UNMOUNT_DELAY: Duration = Duration::from_secs(2);
+/// The time allowed for a killed engine to exit. One that takes longer is blocked on a disk.
+pub const ENGINE_KILL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time allowed for a primary's engine with a failed disk to send its last writes and stop.
+pub const ENGINE_RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time allowed for an application to exit after SIGKILL when its engine has died.
 pub const APP_KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for each request to the witness when an operator overrides its record.
@@ -463,6 +471,7 @@ fn build_module_status(
     // A directory that has never been a replica has no data state.
     let data = disk.is_replica().then(|| disk.replica_state().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
+    let health = &machine.decision_inputs().health;
     let blocked = view.and_then(|view| view.resync_blocked.as_deref());
     let (reason, code) =
         blocked.map_or((reason, code), |reason| (reason, ReasonCode::ResyncBlocked));
@@ -483,6 +492,7 @@ fn build_module_status(
         unrepaired_differences: view
             .map(|view| view.unrepaired_differences)
             .filter(|count| *count > 0),
+        health: health.worst().clone(),
         service: serves.then(Service::default),
         engine_version: view.map_or_else(String::new, |view| view.program_version.clone()),
         ..ModuleState::default()
@@ -490,7 +500,7 @@ fn build_module_status(
     let status = ModuleSnapshot {
         here: module_state,
         kind: ModuleKind::Mirror.into(),
-        serves,
+        serves: serves && !health.is_storage_failed(),
         resync: view.and_then(|view| view.resync.clone()),
         directories: view.map_or_else(Vec::new, |view| view.directories.clone()),
         kept: view.map_or_else(|| disk.conflict_copies().to_vec(), |view| view.kept.clone()),

@@ -43,6 +43,8 @@ pub fn forward_to_engine(
         Request::Watch { .. }
         | Request::Record { .. }
         | Request::Fence {}
+        | Request::Retire {}
+        | Request::Health { .. }
         | Request::Quiesce {}
         | Request::ConnectNow {}
         | Request::KeptRestore { .. } => {

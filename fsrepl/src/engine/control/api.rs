@@ -58,6 +58,14 @@ pub enum Request {
     },
     /// Makes the primary fail all further application requests.
     Fence {},
+    /// Like `Fence`, but first sends the writes that were acknowledged early. Accesses no disk.
+    /// Returns a [`RecordResponse`] with the last identity on which the primary may have acted.
+    Retire {},
+    /// Probes the disks after `delay_ms`. Returns a [`HealthResponse`], even if a disk hangs.
+    Health {
+        #[serde(default)]
+        delay_ms: u64,
+    },
     /// Makes the secondary stop accepting replication.
     #[serde(rename = "seal")]
     Quiesce {},
@@ -528,6 +536,27 @@ pub struct RecordResponse {
     pub schema: u32,
     #[serde(default)]
     pub identity: Option<Identity>,
+}
+
+/// The response to [`Request::Health`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HealthResponse {
+    pub schema: u32,
+    /// The disks whose probe has failed or is still pending.
+    pub problems: Vec<DiskProblem>,
+}
+
+/// A disk that has not passed its probe.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskProblem {
+    /// The replicated directory on the disk.
+    pub directory: PathBuf,
+    /// The error of the probe, or `None` if it is pending.
+    pub error: Option<String>,
+    /// The time for which neither the probe nor any other write to the device has completed.
+    pub stalled_seconds: f64,
 }
 
 /// The phase of a verify.

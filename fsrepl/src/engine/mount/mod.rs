@@ -12,7 +12,7 @@ use super::privilege;
 use super::records::registry::Registry;
 use super::stop::StopSignal;
 use crate::apply::{Exclude, ReplicatedDir};
-use crate::fuse::FuseMount;
+use crate::fuse::{self, FuseMount};
 use crate::identity::{IdentityStore, Location, create_meta_dir};
 use crate::limits::{
     FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT, LEAVE_TIMEOUT, MAX_DIRECTORIES,
@@ -359,6 +359,15 @@ fn force_disconnect(
     fuse_mount
         .abort()
         .map_err(|err| replication_failure(dir, err))
+}
+
+/// Aborts the FUSE connection of the engine that is mounted on `dir`, if there is one.
+///
+/// A killed engine keeps its connection open for as long as one of its threads is blocked on a
+/// disk, and a process that waits for a reply cannot be killed until then.
+pub fn abort_fuse_connection(dir: &Path) -> std::io::Result<()> {
+    mountinfo::fuse_device_mounted_on(dir)
+        .map_or(Ok(()), |device| Ok(fuse::abort_connection(&device)?))
 }
 
 pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {

@@ -12,6 +12,7 @@ use crate::engine::control::responses::{
     build_metadata_update_error, build_role_independent_engine_view, build_role_independent_status,
     clamp_watch_timeout, list_directory_states, list_status_by_directory,
 };
+use crate::engine::disk_probe::DiskProbes;
 use crate::engine::options::select_directories;
 use crate::op::kind;
 use crate::parallel::map_in_parallel;
@@ -47,6 +48,7 @@ fn read_resync_progress(shared: &PrimaryShared) -> Option<Resync> {
 
 pub(crate) fn handle_primary_request(
     shared: &Arc<PrimaryShared>,
+    probes: &DiskProbes,
     addressed: AddressedRequest,
 ) -> Result<Value, Failure> {
     let options = &shared.options;
@@ -70,6 +72,18 @@ pub(crate) fn handle_primary_request(
             );
             shared.fence();
             encode_response(DONE)
+        }
+        Request::Retire {} => {
+            (shared.primary).drain_write_behind(crate::limits::RETIRE_DRAIN_TIMEOUT);
+            shared.fence();
+            // The identity's lock may be held by a thread that is blocked on a disk.
+            encode_response(RecordResponse {
+                schema: SCHEMA,
+                identity: shared.identity_store.last_stored(),
+            })
+        }
+        Request::Health { delay_ms } => {
+            encode_response(probes.measure_after(clamp_watch_timeout(delay_ms)))
         }
         Request::ConnectNow {} => {
             shared.retry.set();

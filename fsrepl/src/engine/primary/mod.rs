@@ -6,6 +6,7 @@ mod supervise;
 mod verify;
 mod verify_job;
 
+use super::disk_probe::DiskProbes;
 use super::mount::guard::{MountGuard, MountRepair, ReadOnlyCover};
 use super::mount::private::PrivateTree;
 use super::mount::writeback::Writeback;
@@ -177,10 +178,13 @@ fn run_replicated(
         super::rollback::drop_snapshot(None, &directory.meta_dir);
         registry.register(&options.name, tree.path(), set)?;
     }
+    let probed = (shared.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));
+    let probes =
+        DiskProbes::new(probed).map_err(|err| replication_failure(options.first_path(), err))?;
     let control_shared = shared.clone();
     let control =
         control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
-            handlers::handle_primary_request(&control_shared, request)
+            handlers::handle_primary_request(&control_shared, &probes, request)
         })?;
     for (index, spans) in unscanned
         .into_iter()

@@ -11,6 +11,7 @@ use super::control::api::{
 };
 use super::control::conflict_commands::{self, CopyLocation};
 use super::control::responses;
+use super::disk_probe::DiskProbes;
 use super::mount::guard::{MountGuard, ReadOnlyCover};
 use super::mount::{load_replica_metadata, open_backing_dirs};
 use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
@@ -66,9 +67,12 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
             .and_then(|()| spawn_read_only_mount_watchdog(guard, directory, &secondary, &stop))
             .map_err(|err| build_receive_failure(&directory.path, err))?;
     }
+    let probed = (secondary.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));
+    let probes =
+        DiskProbes::new(probed).map_err(|err| build_receive_failure(trees[0].path(), err))?;
     let control_secondary = secondary.clone();
     let control = control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
-        handle_request(&control_secondary, request)
+        handle_request(&control_secondary, &probes, request)
     });
     let outcome = control.and_then(|control| {
         let outcome = serve_until_stopped(&options, &secondary, &stop, &report);
@@ -172,6 +176,7 @@ fn serve_until_stopped(
 
 fn handle_request(
     secondary: &Arc<Secondary>,
+    probes: &DiskProbes,
     addressed: AddressedRequest,
 ) -> Result<Value, Failure> {
     let options = &secondary.options;
@@ -195,6 +200,9 @@ fn handle_request(
             seen,
             responses::clamp_watch_timeout(wait_ms),
         )),
+        Request::Health { delay_ms } => {
+            encode_response(probes.measure_after(responses::clamp_watch_timeout(delay_ms)))
+        }
         Request::Quiesce {} => {
             let failed = |reason: String| {
                 Failure::new(
@@ -266,7 +274,7 @@ fn handle_request(
             "cannot resync",
             "run the command on the primary, which sends the data",
         ),
-        Request::Fence {} | Request::ConnectNow {} => primary_only(
+        Request::Fence {} | Request::Retire {} | Request::ConnectNow {} => primary_only(
             "cannot fence the primary or make it reconnect",
             "run the command on the primary",
         ),

@@ -32,6 +32,9 @@ pub enum IdentityChange {
     },
     /// A generation on another node has superseded this replica's history. This closes the session.
     Superseded,
+    /// A primary with a failed disk gives up its role, so that it never starts again without its
+    /// peer. It has no effect on a node that has run alone, whose data is the only current copy.
+    Resign,
     /// Records the intent to start this generation, before the peer or the quorum is asked for
     /// permission to start it. An existing intent is kept.
     #[serde(rename = "intend")]
@@ -53,6 +56,7 @@ impl std::fmt::Display for IdentityChange {
             IdentityChange::MoveLease { .. } => "the failover lease has a new holder",
             IdentityChange::YieldTo { .. } => "the peer continues without this node",
             IdentityChange::Superseded => "another node has newer data",
+            IdentityChange::Resign => "this node gives up the primary role",
             IdentityChange::RecordIntent(_) => "this node requests permission to be primary",
             IdentityChange::AbandonIntent => "this node has withdrawn its request to be primary",
             IdentityChange::SupersedeGenerations(_) => "an operator chose this node's data",
@@ -80,7 +84,7 @@ impl IdentityChange {
     pub fn ends_session(&self) -> bool {
         matches!(
             self,
-            IdentityChange::YieldTo { .. } | IdentityChange::Superseded
+            IdentityChange::YieldTo { .. } | IdentityChange::Superseded | IdentityChange::Resign
         )
     }
 
@@ -91,7 +95,8 @@ impl IdentityChange {
             IdentityChange::YieldTo { next, .. } => {
                 identity.mark_superseded_by_peer_generation(*next)
             }
-            IdentityChange::Superseded => identity.mark_superseded(),
+            IdentityChange::Resign if identity.state.has_run_degraded() => {}
+            IdentityChange::Superseded | IdentityChange::Resign => identity.mark_superseded(),
             IdentityChange::RecordIntent(next) => {
                 identity.record_pending_generation_request(*next);
             }
@@ -121,6 +126,17 @@ mod tests {
         assert!(move_lease(identity.current, 7).applies_to(&identity));
         assert!(!move_lease(identity.current, 6).applies_to(&identity));
         assert!(!move_lease(Uuid::new_v4(), 7).applies_to(&identity));
+    }
+
+    #[test]
+    fn resignation_never_outdates_the_only_current_copy() {
+        let mut alone = Identity::for_new_replica_set("n");
+        let mut mirrored = alone.clone();
+        mirrored.record_in_sync(crate::identity::Side::Primary, "boot".into());
+        IdentityChange::Resign.apply(&mut alone);
+        IdentityChange::Resign.apply(&mut mirrored);
+        assert_eq!(alone.data_state(), DataState::Uptodate);
+        assert_eq!(mirrored.data_state(), DataState::Outdated);
     }
 
     /// Regression test: a paused daemon consented late to its peer's new generation. By then its

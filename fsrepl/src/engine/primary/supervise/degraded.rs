@@ -44,6 +44,16 @@ impl PrimaryShared {
         reason: &str,
         code: EngineReason,
     ) -> Result<Vec<Uuid>, Failure> {
+        let fenced_error = || {
+            build_degraded_mode_denied_error(
+                Cause::Cancelled,
+                "this node was fenced and may no longer act as the primary",
+            )
+        };
+        // A request would mark the peer as outdated just when it is to take over.
+        if self.fenced.load(SeqCst) {
+            return Err(fenced_error());
+        }
         if self.arbiter.requires_consent_to_degrade() {
             self.store_identity(|identity| {
                 identity.record_pending_generation_request(Uuid::new_v4());
@@ -67,12 +77,7 @@ impl PrimaryShared {
             is_locally_detected_peer_loss(code),
             &|| self.is_stopping() || self.fenced.load(SeqCst),
         ) {
-            ArbiterDecision::Granted { .. } if self.fenced.load(SeqCst) => {
-                Err(build_degraded_mode_denied_error(
-                    Cause::Cancelled,
-                    "this node was fenced and may no longer act as the primary",
-                ))
-            }
+            ArbiterDecision::Granted { .. } if self.fenced.load(SeqCst) => Err(fenced_error()),
             ArbiterDecision::Granted { superseded } => Ok(superseded),
             ArbiterDecision::Refused { cause, reason } => {
                 Err(build_degraded_mode_denied_error(cause, &reason))

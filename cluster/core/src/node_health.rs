@@ -1,0 +1,199 @@
+//! The health of the parts of a node that a module needs, as an input to failover (ADR 72).
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The time without progress after which a disk is suspect. A fault that hits both nodes at once is
+/// seen by their probes up to 3 s apart, so with a `disk_timeout` of more than 6 s, one node is
+/// suspect before the other has failed.
+pub const DISK_SUSPECT_AFTER: Duration = Duration::from_secs(3);
+/// The number of consecutive unanswered requests after which an engine is suspect.
+const ENGINE_SUSPECT_AFTER: u32 = 2;
+/// The number of consecutive unanswered requests after which an engine has failed. Requests are
+/// counted instead of time, so that a pause of the whole machine counts only once.
+const ENGINE_FAILED_AFTER: u32 = 4;
+
+/// A part of a node whose health is measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Component {
+    /// The file systems of the replicated directories.
+    Disk,
+    /// The replication engine's process.
+    Engine,
+    /// The network on which clients reach the virtual addresses.
+    ClientNetwork,
+}
+
+/// The measured condition of a component. The text is a clause for the operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "level", content = "reason", rename_all = "snake_case")]
+pub enum Condition {
+    #[default]
+    Healthy,
+    /// The component does not respond, but may still recover by itself.
+    Suspect(String),
+    /// The node cannot serve clients until the component is repaired.
+    Failed(String),
+}
+
+impl Condition {
+    /// Classifies a disk whose probe has failed with `error`, or has been pending for `stalled_for`
+    /// without any progress of the device. `directory` is its name in messages.
+    pub fn of_disk(
+        directory: &str,
+        error: Option<&str>,
+        stalled_for: Duration,
+        disk_timeout: Duration,
+    ) -> Condition {
+        match error {
+            Some(err) => Condition::Failed(format!("the disk of {directory} has failed: {err}")),
+            None if stalled_for >= disk_timeout => Condition::Failed(format!(
+                "the disk of {directory} has not responded for more than {} s",
+                disk_timeout.as_secs()
+            )),
+            None if stalled_for >= DISK_SUSPECT_AFTER => {
+                Condition::Suspect(format!("the disk of {directory} is not responding"))
+            }
+            None => Condition::Healthy,
+        }
+    }
+
+    /// Classifies an engine that has left this many consecutive requests unanswered.
+    pub fn of_engine(unanswered_requests: u32) -> Condition {
+        let reason = || "the replication engine is not responding".to_owned();
+        match unanswered_requests {
+            ENGINE_FAILED_AFTER.. => Condition::Failed(reason()),
+            ENGINE_SUSPECT_AFTER.. => Condition::Suspect(reason()),
+            _ => Condition::Healthy,
+        }
+    }
+
+    pub fn level(&self) -> HealthLevel {
+        match self {
+            Condition::Healthy => HealthLevel::Healthy,
+            Condition::Suspect(_) => HealthLevel::Suspect,
+            Condition::Failed(_) => HealthLevel::Failed,
+        }
+    }
+
+    pub fn is_healthy(&self) -> bool {
+        self.level().is_healthy()
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.level() == HealthLevel::Failed
+    }
+
+    /// Returns the description of the problem, which is empty if there is none.
+    pub fn reason(&self) -> &str {
+        match self {
+            Condition::Healthy => "",
+            Condition::Suspect(reason) | Condition::Failed(reason) => reason,
+        }
+    }
+}
+
+/// The severity of a [`Condition`], in ascending order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HealthLevel {
+    #[default]
+    Healthy,
+    Suspect,
+    /// A level that only a newer version knows also counts as a failure.
+    #[serde(other)]
+    Failed,
+}
+
+impl HealthLevel {
+    pub fn is_healthy(&self) -> bool {
+        *self == HealthLevel::Healthy
+    }
+}
+
+/// The condition of every component of one node, for one module.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeHealth {
+    pub disk: Condition,
+    pub engine: Condition,
+    pub client_network: Condition,
+}
+
+impl NodeHealth {
+    pub fn get(&self, component: Component) -> &Condition {
+        match component {
+            Component::Disk => &self.disk,
+            Component::Engine => &self.engine,
+            Component::ClientNetwork => &self.client_network,
+        }
+    }
+
+    pub fn set(&mut self, component: Component, condition: Condition) {
+        match component {
+            Component::Disk => self.disk = condition,
+            Component::Engine => self.engine = condition,
+            Component::ClientNetwork => self.client_network = condition,
+        }
+    }
+
+    /// Discards the measurements that were taken through an engine that no longer runs.
+    pub fn clear_engine_measurements(&mut self) {
+        (self.disk, self.engine) = Default::default();
+    }
+
+    /// Returns the most severe condition. On a tie, the disk comes first.
+    pub fn worst(&self) -> &Condition {
+        [&self.engine, &self.client_network]
+            .into_iter()
+            .fold(&self.disk, |worst, other| {
+                if other.level() > worst.level() {
+                    other
+                } else {
+                    worst
+                }
+            })
+    }
+
+    /// Returns true if the application's file operations cannot complete on this node.
+    pub fn is_storage_failed(&self) -> bool {
+        self.disk.has_failed() || self.engine.has_failed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::heartbeat::Profile;
+
+    #[test]
+    fn stalled_disk_is_suspect_before_it_fails() {
+        let level = |seconds| {
+            let stalled_for = Duration::from_secs(seconds);
+            Condition::of_disk("/d", None, stalled_for, Profile::LAN.disk_timeout).level()
+        };
+        assert_eq!(
+            [0, 2, 3, 8, 12].map(level),
+            [
+                HealthLevel::Healthy,
+                HealthLevel::Healthy,
+                HealthLevel::Suspect,
+                HealthLevel::Suspect,
+                HealthLevel::Failed
+            ]
+        );
+    }
+
+    #[test]
+    fn disk_error_fails_at_once() {
+        let timeout = Profile::LAN.disk_timeout;
+        assert!(Condition::of_disk("/d", Some("EIO"), Duration::ZERO, timeout).has_failed());
+    }
+
+    #[test]
+    fn one_unanswered_request_does_not_make_an_engine_suspect() {
+        assert!(Condition::of_engine(1).is_healthy());
+        assert_eq!(Condition::of_engine(3).level(), HealthLevel::Suspect);
+        assert!(Condition::of_engine(4).has_failed());
+    }
+}

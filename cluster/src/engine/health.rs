@@ -1,0 +1,73 @@
+//! Polls an engine for the health of its disks, which also shows whether the engine itself responds
+//! (ADR 72).
+
+use super::process::Engine;
+use cluster_core::node_health::{Component, Condition};
+use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request};
+use fsrepl_types::report::FailureKind;
+use std::time::Duration;
+
+/// The interval between two probes of a healthy disk.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval between two probes while a disk has a problem.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The time that an engine has to respond, in addition to the requested delay.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reports each change in the condition of `engine` and of its disks, until the engine has exited.
+pub(super) fn watch_health(
+    engine: &Engine,
+    disk_timeout: Duration,
+    report: impl Fn(Component, Condition),
+) {
+    let (mut disk_condition, mut engine_condition) = (Condition::Healthy, Condition::Healthy);
+    let report_change = |component, reported: &mut Condition, current: Condition| {
+        if *reported != current {
+            *reported = current.clone();
+            report(component, current);
+        }
+    };
+    let (mut delay, mut unanswered_requests) = (PROBE_INTERVAL, 0);
+    while !engine.has_exited() {
+        let request = Request::Health {
+            delay_ms: delay.as_millis() as u64,
+        };
+        match engine.call::<HealthResponse>(&request, delay + RESPONSE_TIMEOUT) {
+            Ok(HealthResponse { problems, .. }) => {
+                unanswered_requests = 0;
+                delay = if problems.is_empty() {
+                    PROBE_INTERVAL
+                } else {
+                    RECHECK_INTERVAL
+                };
+                let current = classify_disks(&problems, disk_timeout);
+                report_change(Component::Disk, &mut disk_condition, current);
+            }
+            Err(failure) if failure.kind == FailureKind::TimedOut => {
+                (delay, unanswered_requests) = (Duration::ZERO, unanswered_requests + 1);
+            }
+            // The engine is starting, exiting or busy with other clients.
+            Err(_) => {
+                unanswered_requests = 0;
+                std::thread::sleep(RESPONSE_TIMEOUT);
+                delay = PROBE_INTERVAL - RESPONSE_TIMEOUT;
+            }
+        }
+        let current = Condition::of_engine(unanswered_requests);
+        report_change(Component::Engine, &mut engine_condition, current);
+    }
+}
+
+/// Returns the condition of the worst disk.
+fn classify_disks(problems: &[DiskProblem], disk_timeout: Duration) -> Condition {
+    let classify = |problem: &DiskProblem| {
+        Condition::of_disk(
+            &problem.directory.to_string_lossy(),
+            problem.error.as_deref(),
+            Duration::try_from_secs_f64(problem.stalled_seconds).unwrap_or_default(),
+            disk_timeout,
+        )
+    };
+    let worst = problems.iter().map(classify).max_by_key(Condition::level);
+    worst.unwrap_or_default()
+}

@@ -1,0 +1,204 @@
+//! Measures whether the disks of a replica work, at the request of the cluster daemon (ADR 72).
+//!
+//! A probe overwrites and flushes one sector of `.understudy/probe`. The application cannot see the
+//! file, and it is neither replicated nor tracked in the activity log. Each probe runs in a thread
+//! of its own, because a hung disk blocks it indefinitely. At most one is pending per directory.
+
+use super::control::api::{DiskProblem, HealthResponse, SCHEMA};
+use crate::limits::{DISK_PROBE_MAX_STEP, DISK_PROBE_WAIT};
+use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, fdatasync, fstat, major, minor, openat};
+use rustix::io::{Errno, pwrite};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const PROBE_FILE: &str = "probe";
+
+/// The probes of all directories of a replica.
+pub(crate) struct DiskProbes(Mutex<Vec<DiskProbe>>);
+
+impl DiskProbes {
+    /// Prepares a probe for each pair of a replicated directory and its `.understudy` directory.
+    pub fn new<'a>(
+        directories: impl Iterator<Item = (&'a Path, &'a OwnedFd)>,
+    ) -> io::Result<DiskProbes> {
+        let probes = directories.map(|(path, meta_dir)| DiskProbe::new(path, meta_dir));
+        Ok(DiskProbes(Mutex::new(probes.collect::<Result<_, _>>()?)))
+    }
+
+    /// Sleeps for `delay`, probes all disks, and returns those that have failed or are slow.
+    /// Returns within [`DISK_PROBE_WAIT`] after the delay, whatever the disks do.
+    pub fn measure_after(&self, delay: Duration) -> HealthResponse {
+        std::thread::sleep(delay);
+        let deadline = Instant::now() + DISK_PROBE_WAIT;
+        let mut probes = self.0.lock();
+        probes.iter_mut().for_each(DiskProbe::start_unless_pending);
+        HealthResponse {
+            schema: SCHEMA,
+            problems: (probes.iter_mut())
+                .filter_map(|probe| probe.wait_for_result(deadline))
+                .collect(),
+        }
+    }
+}
+
+struct DiskProbe {
+    directory: PathBuf,
+    meta_dir: Arc<OwnedFd>,
+    /// The I/O statistics of the block device. The file does not exist for a file system without a
+    /// device of its own, such as Btrfs or ZFS.
+    device_stats: PathBuf,
+    pending: Option<PendingProbe>,
+}
+
+struct PendingProbe {
+    result: Receiver<Result<(), Errno>>,
+    checked_at: Instant,
+    /// The number of writes that the device had completed at `checked_at`, if known.
+    completed_writes: Option<u64>,
+    stalled_for: Duration,
+}
+
+impl DiskProbe {
+    fn new(directory: &Path, meta_dir: &OwnedFd) -> io::Result<DiskProbe> {
+        let device = fstat(meta_dir)?.st_dev;
+        Ok(DiskProbe {
+            directory: directory.to_owned(),
+            meta_dir: Arc::new(meta_dir.try_clone()?),
+            device_stats: format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)).into(),
+            pending: None,
+        })
+    }
+
+    fn start_unless_pending(&mut self) {
+        if self.pending.is_some() {
+            return;
+        }
+        let (sender, result) = bounded(1);
+        let meta_dir = self.meta_dir.clone();
+        // A single error may be transient, so it must be confirmed.
+        let probe = move || write_probe_file(&meta_dir).or_else(|_| write_probe_file(&meta_dir));
+        let spawned = std::thread::Builder::new()
+            .name("disk-probe".into())
+            .spawn(move || sender.send(probe()));
+        // A lack of threads says nothing about the disk. The next request tries again.
+        self.pending = spawned.is_ok().then(|| PendingProbe {
+            result,
+            checked_at: Instant::now(),
+            completed_writes: None,
+            stalled_for: Duration::ZERO,
+        });
+    }
+
+    /// Waits for the pending probe until `deadline`. Returns `None` if the disk works.
+    fn wait_for_result(&mut self, deadline: Instant) -> Option<DiskProblem> {
+        let mut pending = self.pending.take()?;
+        let (error, stalled_for) = match pending.result.recv_deadline(deadline) {
+            Ok(Err(err)) if is_disk_failure(err) => {
+                (Some(io::Error::from(err).to_string()), Duration::ZERO)
+            }
+            Ok(_) | Err(RecvTimeoutError::Disconnected) => return None,
+            Err(RecvTimeoutError::Timeout) => {
+                let stats = std::fs::read_to_string(&self.device_stats).unwrap_or_default();
+                pending.update_stall(Instant::now(), parse_completed_writes(&stats));
+                (None, self.pending.insert(pending).stalled_for)
+            }
+        };
+        Some(DiskProblem {
+            directory: self.directory.clone(),
+            error,
+            stalled_seconds: stalled_for.as_secs_f64(),
+        })
+    }
+}
+
+impl PendingProbe {
+    /// Extends the stall to `now`, or ends it if the device has completed writes. A saturated disk
+    /// can delay a flush for a long time, but it has not failed.
+    fn update_stall(&mut self, now: Instant, completed_writes: Option<u64>) {
+        let previous = std::mem::replace(&mut self.completed_writes, completed_writes);
+        let elapsed = now.duration_since(std::mem::replace(&mut self.checked_at, now));
+        self.stalled_for = match (previous, completed_writes) {
+            (Some(previous), Some(current)) if previous != current => Duration::ZERO,
+            // A long gap means that the machine was paused, which does not count against the disk.
+            _ => self.stalled_for + elapsed.min(DISK_PROBE_MAX_STEP),
+        };
+    }
+}
+
+fn write_probe_file(meta_dir: &OwnedFd) -> Result<(), Errno> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = openat(meta_dir, PROBE_FILE, flags, Mode::RUSR | Mode::WUSR)?;
+    pwrite(&file, &[0; 512], 0)?;
+    fdatasync(&file)
+}
+
+/// Returns true if `err` shows a failed device or file system. A lack of space, quota, memory or
+/// descriptors does not, and would probably recur on the peer.
+fn is_disk_failure(err: Errno) -> bool {
+    matches!(
+        err,
+        Errno::IO
+            | Errno::ROFS
+            | Errno::UCLEAN
+            | Errno::BADMSG
+            | Errno::NODEV
+            | Errno::NXIO
+            | Errno::SHUTDOWN
+    )
+}
+
+/// Returns the number of completed writes from a block device's `stat` file in sysfs.
+fn parse_completed_writes(stats: &str) -> Option<u64> {
+    stats.split_whitespace().nth(4)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn working_disk_reports_no_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let meta_dir = OwnedFd::from(std::fs::File::open(dir.path()).unwrap());
+        assert_eq!(write_probe_file(&meta_dir), Ok(()));
+        let probes = DiskProbes::new([(dir.path(), &meta_dir)].into_iter()).unwrap();
+        let problems = probes.measure_after(Duration::ZERO).problems;
+        assert!(problems.iter().all(|problem| problem.error.is_none()));
+    }
+
+    #[test]
+    fn full_disk_has_not_failed() {
+        assert!(!is_disk_failure(Errno::NOSPC) && !is_disk_failure(Errno::DQUOT));
+        assert!(is_disk_failure(Errno::IO) && is_disk_failure(Errno::ROFS));
+    }
+
+    #[test]
+    fn stall_counts_neither_progress_nor_pauses() {
+        let start = Instant::now();
+        let mut pending = PendingProbe {
+            result: bounded(1).1,
+            checked_at: start,
+            completed_writes: None,
+            stalled_for: Duration::ZERO,
+        };
+        let mut check = |seconds, writes| {
+            pending.update_stall(start + Duration::from_secs(seconds), Some(writes));
+            pending.stalled_for
+        };
+        assert_eq!(check(1, 7), Duration::from_secs(1));
+        assert_eq!(check(2, 7), Duration::from_secs(2));
+        assert_eq!(check(3, 8), Duration::ZERO, "the device made progress");
+        assert_eq!(check(60, 8), DISK_PROBE_MAX_STEP, "the machine was paused");
+    }
+
+    #[test]
+    fn completed_writes_are_the_fifth_field() {
+        assert_eq!(parse_completed_writes("  10 0 80 3   42 1 336 9"), Some(42));
+        assert_eq!(parse_completed_writes(""), None);
+    }
+}
