@@ -42,9 +42,28 @@ impl Backlog {
     }
 }
 
+/// What the peer has completed and what it has yet to complete, for stall detection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PeerProgress {
+    /// The highest sequence number that the peer has reported as applied.
+    pub applied: Seq,
+    /// The number of flushes that the peer has completed, whether or not a request waited for them.
+    pub completed_flushes: u64,
+    /// The offset in the TCP stream at which the oldest unapplied operation ends, or `None` if all
+    /// are applied. It omits the operation's framing (under 100 bytes per frame), so it never lies
+    /// in later data.
+    pub oldest_unapplied_end: Option<u64>,
+    /// The oldest pending flush that is not a checkpoint.
+    pub oldest_flush: Option<Seq>,
+    /// The oldest pending checkpoint.
+    pub oldest_checkpoint: Option<Seq>,
+}
+
 struct Sent {
     seq: Seq,
     bytes: u64,
+    /// The offset in the TCP stream at which the operation begins.
+    stream_offset: u64,
     queued_at: Duration,
 }
 
@@ -57,6 +76,11 @@ pub struct InFlight<T> {
     applied: VecDeque<(Seq, T)>,
     /// Completions that run individually, once the peer reports their operation stable.
     stable: FxHashMap<Seq, T>,
+    /// The keys of `stable` that are checkpoints, in sequence order.
+    checkpoints: Vec<Seq>,
+    /// The highest sequence number that the peer has reported as applied.
+    last_applied: Seq,
+    completed_flushes: u64,
     /// The first and last time that the backlog was found full, with no long gap in between.
     full_period: Option<(Duration, Duration)>,
 }
@@ -68,6 +92,9 @@ impl<T> Default for InFlight<T> {
             bytes: 0,
             applied: VecDeque::new(),
             stable: FxHashMap::default(),
+            checkpoints: Vec::new(),
+            last_applied: 0,
+            completed_flushes: 0,
             full_period: None,
         }
     }
@@ -75,8 +102,8 @@ impl<T> Default for InFlight<T> {
 
 impl<T> InFlight<T> {
     /// Records an operation of `bytes` bytes that was queued at `now`, or that a later resync will
-    /// deliver. Sequence numbers must not decrease.
-    pub fn record_queued_op(&mut self, seq: Seq, bytes: u64, now: Duration) {
+    /// deliver. It begins at `stream_offset` in the TCP stream. Sequence numbers must not decrease.
+    pub fn record_queued_op(&mut self, seq: Seq, bytes: u64, stream_offset: u64, now: Duration) {
         debug_assert!(
             self.unacked.back().is_none_or(|last| last.seq <= seq),
             "sequence numbers must not decrease"
@@ -84,9 +111,16 @@ impl<T> InFlight<T> {
         self.unacked.push_back(Sent {
             seq,
             bytes,
+            stream_offset,
             queued_at: now,
         });
         self.bytes += bytes;
+    }
+
+    /// Marks the most recently recorded operation as a checkpoint, which flushes whole file
+    /// systems. Its completion must be registered with [`CompletionPoint::Stable`].
+    pub fn mark_as_checkpoint(&mut self, seq: Seq) {
+        self.checkpoints.push(seq);
     }
 
     /// Registers the completion of the most recently recorded operation. Returns the completion to
@@ -167,16 +201,25 @@ impl<T> InFlight<T> {
         while self.applied.front().is_some_and(|(seq, _)| *seq <= applied) {
             completed.extend(self.applied.pop_front().map(|(_, done)| done));
         }
-        completed.extend(
-            stable
-                .into_iter()
-                .filter_map(|seq| self.stable.remove(&seq)),
-        );
+        self.last_applied = self.last_applied.max(applied);
+        for seq in stable {
+            self.completed_flushes += 1;
+            self.checkpoints.retain(|checkpoint| *checkpoint != seq);
+            completed.extend(self.stable.remove(&seq));
+        }
     }
 
-    /// Returns the oldest operation that is waiting to become stable on the peer.
-    pub fn oldest_awaiting_flush(&self) -> Option<Seq> {
-        self.stable.keys().min().copied()
+    /// Returns the peer's progress.
+    pub fn peer_progress(&self) -> PeerProgress {
+        let flushes = self.stable.keys().copied();
+        PeerProgress {
+            applied: self.last_applied,
+            completed_flushes: self.completed_flushes,
+            oldest_unapplied_end: (self.unacked.front())
+                .map(|sent| sent.stream_offset + sent.bytes),
+            oldest_flush: flushes.filter(|seq| !self.checkpoints.contains(seq)).min(),
+            oldest_checkpoint: self.checkpoints.first().copied(),
+        }
     }
 
     /// Removes and returns all completions after the peer is lost. The unacknowledged operations
@@ -184,6 +227,7 @@ impl<T> InFlight<T> {
     pub fn drain_completions(&mut self) -> Vec<T> {
         let mut all: Vec<T> = self.applied.drain(..).map(|(_, done)| done).collect();
         all.extend(self.stable.drain().map(|(_, done)| done));
+        self.checkpoints.clear();
         all
     }
 
@@ -206,7 +250,7 @@ mod tests {
         point: CompletionPoint,
         done: &'static str,
     ) -> Option<&'static str> {
-        in_flight.record_queued_op(seq, 100, NOW);
+        in_flight.record_queued_op(seq, 100, seq * 1000, NOW);
         in_flight.register_completion(seq, point, done, NOW)
     }
 
@@ -237,13 +281,47 @@ mod tests {
         assert_eq!(
             (
                 acknowledge(&mut in_flight, 3, &[]),
-                in_flight.oldest_awaiting_flush()
+                in_flight.peer_progress().oldest_flush
             ),
             (vec!["write 1", "write 3"], Some(2))
         );
         assert_eq!(acknowledge(&mut in_flight, 4, &[4]), ["fsync 4"]);
         assert_eq!(in_flight.backlog(), Backlog::default());
         assert_eq!(in_flight.drain_completions(), ["fsync 2"]);
+    }
+
+    #[test]
+    fn peer_progress_follows_the_acknowledgements() {
+        let mut in_flight = InFlight::default();
+        record_op_with_completion(&mut in_flight, 1, CompletionPoint::Stable, "checkpoint");
+        in_flight.mark_as_checkpoint(1);
+        record_op_with_completion(&mut in_flight, 2, CompletionPoint::Stable, "fsync");
+        assert_eq!(in_flight.peer_progress().oldest_unapplied_end, Some(1100));
+        acknowledge(&mut in_flight, 1, &[]);
+        assert_eq!(
+            in_flight.peer_progress(),
+            PeerProgress {
+                applied: 1,
+                completed_flushes: 0,
+                oldest_unapplied_end: Some(2100),
+                oldest_flush: Some(2),
+                oldest_checkpoint: Some(1),
+            }
+        );
+        acknowledge(&mut in_flight, 2, &[2, 1]);
+        assert_eq!(
+            in_flight.peer_progress(),
+            PeerProgress {
+                applied: 2,
+                completed_flushes: 2,
+                ..PeerProgress::default()
+            }
+        );
+
+        record_op_with_completion(&mut in_flight, 3, CompletionPoint::Stable, "checkpoint");
+        in_flight.mark_as_checkpoint(3);
+        assert_eq!(in_flight.drain_completions(), ["checkpoint"]);
+        assert_eq!(in_flight.peer_progress().oldest_checkpoint, None);
     }
 
     #[test]
@@ -286,13 +364,13 @@ mod tests {
     #[test]
     fn backlog_is_bounded_by_bytes_and_age() {
         let mut in_flight = InFlight::default();
-        in_flight.record_queued_op(1, WRITE_BEHIND_BYTES + 1, NOW);
+        in_flight.record_queued_op(1, WRITE_BEHIND_BYTES + 1, 0, NOW);
         assert_eq!(
             in_flight.register_completion(1, CompletionPoint::Ordered, "large", NOW),
             None
         );
         assert_eq!(acknowledge(&mut in_flight, 1, &[]), ["large"]);
-        in_flight.record_queued_op(2, 1, NOW);
+        in_flight.record_queued_op(2, 1, 0, NOW);
         assert_eq!(
             (
                 in_flight.is_full(NOW + WRITE_BEHIND_AGE),
@@ -312,7 +390,7 @@ mod tests {
     #[test]
     fn congestion_needs_sustained_backlog_and_later_expires() {
         let (mut flight, moment) = (InFlight::<()>::default(), Duration::from_millis(1));
-        flight.record_queued_op(1, WRITE_BEHIND_BYTES + 1, Duration::ZERO);
+        flight.record_queued_op(1, WRITE_BEHIND_BYTES + 1, 0, Duration::ZERO);
         assert!(
             !flight.is_congested(Duration::ZERO) && !flight.is_congested(CONGESTED_AFTER - moment)
         );

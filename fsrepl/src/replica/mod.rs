@@ -6,6 +6,7 @@ pub mod keepalive;
 pub mod mode;
 pub mod primary;
 pub mod secondary;
+pub mod stall;
 
 pub use mode::Ack;
 

@@ -22,7 +22,7 @@ mod suspension;
 
 pub use directory::DirectoryStream;
 
-use super::in_flight::{Backlog, CompletionPoint};
+use super::in_flight::{Backlog, CompletionPoint, PeerProgress};
 use super::mode::{self, Ack, Action, Event, Reason};
 pub use super::mode::{Lost, Mode};
 use fsrepl_types::report::EngineReason;
@@ -57,6 +57,9 @@ struct Stream {
     sealer: Sealer,
     /// The number of encrypted bytes queued since the last immediate flush.
     unflushed: usize,
+    /// The offset in the TCP stream of the next frame, comparable to TCP's count of acknowledged
+    /// bytes.
+    offset: u64,
     suspension: Suspension,
     /// For each directory, whether its resync has ended in this session. Its changes are then
     /// replicated in full, even while another directory is still being resynchronised.
@@ -158,6 +161,7 @@ impl Primary {
                 queue: None,
                 sealer: Sealer::insecure(),
                 unflushed: 0,
+                offset: 0,
                 suspension: Suspension::default(),
                 is_resynced: Default::default(),
             }),
@@ -199,9 +203,9 @@ impl Primary {
         }
     }
 
-    /// Returns the oldest flush that the secondary has not completed.
-    pub fn oldest_pending_flush(&self) -> Option<Seq> {
-        self.acks.lock_in_flight().oldest_awaiting_flush()
+    /// Returns what the secondary has completed and what it has yet to complete.
+    pub fn secondary_progress(&self) -> PeerProgress {
+        self.acks.lock_in_flight().peer_progress()
     }
 
     /// Returns the highest acknowledged sequence number. Does not block.
@@ -295,6 +299,8 @@ impl Primary {
         if let Some(previous) = ack_thread.take() {
             let _ = previous.join();
         }
+        // TCP's count includes the handshake, to which the secondary has already responded.
+        let handshake_bytes = link.send_stats().map_or(0, |stats| stats.bytes_acked);
         let queue = SendQueue::start(link)?;
         self.mtu_stall.clear();
         let mut stream = self.stream.lock();
@@ -304,6 +310,7 @@ impl Primary {
         (stream.queue, stream.sealer) = (Some(queue.clone()), sealer);
         stream.is_resynced = Default::default();
         stream.unflushed = 0;
+        stream.offset = handshake_bytes;
         self.acks.start_session(stream.seq);
         self.traffic.reset();
         let primary = self.clone();
@@ -563,7 +570,7 @@ impl Primary {
 
         {
             let mut in_flight = self.acks.lock_in_flight();
-            in_flight.record_queued_op(seq, op.size(), now);
+            in_flight.record_queued_op(seq, op.size(), stream.offset, now);
             if let Some(done) = done {
                 let point = self.policy.completion_point(op);
 
@@ -573,6 +580,9 @@ impl Primary {
                     0
                 };
                 early_completion = in_flight.register_completion(seq, point, done, now);
+                if op.kind == kind::SYNC_ALL {
+                    in_flight.mark_as_checkpoint(seq);
+                }
                 // The secondary always acknowledges a flush when it completes, even if no request
                 // waits for it.
                 flags |= if early_completion.is_some() && flags & op::STABLE == 0 {
@@ -639,7 +649,7 @@ impl Primary {
         if has_capacity {
             // The change is not sent, but an acknowledgement of `last_seq` may still be read from
             // the closed connection. It must not remove the change from the backlog.
-            in_flight.record_queued_op(last_seq + 1, op.size(), now);
+            in_flight.record_queued_op(last_seq + 1, op.size(), 0, now);
         }
         has_capacity
     }
@@ -696,6 +706,7 @@ impl Primary {
             sealed.map(|()| pending.len() - before)
         })?;
         stream.unflushed += sealed;
+        stream.offset += sealed as u64;
         self.counters.bytes.fetch_add(sealed as u64, SeqCst);
         Ok(())
     }

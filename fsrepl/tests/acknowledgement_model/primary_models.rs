@@ -347,7 +347,7 @@ fn keepalive_thread_can_release_a_blocked_writer() {
         assert!(primary.is_session_connected_or_lock_busy(1));
         primary.send_keepalive();
         assert!(primary.is_connected() && !primary.is_congested());
-        assert_eq!(primary.oldest_pending_flush(), None);
+        assert_eq!(primary.secondary_progress().oldest_flush, None);
     });
 }
 

@@ -19,6 +19,7 @@ mod exchange;
 mod excluded_names;
 mod file_handles;
 mod first_checkpoint;
+mod frozen_secondary_disk;
 mod histories;
 mod idmap;
 mod initial_copy;

@@ -3,11 +3,10 @@
 //! is full.
 
 use super::{PrimaryShared, spawn_named_thread};
-use crate::limits::{
-    APPLY_STALL_TIMEOUT, FLUSH_STALL_TIMEOUT, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY,
-};
+use crate::limits::{RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY};
 use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
 use crate::replica::mode::{self, Reason};
+use crate::replica::stall::DiskStallDetector;
 use crate::resync::ResyncWatchdog;
 use fsrepl_net::transport::{Link, TcpSendStats};
 use fsrepl_types::report::{DataState, EngineReason, State};
@@ -51,14 +50,14 @@ fn monitor_session(
     crate::sys::set_timer_slack(keepalive.timer_slack());
     let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.time_since_start());
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
-    let mut apply_stall = StallDetector::new(APPLY_STALL_TIMEOUT.max(timeout));
-    let mut flush_stall = StallDetector::new(FLUSH_STALL_TIMEOUT.max(timeout));
+    let mut disk_stall = DiskStallDetector::new(timeout);
     let mut congested = false;
     while primary.is_session_connected_or_lock_busy(epoch) {
         let (last_received, last_sent) = primary.last_receive_and_send_times();
         let now = primary.time_since_start();
+        let delay = keepalive.schedule_next_check(now, last_received, last_sent);
         std::thread::sleep(send_stalls.iter().fold(
-            keepalive.schedule_next_check(now, last_received, last_sent),
+            disk_stall.cap_delay_to_stall_deadline(now, delay),
             |pause, detector| detector.cap_delay_to_stall_deadline(now, pause),
         ));
         // Hold the progress lock, so that the resync cannot complete and report `PRIM` (in sync)
@@ -128,31 +127,14 @@ fn monitor_session(
             || (shared.directories.iter()).any(|directory| directory.objects().locks.has_waiters());
         let is_waiting = (progress.is_none() || blocks_application)
             && primary.has_ops_submitted_after(acknowledged);
-        if let Some(stalled_for) = apply_stall.check_for_stall(
+        if let Some(stall) = disk_stall.check_for_stall(
             now,
             keepalive.last_resume_after_process_pause(),
             is_waiting,
-            acknowledged.wrapping_add(bytes_acked),
+            primary.secondary_progress(),
+            bytes_acked,
         ) {
-            let reason = format!(
-                "the secondary is reachable but has applied nothing for {:.0} s: check its disk \
-                 and its log",
-                stalled_for.as_secs_f32()
-            );
-            primary.disconnect_peer(reason, EngineReason::PeerStalled);
-        }
-        let flush = primary.oldest_pending_flush();
-        if let Some(stalled_for) = flush_stall.check_for_stall(
-            now,
-            keepalive.last_resume_after_process_pause(),
-            flush.is_some(),
-            flush.unwrap_or_default(),
-        ) {
-            let reason = format!(
-                "the secondary has not completed a flush for {:.0} s: check its disk",
-                stalled_for.as_secs_f32()
-            );
-            primary.disconnect_peer(reason, EngineReason::PeerStalled);
+            primary.disconnect_peer(stall.to_string(), EngineReason::PeerStalled);
         }
     }
 }
