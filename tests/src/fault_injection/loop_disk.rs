@@ -9,8 +9,10 @@ use crate::hosts::Host;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, major, memfd_create, minor};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::os::fd::AsRawFd;
+use std::net::Shutdown;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -36,6 +38,23 @@ impl Drop for Stall {
             is_thawed || std::thread::panicking(),
             "cannot thaw the file system"
         );
+    }
+}
+
+/// A frozen file system. Dropping this thaws it.
+///
+/// Drop it before the host is powered off, because a power-off waits for the processes that are
+/// blocked on the file system.
+pub struct Freeze {
+    /// The guard process thaws the file system when it reads the end of this stream.
+    control: UnixStream,
+    _guard: Stall,
+}
+
+impl Drop for Freeze {
+    fn drop(&mut self) {
+        // If this fails, the guard process still thaws the file system at its time limit.
+        let _ = self.control.shutdown(Shutdown::Write);
     }
 }
 
@@ -152,6 +171,38 @@ impl LoopDisk {
             .expect("read from the guard process");
         assert_eq!(line, "frozen\n", "cannot freeze the file system");
         stall
+    }
+
+    /// Like [`LoopDisk::stall`], but the file system stays frozen until the result is dropped, the
+    /// test process exits, or `limit` has passed.
+    pub fn freeze(&self, host: &Host, limit: Duration) -> Freeze {
+        // Standard input is the verified root directory, so standard output is a socket that
+        // carries both directions.
+        let script = format!(
+            "trap '' HUP INT PIPE TERM; fsfreeze --freeze /proc/self/fd/0 || exit; echo frozen; \
+             timeout --foreground --signal=KILL {} cat <&1 >/dev/null; \
+             fsfreeze --unfreeze /proc/self/fd/0",
+            limit.as_secs_f64()
+        );
+        let (control, guard_end) = UnixStream::pair().expect("create a socket pair");
+        let guard = Command::new("sh")
+            .args(["-c", &script])
+            .process_group(0)
+            .stdin(self.open_root(host))
+            .stdout(OwnedFd::from(guard_end))
+            .spawn()
+            .map(Stall)
+            .expect("start the guard process");
+        let freeze = Freeze {
+            control,
+            _guard: guard,
+        };
+        let mut line = String::new();
+        BufReader::new(&freeze.control)
+            .read_line(&mut line)
+            .expect("read from the guard process");
+        assert_eq!(line, "frozen\n", "cannot freeze the file system");
+        freeze
     }
 
     /// Returns the content of the device, which must not be mounted.
