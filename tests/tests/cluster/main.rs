@@ -36,6 +36,7 @@ mod link_cut;
 mod many_modules;
 mod mapped_writes;
 mod nfs;
+mod node_health;
 mod node_replaced;
 mod notifications;
 mod one_network_cut;
