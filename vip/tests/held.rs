@@ -168,6 +168,60 @@ fn two_hosts_with_same_address_detect_each_other() {
     });
 }
 
+/// Regression test: a conflict was only an event, so its end could not be observed. The other host
+/// sends no announcements. It has one address before the takeover and gets the other after it.
+#[test]
+fn silent_holder_is_listed_until_it_is_gone() {
+    run_test_in_network_namespace("silent_holder_is_listed_until_it_is_gone", || {
+        let net = Net::new(2);
+        let [node, other] = &net.nodes[..] else {
+            unreachable!()
+        };
+        let ips: [IpAddr; 2] = [V4, V6].map(|ip| ip.parse().unwrap());
+        other.run_ip("address add fd00::64/64 dev eth0 nodad");
+        let started = node.start_manager();
+        let manager = &started.manager;
+        manager
+            .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+            .unwrap();
+        let expected = vec![other.mac()];
+        wait_until("the earlier holder is listed", || {
+            manager.list_other_holders(ips[1]) == expected
+        });
+        assert!(manager.list_other_holders(ips[0]).is_empty());
+        other.run_ip("address del fd00::64/64 dev eth0");
+        other.run_ip("address add 10.0.0.100/24 dev eth0");
+        wait_until("the later holder is listed", || {
+            manager.list_other_holders(ips[0]) == expected
+        });
+        wait_until("the earlier holder is no longer listed", || {
+            manager.list_other_holders(ips[1]).is_empty()
+        });
+        manager.release_addresses("pg").unwrap();
+        for ip in ips {
+            assert!(manager.list_other_holders(ip).is_empty());
+            assert!(manager.find_local_address(ip).is_none());
+        }
+    });
+}
+
+#[test]
+fn address_added_by_another_process_is_found() {
+    run_test_in_network_namespace("address_added_by_another_process_is_found", || {
+        let net = Net::new(1);
+        let node = &net.nodes[0];
+        let started = node.start_manager();
+        let ip: IpAddr = V4.parse().unwrap();
+        let find = || started.manager.find_local_address(ip);
+        node.run_ip("address add 10.0.0.100/32 dev eth0");
+        wait_until("the address is found", || {
+            find().is_some_and(|found| found.prefix == 32 && found.interface == "eth0")
+        });
+        node.run_ip("address del 10.0.0.100/32 dev eth0");
+        wait_until("the address is no longer found", || find().is_none());
+    });
+}
+
 #[test]
 fn deleted_address_is_restored_or_reported() {
     run_test_in_network_namespace("deleted_address_is_restored_or_reported", || {

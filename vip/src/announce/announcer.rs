@@ -4,6 +4,7 @@
 //! or IPv6), and sends and receives complete Ethernet frames.
 
 use super::conflict::{Claim, parse_address_claim};
+use super::holders::{HolderTable, PROBE_INTERVAL};
 use super::{build_announcement_frames, build_probe_frame};
 use crate::interface::Interface;
 use pnet_base::MacAddr;
@@ -83,6 +84,7 @@ struct Shared {
     wake: OwnedFd,
     state: Mutex<State>,
     conflict_seen: Condvar,
+    holders: Arc<HolderTable>,
 }
 
 /// Announces addresses on one interface and detects other hosts that claim them. Dropping it stops
@@ -94,11 +96,13 @@ pub struct Announcer {
 
 impl Announcer {
     /// Starts an announcer on the Ethernet `interface`. `local_macs` are all MAC addresses of this
-    /// node, and `link_local` is the IPv6 link-local address of the interface.
+    /// node, and `link_local` is the IPv6 link-local address of the interface. Claims of other
+    /// hosts to announced addresses are recorded in `holders`.
     pub fn open(
         interface: &Interface,
         local_macs: Vec<MacAddr>,
         link_local: Option<Ipv6Addr>,
+        holders: Arc<HolderTable>,
         on_conflict: ConflictHandler,
     ) -> io::Result<Announcer> {
         let mac = interface.mac.ok_or_else(|| {
@@ -124,6 +128,7 @@ impl Announcer {
                 failing: false,
             }),
             conflict_seen: Condvar::new(),
+            holders,
         });
         let thread_shared = shared.clone();
         let thread = std::thread::Builder::new()
@@ -193,6 +198,7 @@ impl Announcer {
     /// Stops announcing and monitoring `ip`.
     pub fn withdraw_address(&self, ip: IpAddr) {
         self.shared.lock().entries.remove(&ip);
+        self.shared.holders.forget_address(ip);
     }
 
     /// Returns true if no address is announced or monitored.
@@ -252,6 +258,9 @@ impl Shared {
     }
 
     fn run(&self, on_conflict: &ConflictHandler) {
+        // All addresses share one probe timer, so that the number of wake-ups does not grow with
+        // the number of modules.
+        let mut next_probe = Instant::now() + PROBE_INTERVAL;
         loop {
             let next = {
                 let state = self.lock();
@@ -263,12 +272,17 @@ impl Shared {
                     .values()
                     .filter_map(|entry| Some(entry.schedule.as_ref()?.next_due_at()))
                     .min()
+                    .map(|due| due.min(next_probe))
             };
             self.wait_for_frame_or_deadline(next);
             for socket in [&self.arp, &self.neighbor] {
                 self.receive_frames(socket, on_conflict);
             }
             self.send_due_announcements();
+            if Instant::now() >= next_probe {
+                self.probe_announced_addresses();
+                next_probe = Instant::now() + PROBE_INTERVAL;
+            }
         }
     }
 
@@ -323,6 +337,7 @@ impl Shared {
         let announced = entry.schedule.is_some();
         if let Some(schedule) = &mut entry.schedule {
             schedule.restart_announcement_burst(now);
+            self.holders.record_claim(claim, now);
         }
         entry.last_claimant = Some(claim.mac);
         entry
@@ -353,6 +368,26 @@ impl Shared {
             if due != DueAction::Nothing {
                 self.send_announcement_or_probe_frames(&mut state, ip, due, true);
             }
+        }
+    }
+
+    /// Probes for other holders of the announced addresses. A host on which an address was merely
+    /// configured sends nothing by itself, and its replies to clients are not visible here.
+    fn probe_announced_addresses(&self) {
+        let mut state = self.lock();
+        let announced: Vec<IpAddr> = state
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.schedule.is_some())
+            .map(|(ip, _)| *ip)
+            .collect();
+        for ip in announced {
+            self.send_announcement_or_probe_frames(
+                &mut state,
+                ip,
+                DueAction::AnnounceAndProbe,
+                false,
+            );
         }
     }
 

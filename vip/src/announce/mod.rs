@@ -11,6 +11,7 @@
 
 pub mod announcer;
 pub mod conflict;
+pub mod holders;
 
 pub use announcer::{AddressConflict, Announcer};
 

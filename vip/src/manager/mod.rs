@@ -26,9 +26,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc as commands;
-use worker::{Command, Worker};
+use worker::{Command, Observations, Worker};
 
 /// How long a takeover waits for a reply when it probes whether another host has the addresses.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(10);
@@ -193,6 +193,7 @@ fn packet_socket_hint(err: &io::Error) -> &'static str {
 pub struct Manager {
     commands: commands::UnboundedSender<Command>,
     worker: Option<JoinHandle<()>>,
+    observations: Arc<Observations>,
 }
 
 impl Manager {
@@ -211,6 +212,8 @@ impl Manager {
         let (commands, command_receiver) = commands::unbounded_channel();
         let (started, start) = mpsc::channel();
         let record = record.to_owned();
+        let observations = Arc::new(Observations::default());
+        let worker_observations = observations.clone();
         // The event thread exits when the last event sender is dropped. The worker and its address
         // announcers hold the senders.
         std::thread::Builder::new()
@@ -226,7 +229,7 @@ impl Manager {
                 Err(err) => return drop(started.send(Err(VipError::StartThread(err)))),
             };
             runtime.block_on(async {
-                match Worker::new(record, events) {
+                match Worker::new(record, events, worker_observations) {
                     Ok(worker) => {
                         drop(started.send(Ok(())));
                         worker.run(command_receiver).await;
@@ -243,6 +246,7 @@ impl Manager {
         Ok(Manager {
             commands,
             worker: Some(worker),
+            observations,
         })
     }
 
@@ -275,6 +279,19 @@ impl Manager {
     /// Returns all held addresses, including those that are currently lost.
     pub fn held_addresses(&self) -> Result<Vec<AddressStatus>, VipError> {
         self.call_worker(|reply| Command::List { reply })
+    }
+
+    /// Returns the MAC addresses of the other hosts that currently hold `ip`. The list is empty
+    /// unless this node announces `ip`. This call does not wait for the worker.
+    pub fn list_other_holders(&self, ip: IpAddr) -> Vec<MacAddr> {
+        self.observations.holders.list_holders(ip, Instant::now())
+    }
+
+    /// Returns the assignment of `ip` to an interface of this node other than loopback, regardless
+    /// of which process added it, or `None` if the last check found none. This call does not wait
+    /// for the worker.
+    pub fn find_local_address(&self, ip: IpAddr) -> Option<Address> {
+        self.observations.lock_local_addresses().get(&ip).cloned()
     }
 
     /// Removes the addresses that a dead daemon left on the interfaces, according to its record,

@@ -6,6 +6,7 @@ use super::desired::{
 };
 use super::{Event, PROBE_TIMEOUT, RestoreError, VipError, reset};
 use crate::address::Address;
+use crate::announce::holders::HolderTable;
 use crate::announce::{AddressConflict, Announcer};
 use crate::interface::{Interface, Netlink, Snapshot};
 use futures_util::StreamExt;
@@ -15,7 +16,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::mpsc::{Sender, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -54,6 +55,42 @@ struct HeldAddress {
 /// Maps each address to its module, for the threads that detect address conflicts.
 type Owners = Arc<Mutex<BTreeMap<IpAddr, String>>>;
 
+/// The observed state of the network. It is shared with the manager's callers, so that reading it
+/// never waits for the worker.
+#[derive(Default)]
+pub(super) struct Observations {
+    pub(super) holders: Arc<HolderTable>,
+    local_addresses: Mutex<BTreeMap<IpAddr, Address>>,
+}
+
+impl Observations {
+    /// Locks the addresses that the last check found on interfaces other than loopback.
+    pub(super) fn lock_local_addresses(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Address>> {
+        self.local_addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update_local_addresses(&self, snapshot: &Snapshot) {
+        let mut found = BTreeMap::new();
+        for assigned in &snapshot.addresses {
+            let interface = snapshot
+                .interfaces
+                .iter()
+                .find(|interface| interface.index == assigned.index && !interface.loopback);
+            if let Some(interface) = interface {
+                let address = Address {
+                    ip: assigned.ip,
+                    prefix: assigned.prefix,
+                    interface: interface.name.clone(),
+                };
+                found.insert(assigned.ip, address);
+            }
+        }
+        *self.lock_local_addresses() = found;
+    }
+}
+
 pub(super) struct Worker {
     netlink: Netlink,
     record: PathBuf,
@@ -62,6 +99,7 @@ pub(super) struct Worker {
     /// The announcers by interface index.
     announcers: BTreeMap<u32, Announcer>,
     owners: Owners,
+    observations: Arc<Observations>,
 }
 
 /// A desired address and the interface chosen for it.
@@ -98,7 +136,11 @@ impl HeldAddress {
 }
 
 impl Worker {
-    pub(super) fn new(record: PathBuf, events: SyncSender<Event>) -> Result<Worker, VipError> {
+    pub(super) fn new(
+        record: PathBuf,
+        events: SyncSender<Event>,
+        observations: Arc<Observations>,
+    ) -> Result<Worker, VipError> {
         let netlink = Netlink::open().map_err(VipError::ListInterfaces)?;
         Ok(Worker {
             netlink,
@@ -107,13 +149,14 @@ impl Worker {
             entries: Vec::new(),
             announcers: BTreeMap::new(),
             owners: Owners::default(),
+            observations,
         })
     }
 
     /// Runs until all command senders are dropped.
     pub(super) async fn run(mut self, mut commands: UnboundedReceiver<Command>) {
         let mut notifications = Notifications::open();
-        let mut next_check = Instant::now() + CHECK_INTERVAL;
+        let mut next_check = Instant::now();
         let mut last_check = Instant::now();
         loop {
             tokio::select! {
@@ -427,6 +470,10 @@ impl Worker {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(&entry.address.ip);
+        // Otherwise the address would appear to be left behind until the next check.
+        self.observations
+            .lock_local_addresses()
+            .remove(&entry.address.ip);
         entry
     }
 
@@ -487,18 +534,16 @@ impl Worker {
             interface,
             snapshot.list_mac_addresses(),
             link_local,
+            self.observations.holders.clone(),
             Box::new(on_conflict),
         )?;
         self.announcers.insert(interface.index, announcer);
         Ok(())
     }
 
-    /// Compares the held addresses with the kernel's state. Returns the time of the next check if
-    /// one is needed early.
+    /// Records the kernel's addresses and compares the held addresses with them. Returns the time
+    /// of the next check if one is needed early.
     async fn check_addresses(&mut self) -> Option<Instant> {
-        if self.entries.is_empty() {
-            return None;
-        }
         let snapshot = match self.netlink.read_network_snapshot().await {
             Ok(snapshot) => snapshot,
             Err(err) => {
@@ -506,6 +551,7 @@ impl Worker {
                 return None;
             }
         };
+        self.observations.update_local_addresses(&snapshot);
         self.announcers.retain(|index, _| {
             snapshot
                 .interfaces
