@@ -80,6 +80,8 @@ pub enum HealthCode {
 pub enum FindingCode {
     #[strum(serialize = "address_nowhere")]
     AddressUnassigned,
+    AddressDuplicate,
+    AddressStray,
     CheckFails,
     ChecksOff,
     ClusterFileDiffers,

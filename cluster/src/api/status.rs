@@ -242,6 +242,12 @@ pub struct ModuleState {
     /// While the other node is serving, the errors of the TCP checks that this node runs against
     /// the module's virtual IPs, as a client would.
     pub unreached: Vec<String>,
+    /// On a primary, the MAC addresses of the other hosts that hold each virtual IP.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub other_address_holders: BTreeMap<String, Vec<String>>,
+    /// The virtual IPs that this node has but should not hold, each with the name of its interface.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub stray_addresses: BTreeMap<String, String>,
     /// The program version of the running engine. It is empty if there is none or the version is
     /// unknown.
     pub engine_version: String,

@@ -556,6 +556,15 @@ impl Findings {
             text,
         });
     }
+
+    fn add_critical(&mut self, code: FindingCode, text: String) {
+        self.found.push(Finding {
+            level: Level::Critical,
+            code: code.into(),
+            module: self.module.clone(),
+            text,
+        });
+    }
 }
 
 /// Returns all problems of the cluster that the modules' health summaries do not cover.
@@ -611,6 +620,7 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
     if !module.nodes.iter().any(ModuleOnNode::is_serving) {
         return;
     }
+    report_address_conflicts(module, found);
     if !module.checks_on {
         found.add_warning(
             FindingCode::ChecksOff,
@@ -722,6 +732,36 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
             FindingCode::FarmFailure,
             format!("farm {name} reports a problem: {failure}"),
         );
+    }
+}
+
+/// Reports every holder of a virtual IP other than the primary. Call this only while the module is
+/// served: at other times, such as before its first start, the address may be in legitimate use.
+fn report_address_conflicts(module: &ModuleStatus, found: &mut Findings) {
+    let name = &module.name;
+    for node_status in module
+        .nodes
+        .iter()
+        .filter(|node_status| node_status.reachable)
+    {
+        let node = &node_status.node;
+        for (address, macs) in &node_status.other_address_holders {
+            let text = format!(
+                "virtual address {address} of {name} is on {node} and also on another host (MAC \
+                 address {}), so clients may reach the wrong host. Find that host with `ip link` \
+                 or in the switch's MAC address table, and remove the address there",
+                macs.join(", ")
+            );
+            found.add_critical(FindingCode::AddressDuplicate, text);
+        }
+        for (address, interface) in &node_status.stray_addresses {
+            let text = format!(
+                "virtual address {address} of {name} is on {node}, which is not the primary, so \
+                 clients may reach the wrong node. On {node}, stop any program that manages the \
+                 address, such as keepalived, and run `ip address del {address} dev {interface}`"
+            );
+            found.add_critical(FindingCode::AddressStray, text);
+        }
     }
 }
 

@@ -370,6 +370,38 @@ fn engines_running_the_previous_version_are_reported() {
     );
 }
 
+/// Regression test: the status was OK while clients reached another holder of the virtual IP.
+#[test]
+fn second_holder_of_virtual_ip_is_critical_while_module_is_served() {
+    let collect = |module: &Value| {
+        collect_cluster_issues(&serde_json::from_value(json!({ "modules": [module] })).unwrap())
+    };
+    let mut module = make_healthy_status();
+    module["nodes"][0]["other_address_holders"] = json!({ "10.0.0.100": ["02:00:00:00:00:09"] });
+    module["nodes"][1]["stray_addresses"] = json!({ "10.0.0.100/24": "eth0" });
+    let found = collect(&module);
+    let codes: Vec<&str> = found.iter().map(|finding| finding.code.as_str()).collect();
+    assert_eq!(codes, ["address_duplicate", "address_stray"]);
+    assert!(found.iter().all(|finding| finding.level == Level::Critical));
+    for (index, expected) in [
+        (0, "10.0.0.100 of pg is on node1"),
+        (0, "02:00:00:00:00:09"),
+        (1, "is on node2"),
+        (1, "`ip address del 10.0.0.100/24 dev eth0`"),
+    ] {
+        assert!(found[index].text.contains(expected), "{found:?}");
+    }
+
+    // The last report of an unreachable node may be outdated.
+    module["nodes"][1]["reachable"] = json!(false);
+    assert_eq!(collect(&module).len(), 1);
+
+    // While the module is not served, the address may belong to the administrator.
+    module["nodes"][1]["reachable"] = json!(true);
+    module["nodes"][0]["state"] = json!("STOP");
+    assert!(collect(&module).is_empty());
+}
+
 /// Regression test: the status was OK while clients were refused, because `/etc/postgresql` had
 /// changed on one node only or PostgreSQL listened only on localhost.
 #[test]

@@ -4,6 +4,7 @@
 //! `tests/README.md` explains how to run a scenario and diagnose a failure.
 
 mod ack_async;
+mod address_conflict;
 mod application_killed;
 mod both_power_cut;
 mod cache_loss;

@@ -389,6 +389,7 @@ impl Mirror {
             );
         }
         snapshot.addressed = self.controller.should_hold_virtual_ips();
+        self.add_address_conflicts_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
         snapshot.drift_values = self.drift_values.clone();
         self.node.publish_module_status(
@@ -396,6 +397,32 @@ impl Mirror {
             snapshot,
             Some(machine.advertised_state()),
         );
+    }
+
+    /// Adds the other holders of the virtual IPs if this node should hold them, and otherwise the
+    /// virtual IPs that are on its interfaces nevertheless.
+    ///
+    /// The latter are not removed. The daemon removes the addresses that it has recorded, and any
+    /// other may belong to the administrator or to another cluster manager.
+    fn add_address_conflicts_to_status(&self, status: &mut ModuleSnapshot) {
+        let manager = &self.node.addresses;
+        for virtual_ip in &self.module.virtual_ips {
+            // An address that a script routes may be configured on both nodes permanently.
+            if virtual_ip.script.is_some() {
+                continue;
+            }
+            let ip = virtual_ip.address;
+            if self.controller.should_hold_virtual_ips() {
+                let holders = manager.list_other_holders(ip);
+                if !holders.is_empty() {
+                    let macs: Vec<String> = holders.iter().map(ToString::to_string).collect();
+                    status.other_address_holders.insert(ip.to_string(), macs);
+                }
+            } else if let Some(found) = manager.find_local_address(ip) {
+                let address = format!("{ip}/{}", found.prefix);
+                status.stray_addresses.insert(address, found.interface);
+            }
+        }
     }
 }
 
