@@ -61,6 +61,10 @@ pub mod kind {
 /// In `aux` of an ACK: the secondary has received nothing since its last message, although TCP
 /// delivered that message. The primary uses this to detect an MTU black hole.
 pub const NOTHING_RECEIVED: u32 = 1;
+/// In `aux` of a FAILED frame: the secondary failed to apply an operation or to flush, as opposed
+/// to being stopped or declining the session. The header's `directory` and `object` identify the
+/// affected object; `object` is 0 if there is none.
+pub const STORE_FAILED: u32 = 1;
 /// For WRITE, more frames of the same operation follow. For SYNC_NAMES, more parts of the same
 /// directory follow, each as a separate operation.
 pub const MORE: u8 = 1;

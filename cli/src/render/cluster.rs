@@ -100,6 +100,14 @@ fn render_module_block(
         head
     }];
     lines.extend(render_health_lines(health));
+    let failed_path = module
+        .primary_node()
+        .and_then(|primary| primary.resync_failure.as_ref()?.path.as_ref());
+    if let Some(path) = failed_path {
+        lines.push(to_single_line(&format!(
+            "  The last resync failed at: {path}"
+        )));
+    }
     lines.push(String::new());
     lines.extend(render_node_table(module, now, colours));
     lines.extend(

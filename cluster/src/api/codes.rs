@@ -28,6 +28,7 @@ pub enum HealthCode {
     NodeSuspect,
     PeerUnhealthy,
     ResyncBlocked,
+    ResyncFailed,
     PeerSplit,
     PeerWaits,
     CatchingUp,

@@ -9,7 +9,7 @@ use cluster_core::failover::{LastFailure, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
 use cluster_core::node_health::Condition;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
-use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync};
+use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync, ResyncFailure};
 use fsrepl_types::report::{DataState, OpenEnum};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -237,6 +237,9 @@ pub struct ModuleState {
     /// none.
     #[serde(skip_serializing_if = "Condition::is_healthy")]
     pub health: Condition,
+    /// On a primary, the last failure of a resync that has not been overcome.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resync_failure: Option<ResyncFailure>,
     /// When and how the service started on this node.
     pub service: Option<Service>,
     /// While the other node is serving, the errors of the TCP checks that this node runs against
@@ -407,6 +410,16 @@ impl ModuleStatus {
     /// Returns the module's state on `node`.
     pub fn state_on_node(&self, node: &str) -> Option<&ModuleOnNode> {
         self.nodes.iter().find(|entry| entry.node == node)
+    }
+
+    /// Removes the names of replicated files, which only administrators may see.
+    pub fn remove_file_names(&mut self) {
+        let nodes = self.nodes.iter_mut().map(|entry| &mut entry.last_reported);
+        for state in nodes.chain([&mut self.local]) {
+            if let Some(failure) = &mut state.resync_failure {
+                failure.path = None;
+            }
+        }
     }
 
     /// Returns the node that is serving or is about to serve.

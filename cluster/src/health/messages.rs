@@ -5,6 +5,7 @@
 //! | placeholder | value |
 //! |---|---|
 //! | `{node}`, `{peer}` | the affected node and the other one |
+//! | `{failed}` | the node on which the resync failed |
 //! | `{since}` | ` (since 17:44:00 UTC)`, or nothing if the time is unknown |
 //! | `{silent}` | `node2 has been unreachable since 17:43:50 UTC`, or `node2 is unreachable` |
 //! | `{away}` | `; the service was unavailable for 10 s`, if there was an outage |
@@ -42,6 +43,7 @@ cases! {
     PeerCannotReplicate
     PeerDirectoryUnavailable
     ResyncBlocked
+    ResyncFailed
     PeerSplit
     PeerWaits
     CatchingUp
@@ -182,6 +184,15 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              there is no second copy.",
             "The data on {peer} is unchanged, and may include changes that {node} lacks.",
             "{peer} reports: {why}.",
+        ),
+        Case::ResyncFailed => (
+            Warning,
+            HealthCode::ResyncFailed,
+            "{module} is running on {node}{since}{before}. The resync of {peer} failed with an \
+             error on {failed}: {why}.",
+            "{lost}",
+            "There is no second copy. Fix the cause; the resync is retried automatically. If a \
+             file is affected, `understudy status {module}` shows its path.",
         ),
         Case::PeerSplit => (
             Warning,

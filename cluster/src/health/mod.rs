@@ -18,7 +18,7 @@ pub use crate::api::status::{Finding, HealthSummary, Level};
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{FailedComponent, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
-use fsrepl::engine::control::api::group_conflict_copies;
+use fsrepl::engine::control::api::{ResyncFailure, group_conflict_copies};
 use fsrepl_types::report::{DataState, OpenEnum};
 use messages::Case;
 use std::collections::BTreeSet;
@@ -123,11 +123,18 @@ fn classify_health_of_running_mirror_module(
         }
         _ if !peer.health.is_healthy() => Case::PeerUnhealthy,
         _ if peer.reason_code == ReasonCode::ResyncBlocked => Case::ResyncBlocked,
+        // The peer's state alternates with each retry, so it is not considered.
+        _ if node.resync_failure.is_some() => Case::ResyncFailed,
         _ if peer.reason_code == ReasonCode::Exhausted => Case::FailedOnPeer,
         Some(State::Second) if failover.reason_code == FailoverReason::OtherConfiguration => {
             Case::OtherConfiguration
         }
         _ if !peer.is_ready() && peer.trouble.is_some() => Case::PeerCannotReplicate,
+        // A resync cannot progress without a connection. With one, the primary's engine reports a
+        // lack of progress as a resync failure.
+        Some(State::Second) if !peer.is_ready() && node.session == Some(false) => {
+            Case::ConnectionLost
+        }
         Some(State::Second) if !peer.is_ready() => Case::CatchingUp,
         Some(State::Second)
             if node.congestion.is_some()
@@ -348,8 +355,13 @@ impl MessageRenderer<'_> {
                 text = text.replace(option, "--node NODE");
             }
         }
+        let failed_node = match self.resync_failure() {
+            Some(failure) if failure.on_primary => "{node}",
+            _ => "{peer}",
+        };
         let mut text = text
             .replace("{lost}", lost)
+            .replace("{failed}", failed_node)
             .replace(
                 "{followed}",
                 if self
@@ -399,8 +411,16 @@ impl MessageRenderer<'_> {
         text
     }
 
+    fn resync_failure(&self) -> Option<&ResyncFailure> {
+        self.node?.resync_failure.as_ref()
+    }
+
     /// Returns the text for `{why}`: the cause that the affected node reports.
     fn describe_failure_reason(&self, case: Case) -> String {
+        // The path is omitted, because the summary also reaches viewers and notification channels.
+        if let (Case::ResyncFailed, Some(failure)) = (case, self.resync_failure()) {
+            return failure.error.clone();
+        }
         let about_peer = matches!(
             case,
             Case::PeerGaveUp

@@ -63,6 +63,10 @@ fn all_health_messages_match_the_snap_file() {
         &json!({ "silent_since": "2026-11-23T17:43:50Z" }),
     );
     module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
+    module["nodes"][0]["resync_failure"] = json!({
+        "error": "the secondary cannot continue: create failed: File name too long (os error 36)",
+        "path": "base/link",
+    });
     let module: ModuleStatus = serde_json::from_value(module).unwrap();
     let quorum = make_witness_status();
     let mut text = String::new();
@@ -337,6 +341,53 @@ fn unavailable_directory_is_reported_as_the_root_cause() {
         let serving = json!({ "state": "ALONE", "session": false });
         check(&serving, Level::Warning, "peer_directory_unavailable");
     }
+}
+
+/// Regression test: a resync that failed at every attempt was reported as needing no action.
+#[test]
+fn failed_resync_is_reported_throughout_its_retries() {
+    let resyncing = |peer_state: &str, session: bool| {
+        let primary = json!({ "state": "ALONE", "session": session });
+        let peer = json!({ "state": peer_state, "readiness": "not_ready", "session": session });
+        let module = override_node_status_fields(make_healthy_status(), 0, &primary);
+        override_node_status_fields(module, 1, &peer)
+    };
+    let code = |module: &Value| evaluate_status_json(module).code;
+    assert_eq!(code(&resyncing("SECOND", true)), HealthCode::CatchingUp);
+    assert_eq!(
+        code(&resyncing("SECOND", false)),
+        HealthCode::ConnectionLost
+    );
+    for (peer_state, session) in [("SECOND", true), ("SECOND", false), ("WAIT", false)] {
+        for (on_primary, node) in [(true, "node1"), (false, "node2")] {
+            let mut module = resyncing(peer_state, session);
+            module["nodes"][0]["resync_failure"] =
+                json!({ "error": "I/O error", "on_primary": on_primary, "path": "secret" });
+            let health = evaluate_status_json(&module);
+            assert_eq!(health.code, HealthCode::ResyncFailed);
+            let cause = format!("on {node}: I/O error.");
+            assert!(health.situation.ends_with(&cause), "{health}");
+            assert!(!health.to_string().contains("secret"), "{health}");
+            module["nodes"][1]["reachable"] = json!(false);
+            assert_ne!(code(&module), HealthCode::ResyncFailed);
+        }
+    }
+}
+
+#[test]
+fn path_of_failed_resync_is_removed_for_viewers() {
+    let failure = json!({ "error": "I/O error", "path": "secret" });
+    let mut module = make_healthy_status();
+    module["resync_failure"] = failure.clone();
+    module["nodes"][0]["resync_failure"] = failure;
+    let mut module: ModuleStatus = serde_json::from_value(module).unwrap();
+    assert_eq!(json!(module).to_string().matches("secret").count(), 2);
+    module.remove_file_names();
+    let text = json!(module).to_string();
+    assert!(
+        text.contains("I/O error") && !text.contains("secret"),
+        "{text}"
+    );
 }
 
 #[test]

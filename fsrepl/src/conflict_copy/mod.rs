@@ -21,6 +21,7 @@ pub use diverged::{
     can_copy_everything, has_dirty_objects, save_changes_as_conflict_copy,
     save_inodes_as_conflict_copy,
 };
+pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;
 pub use unrelated::{

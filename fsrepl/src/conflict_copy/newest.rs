@@ -55,7 +55,8 @@ impl NewestFiles {
     }
 }
 
-fn sanitize_path(path: &Path) -> String {
+/// Shortens a path, and replaces the characters that could control a terminal or reorder text.
+pub(crate) fn sanitize_path(path: &Path) -> String {
     let is_unsafe = |c: char| {
         c.is_control()
             || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')

@@ -1,5 +1,6 @@
 //! The primary's replication state machine, as one transition table. It is pure: it maps an event
 //! to an action, which [`super::primary`] performs.
+use crate::id::ObjectId;
 use fsrepl_net::transport::TcpSendStats;
 use fsrepl_net::wire::WireError;
 use fsrepl_types::report::EngineReason;
@@ -119,6 +120,17 @@ impl Mode {
 
 /// A human-readable reason and its stable reason code.
 pub type Reason = (String, EngineReason);
+
+/// The secondary's report that it failed to apply an operation or to flush.
+#[derive(Clone, Debug)]
+pub struct StoreFailure {
+    /// The reason, for the operator.
+    pub reason: String,
+    /// The index of the directory that contains `object`. It has not been validated.
+    pub directory: usize,
+    /// The affected object, if there is one.
+    pub object: Option<ObjectId>,
+}
 
 /// The report of a lost connection.
 #[derive(Clone, Debug)]

@@ -23,7 +23,7 @@ mod suspension;
 pub use directory::DirectoryStream;
 
 use super::in_flight::{Backlog, CompletionPoint, PeerProgress};
-use super::mode::{self, Ack, Action, Event, Reason};
+use super::mode::{self, Ack, Action, Event, Reason, StoreFailure};
 pub use super::mode::{Lost, Mode};
 use fsrepl_types::report::EngineReason;
 
@@ -145,6 +145,10 @@ pub struct Primary {
     traffic: TrafficTimes,
     mtu_stall: MtuStall,
     blocked_requests: BlockedRequests,
+    /// The failure with which the secondary ended the latest session. It is separate from the
+    /// disconnect reason, because the loss of the bulk connection may be noticed first. Its lock is
+    /// a leaf lock.
+    store_failure: Mutex<Option<StoreFailure>>,
     /// The replication metrics.
     pub counters: Counters,
 }
@@ -174,8 +178,14 @@ impl Primary {
             traffic: TrafficTimes::start(),
             mtu_stall: MtuStall::default(),
             blocked_requests: BlockedRequests::default(),
+            store_failure: Mutex::new(None),
             counters: Counters::default(),
         }
+    }
+
+    /// Takes the failure with which the secondary ended the latest session, if it reported one.
+    pub fn take_store_failure(&self) -> Option<StoreFailure> {
+        self.store_failure.lock().take()
     }
 
     /// Returns the time since this primary was created.
@@ -303,6 +313,7 @@ impl Primary {
         let handshake_bytes = link.send_stats().map_or(0, |stats| stats.bytes_acked);
         let queue = SendQueue::start(link)?;
         self.mtu_stall.clear();
+        *self.store_failure.lock() = None;
         let mut stream = self.stream.lock();
         self.connection.attach(queue.clone());
         stream.apply_event(Event::Attached(epoch));

@@ -406,8 +406,8 @@ impl Session {
         // The receiving thread detects any connection failure.
         let _ = self.send_frame_locked(
             writer,
-            kind::ACK,
-            u32::from(nothing_received) * op::NOTHING_RECEIVED,
+            Header::new(kind::ACK)
+                .with_kind_specific_fields(u32::from(nothing_received) * op::NOTHING_RECEIVED, 0),
             &[],
         );
     }
@@ -418,19 +418,16 @@ impl Session {
     }
 
     fn send_frame(&self, kind: u8, body: &[u8]) -> Result<(), WireError> {
-        self.send_frame_locked(self.writer.lock(), kind, 0, body)
+        self.send_frame_locked(self.writer.lock(), Header::new(kind), body)
     }
 
     fn send_frame_locked(
         &self,
         mut writer: MutexGuard<'_, FrameWriter>,
-        kind: u8,
-        aux: u32,
+        header: Header,
         body: &[u8],
     ) -> Result<(), WireError> {
-        let mut header = Header::new(kind)
-            .with_sequence(self.applied.load(SeqCst), 0)
-            .with_kind_specific_fields(aux, 0);
+        let mut header = header.with_sequence(self.applied.load(SeqCst), 0);
         let FrameWriter { sealer, out } = &mut *writer;
         out.clear();
         sealer.seal(&mut header, body, &[], out)?;
@@ -441,12 +438,27 @@ impl Session {
 
     /// Reports to the primary that this node cannot continue, with the reason.
     pub fn report_failure_to_primary(&self, reason: &str) {
+        self.send_failure(Header::new(kind::FAILED), reason);
+    }
+
+    /// Reports to the primary that this node failed to apply an operation or to flush. The object
+    /// is sent as an ID, because the reason is shown to users who may not see file names.
+    fn report_store_failure(&self, reason: &str, directory: usize, object: Option<ObjectId>) {
+        let header = Header::new(kind::FAILED)
+            .with_kind_specific_fields(op::STORE_FAILED, 0)
+            .with_directory(directory as u16)
+            .with_object_id_and_offset(object.map_or(0, |id| id.0), 0);
+        self.send_failure(header, reason);
+    }
+
+    fn send_failure(&self, header: Header, reason: &str) {
         self.cause
             .lock()
             .get_or_insert((reason.to_owned(), EngineReason::CannotReplicate));
         // If this fails too, the primary still notices the closed connection.
-        let _ = self.send_frame(
-            kind::FAILED,
+        let _ = self.send_frame_locked(
+            self.writer.lock(),
+            header,
             &op::encode(&op::Failed {
                 reason: reason.to_owned(),
             }),
@@ -477,10 +489,13 @@ impl Session {
         let Applier {
             targets,
             flushes,
-            directory,
+            directory: index,
             ..
         } = applier;
-        let directory = &self.directories[directory];
+        let directory = &self.directories[index];
+        let failed_object = targets
+            .get(index)
+            .and_then(|target| target.as_ref()?.current_object());
         // Without free space, the next resync would fail at the same point. Free space in all
         // directories: any of them may share the full file system, and the pre-resync snapshot is
         // useful only if it includes every directory.
@@ -501,10 +516,15 @@ impl Session {
         match &ended {
             SessionEnd::Wire(_) => {}
             SessionEnd::Apply(_) if self.directories.len() > 1 => {
-                self.report_failure_to_primary(&format!(
+                let reason = format!(
                     "the secondary cannot continue: {ended} (directory {})",
                     directory.name
-                ))
+                );
+                self.report_store_failure(&reason, index, failed_object)
+            }
+            SessionEnd::Apply(_) => {
+                let reason = format!("the secondary cannot continue: {ended}");
+                self.report_store_failure(&reason, index, failed_object)
             }
             _ => self.report_failure_to_primary(&format!("the secondary cannot continue: {ended}")),
         }
@@ -595,9 +615,14 @@ impl Session {
         crate::faults::delay_flush(&self.directories[job.directory].name);
         if let Err(err) = self.perform_flush(job) {
             tracing::error!(reason = %err, "failed to flush the local disk");
-            self.report_failure_to_primary(&format!(
-                "the secondary failed to flush its disk: {err}"
-            ));
+            let reason = format!("the secondary failed to flush its disk: {err}");
+            match err {
+                // These are consequences of the end of the session, not failures of the disk.
+                FlushError::SessionFailed | FlushError::Record(RecordError::SessionClosed) => {
+                    self.report_failure_to_primary(&reason)
+                }
+                _ => self.report_store_failure(&reason, job.directory, None),
+            }
             self.close();
             return Err(SessionEnd::FlushFailed);
         }

@@ -34,6 +34,8 @@ pub struct Setup {
     /// The index of a node whose directory is on its own file system, and the size of that file
     /// system in megabytes.
     pub small_disk: Option<(usize, u64)>,
+    /// The file system type of `small_disk`.
+    pub small_disk_fs: &'static str,
     /// The number of networks between the nodes: 1 or 2.
     pub networks: usize,
     /// The number of application failures that are handled by a restart on the same node.
@@ -68,6 +70,7 @@ impl Setup {
         times: "",
         failback: false,
         small_disk: None,
+        small_disk_fs: "ext4",
         networks: 1,
         max_restarts: 3,
         check: None,

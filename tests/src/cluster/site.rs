@@ -125,7 +125,7 @@ impl Site {
                 .small_disk
                 .filter(|(node_index, _)| *node_index == number - 1);
             if let Some((_, megabytes)) = small {
-                host.create_small_disk("data", "ext4", megabytes);
+                host.create_small_disk("data", setup.small_disk_fs, megabytes);
             }
             let mut node = Node::new(NAMES[number - 1], host, &data, 1);
             node.has_small_disk = small.is_some();

@@ -271,3 +271,51 @@ fn reload_picks_up_changed_script() {
         site.wait_in_sync_with_primary(1);
     });
 }
+
+/// Regression test: a symlink that is too long for the secondary's XFS made every resync fail, and
+/// the summary stated that no action was needed.
+#[test]
+fn failing_resync_is_reported_with_node_path_and_error() {
+    run_scenario("c-health-resync", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
+            lab,
+            Setup {
+                small_disk: Some((1, 320)),
+                small_disk_fs: "xfs",
+                ..Setup::default()
+            },
+        );
+        let primary = &site.nodes[0];
+        let dir = primary.mounted_dir().join("private");
+        fs::create_dir(&dir).expect("create the directory");
+        let link = dir.join("link\x1b[2J");
+        std::os::unix::fs::symlink("x".repeat(2000), &link).expect("create the symlink");
+        for index in [0, 1] {
+            let (code, check) = wait_for_health_code(&site, index, "resync_failed");
+            assert_eq!(code, Some(1), "{check}");
+            assert!(
+                check.contains("error on b") && check.contains("too long"),
+                "{check}"
+            );
+            assert!(!check.contains("private"), "{check}");
+            let screen = site.nodes[index].try_run_cli(["status"]).1;
+            assert!(screen.contains("failed at: private/link?[2J"), "{screen}");
+        }
+
+        let session = || {
+            let view = primary.query_engine_view().expect("query the engine");
+            view["identity"]["session"].as_u64().expect("a number")
+        };
+        let first = session();
+        primary.wait_for_status("another complete attempt", WORK_TIMEOUT, |status| {
+            assert_eq!(status["verdict"]["code"], "resync_failed", "{status:#}");
+            session() >= first + 2
+        });
+
+        fs::remove_file(&link).expect("remove the symlink");
+        site.wait_in_sync_with_primary(0);
+        primary.wait_for_status("the failure to be cleared", WORK_TIMEOUT, |status| {
+            status["resync_failure"].is_null()
+        });
+    });
+}

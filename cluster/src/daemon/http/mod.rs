@@ -22,7 +22,6 @@ pub use tls::TlsEndpoint;
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use super::operator;
-use crate::api::Request;
 use axum::Router;
 use axum_server::Server;
 use axum_server::accept::Accept;
@@ -447,7 +446,8 @@ impl ResponseSource for NodeSource {
     }
 
     fn collect_status(&self) -> Result<Value, Failure> {
-        operator::execute_request_locally(&self.node, Request::Status { module: None })
+        // Any local user and any monitoring system with the token can read this status.
+        operator::query_status_without_file_names(&self.node)
     }
 
     fn collect_metrics(&self) -> Metrics {

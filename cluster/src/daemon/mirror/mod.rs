@@ -516,6 +516,7 @@ fn build_module_status(
         transport: view.and_then(|view| view.transport.clone()),
         congestion: view.and_then(|view| view.congestion),
         flush_failed: view.is_some_and(|view| view.flush_failed),
+        resync_failure: view.and_then(|view| view.resync_failure.clone()),
         unrepaired_differences: view
             .map(|view| view.unrepaired_differences)
             .filter(|count| *count > 0),

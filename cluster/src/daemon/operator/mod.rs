@@ -93,6 +93,16 @@ fn to_json(response: impl Serialize) -> Result<Value, Failure> {
     Ok(json!(response))
 }
 
+/// Returns the status of all modules for a client that may not see the names of replicated files.
+pub fn query_status_without_file_names(node: &Arc<Node>) -> Result<Value, Failure> {
+    wait_until_modules_loaded(node, &Request::Status { module: None })?;
+    let mut cluster_status = status::query_full_status(node, None);
+    for module in &mut cluster_status.modules {
+        module.remove_file_names();
+    }
+    to_json(cluster_status)
+}
+
 /// Handles a request on this node, whatever its origin.
 pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
     wait_until_modules_loaded(node, &request)?;

@@ -31,11 +31,13 @@ use std::{io, thread};
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the status from memory, without querying engines. It lists only the newest conflict
-/// copies.
+/// copies, and contains no file names, because the console shows it to viewers.
 pub fn cached_status(node: &Node) -> ClusterStatus {
-    build_status(node, None, |handle, stored| api::ModuleStatus {
-        kept: list_conflict_copies(node, handle, None),
-        ..build_module_status(node, handle, stored)
+    build_status(node, None, |handle, stored| {
+        let mut module = build_module_status(node, handle, stored);
+        module.kept = list_conflict_copies(node, handle, None);
+        module.remove_file_names();
+        module
     })
 }
 
@@ -144,10 +146,10 @@ fn build_status(
     status
 }
 
-/// Returns a module's status and health summary from memory.
+/// Returns a module's status and health summary from memory, without file names.
 pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, HealthSummary)> {
     let handle = node.modules.get(name)?;
-    let module = build_module_status(
+    let mut module = build_module_status(
         node,
         &handle,
         &PeerStatus {
@@ -155,6 +157,7 @@ pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, Heal
             snapshot: node.status_store.local_module_status(name)?,
         },
     );
+    module.remove_file_names();
     let summary = evaluate_module_health(&module, &build_quorum_status(node), SystemTime::now());
     Some((module, summary))
 }

@@ -232,6 +232,10 @@ pub struct EngineView {
     /// between attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_blocked: Option<String>,
+    /// On a primary, the last failure of a resync. It remains during retries, until a resync
+    /// completes or has clearly progressed beyond it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resync_failure: Option<ResyncFailure>,
     /// Recent messages for the operator about events other than state changes.
     #[serde(default)]
     #[serde(rename = "told")]
@@ -335,6 +339,19 @@ pub struct Resync {
     pub files_done: u64,
     pub rate_bytes_per_second: u64,
     pub eta_seconds: Option<f64>,
+}
+
+/// The error that ended a resync.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ResyncFailure {
+    /// The failed operation and its cause.
+    pub error: String,
+    /// True if the error occurred on the primary, and false if on the secondary.
+    pub on_primary: bool,
+    /// The affected file, relative to its replicated directory. It is never served over HTTP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
 }
 
 /// The response to [`Request::Status`].

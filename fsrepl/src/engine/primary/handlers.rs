@@ -190,6 +190,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
     let congested = line.state == State::Prim && shared.primary.is_congested();
     let all: Vec<usize> = (0..shared.directories.len()).collect();
     let verify = shared.verify.summary(&all);
+    let resync_failure = shared.resync_failure.lock().current();
     let mut view = EngineView {
         congestion: congested.then_some(Lag {
             bytes: backlog.bytes,
@@ -211,6 +212,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
         suspension,
         notices: shared.status.notices(),
         kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared, &all).kept),
+        resync_failure,
         resync: read_resync_progress(shared),
         identity: Some(shared.identity.lock().clone()),
         ..build_role_independent_engine_view(version, line, since)

@@ -152,6 +152,7 @@ fn run_replicated(
         fenced: AtomicBool::new(false),
         status: StatusCell::new(report.clone(), waiting),
         progress: Mutex::new(None),
+        resync_failure: Mutex::default(),
         stopping: AtomicBool::new(false),
         resync_directory: AtomicUsize::new(0),
         next_resync_start: AtomicUsize::new(0),

@@ -11,6 +11,7 @@
 mod checkpoint;
 mod degraded;
 mod keepalive;
+mod resync_failure;
 
 use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
 use crate::activity_log::{ActivityLog, RegionKey};
@@ -40,6 +41,7 @@ use fsrepl_types::report::{
     DataState, EngineReason, Failure, FailureKind, OpenEnum, State, StateLine,
 };
 use parking_lot::Mutex;
+use resync_failure::{LastResyncFailure, LocalFailure};
 use rustix::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -172,6 +174,8 @@ pub(crate) struct PrimaryShared {
     pub fenced: AtomicBool,
     pub status: StatusCell,
     pub progress: Mutex<Option<Arc<Progress>>>,
+    /// The resync failure that the status reports. Its lock is a leaf lock.
+    pub resync_failure: Mutex<LastResyncFailure>,
     /// The index of the directory that the running or most recent resync has reached.
     pub resync_directory: AtomicUsize,
     /// The index of the directory that the next resync processes first.
@@ -607,13 +611,23 @@ impl Supervisor {
         }
         self.flush_data_received_as_secondary(&shared);
         *shared.progress.lock() = Some(progress.clone());
-        let in_sync = self.run_resync(&progress, connected.bulk, welcomes);
+        let resynced = self.run_resync(&progress, connected.bulk, welcomes);
         *shared.progress.lock() = None;
-        if let Some(in_sync) = in_sync {
-            self.wait_until_in_sync(&shared, &in_sync)?;
-        }
+        let (is_complete, local_failure) = match resynced {
+            Ok(in_sync) => (self.wait_until_in_sync(&shared, &in_sync)?, None),
+            Err(local_failure) => (false, local_failure),
+        };
         let resync_activity = *progress.activity.lock();
-        self.handle_peer_loss(&shared, resync_activity)
+        let Ok(lost) = self.losses.recv() else {
+            return Ok(());
+        };
+        self.handle_peer_loss(&shared, lost.clone(), resync_activity)?;
+        // This resolves a path and may block on the disk, so suspended requests are completed
+        // first.
+        if !is_complete && !shared.is_stopping() {
+            shared.record_resync_failure(&lost, local_failure, &progress);
+        }
+        Ok(())
     }
 
     /// Flushes the data that this node received while it was the secondary. Closes the session if
@@ -635,14 +649,16 @@ impl Supervisor {
         }
     }
 
-    /// Runs the resync. Returns the channel that receives the secondary's final acknowledgement, or
-    /// `None` if the resync failed.
+    /// Runs the resync. Returns the channel that receives the secondary's final acknowledgement.
+    ///
+    /// # Errors
+    /// The session has ended. The error is `None` unless a step of the resync failed on this node.
     fn run_resync(
         &self,
         progress: &Progress,
         mut bulk: BulkClient,
         welcomes: &[DirectoryWelcome],
-    ) -> Option<Receiver<()>> {
+    ) -> Result<Receiver<()>, Option<LocalFailure>> {
         let shared = &self.shared;
         bulk.bind_to_session(shared.primary.clone(), self.epoch);
         // Each attempt starts with the next directory, until one succeeds. If the secondary ran out
@@ -671,11 +687,13 @@ impl Supervisor {
             shared
                 .primary
                 .disconnect_peer(reason, EngineReason::ResyncFailed);
-            return None;
+            return Err(LocalFailure::from_step_error(&err));
         }
-        let in_sync = self.finish_resync()?;
+        let Some(in_sync) = self.finish_resync() else {
+            return Err(None);
+        };
         *shared.bulk.lock() = Some(bulk);
-        Some(in_sync)
+        Ok(in_sync)
     }
 
     /// Runs one step of the resync for each directory in turn, starting with index `first`, with
@@ -779,11 +797,12 @@ impl Supervisor {
         None
     }
 
+    /// Waits for the secondary's final acknowledgement. Returns false if the session ends first.
     fn wait_until_in_sync(
         &self,
         shared: &Arc<PrimaryShared>,
         in_sync: &Receiver<()>,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let (started, mut reported) = (Instant::now(), false);
         loop {
             if in_sync.recv_timeout(Duration::from_millis(20)).is_ok() {
@@ -803,13 +822,13 @@ impl Supervisor {
                 );
             }
             if shared.primary.connected_session_epoch().is_none() {
-                return Ok(());
+                return Ok(false);
             }
         }
         // Check that the session still exists: the wait also ends when the secondary is lost, which
         // must not be mistaken for its acknowledgement.
         if shared.primary.connected_session_epoch() != Some(self.epoch) {
-            return Ok(());
+            return Ok(false);
         }
         faults::inject_fault_at("in-sync-before-identity");
         let boot = boot_id().unwrap_or_default();
@@ -832,6 +851,7 @@ impl Supervisor {
                 &directory.options.exclude,
             );
         }
+        *shared.resync_failure.lock() = LastResyncFailure::default();
         let to = shared.options.peer_label().unwrap_or_default();
         shared.status.set(
             State::Prim,
@@ -839,17 +859,15 @@ impl Supervisor {
             format!("in sync with {to}"),
             EngineReason::InSync,
         );
-        Ok(())
+        Ok(true)
     }
 
     fn handle_peer_loss(
         &mut self,
         shared: &Arc<PrimaryShared>,
+        mut lost: Lost,
         resync_activity: ResyncActivity,
     ) -> Result<(), Failure> {
-        let Ok(mut lost) = self.losses.recv() else {
-            return Ok(());
-        };
         if shared.is_stopping() {
             // No more writes are possible and the secondary has recorded all of them, so no new
             // generation is needed.

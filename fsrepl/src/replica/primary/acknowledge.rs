@@ -7,9 +7,9 @@
 
 use super::Primary;
 use crate::apply::Completion;
-use crate::id::Seq;
+use crate::id::{ObjectId, Seq};
 use crate::op::{self, kind};
-use crate::replica::mode::{ReadError, Reason};
+use crate::replica::mode::{ReadError, Reason, StoreFailure};
 use fsrepl_net::transport::{Link, Receiver, SendQueue};
 use fsrepl_net::wire::FrameReader;
 use fsrepl_types::report::EngineReason;
@@ -73,6 +73,14 @@ impl Primary {
                     let failed: op::Failed = op::decode(frame.body)
                         .map_err(|err| ReadError::Protocol(err.to_string()))?;
                     self.counters.secondary_failures.fetch_add(1, SeqCst);
+                    if frame.header.aux.get() == op::STORE_FAILED {
+                        let object = ObjectId::try_from_raw(frame.header.object.get());
+                        *self.store_failure.lock() = Some(StoreFailure {
+                            reason: failed.reason.clone(),
+                            directory: usize::from(frame.header.directory.get()),
+                            object: object.filter(|id| id.0 != 0),
+                        });
+                    }
                     return Err(ReadError::PeerFailed(failed.reason));
                 }
                 other => {

@@ -21,6 +21,7 @@ impl ResyncTarget {
         apply_op: impl FnOnce(&mut ResyncTarget) -> Result<(), ApplyError>,
     ) -> Result<(), ApplyError> {
         if self.out_of_space.is_none() {
+            self.current_object = Some(op.object);
             match apply_op(self) {
                 Err(ApplyError::System {
                     operation,

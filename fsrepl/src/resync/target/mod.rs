@@ -67,6 +67,8 @@ pub struct ResyncTarget {
     /// The operation that ran out of space before SYNC_PURGE. The session will fail, and until then
     /// it only sets aside entries that the primary does not have.
     out_of_space: Option<(&'static str, Errno)>,
+    /// See [`ResyncTarget::current_object`].
+    current_object: Option<ObjectId>,
     /// The original inode flags of objects whose immutable or append-only flag was cleared and has
     /// not been restored yet.
     cleared_flags: Mutex<FxHashMap<u64, u32>>,
@@ -198,6 +200,7 @@ impl ResyncTarget {
             purger,
             names_complete: false,
             out_of_space: None,
+            current_object: None,
             cleared_flags: Mutex::default(),
         };
         let found = list_names(&target.parked)?;
@@ -220,6 +223,12 @@ impl ResyncTarget {
             }
         }
         Ok(target)
+    }
+
+    /// Returns the object that was being changed most recently. After an error, including a
+    /// deferred one, this is the object that caused it.
+    pub fn current_object(&self) -> Option<ObjectId> {
+        self.current_object
     }
 
     /// Applies an operation that occurs only during a resync.
@@ -326,8 +335,10 @@ impl ResyncTarget {
         self.mark_dirty(unknown_objects.map(|(id, create)| (*id, Kind::from_mode(create.mode))))?;
         for (id, create) in &part.entries {
             self.unlisted.remove(&create.name[..]);
+            self.current_object = Some(*id);
             self.create_or_link_object_in_dir(objects, &dir, *id, create, 0)?;
         }
+        self.current_object = Some(op.object);
         if op.flags & op::MORE == 0 {
             self.move_aside_entries_not_listed_by_primary(objects, &dir)?;
             dir.discard_buffered_dir_entries();

@@ -52,6 +52,7 @@ fn monitor_session(
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
     let mut disk_stall = DiskStallDetector::new(timeout);
     let mut congested = false;
+    let mut passed_failure_at = None;
     while primary.is_session_connected_or_lock_busy(epoch) {
         let (last_received, last_sent) = primary.last_receive_and_send_times();
         let now = primary.time_since_start();
@@ -95,6 +96,18 @@ fn monitor_session(
             shared.status.notify_watchers();
         }
         let acknowledged = primary.last_acked_seq();
+        if let Some(progress) = &progress
+            && started.elapsed() > RETRY_REPORT_DELAY
+        {
+            let is_cleared = shared.resync_failure.lock().clear_if_passed(
+                progress,
+                acknowledged,
+                &mut passed_failure_at,
+            );
+            if is_cleared {
+                shared.status.notify_watchers();
+            }
+        }
         if let Some(progress) = &progress
             && let Some(stalled_for) = resync_watchdog.check_for_stall(now, acknowledged, progress)
         {
