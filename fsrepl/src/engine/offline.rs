@@ -290,7 +290,9 @@ impl ReleasableDirectory {
         Registry::new(state).unregister(self.tree.path())?;
         remove_tree(&root, &name, &never_cancel)
             .and_then(|()| fsync(&root))
-            .map_err(failed)
+            .map_err(failed)?;
+        // A daemon may have restored the read-only mount while the identity file still existed.
+        remove_stale_mounts(self.tree.path())
     }
 }
 

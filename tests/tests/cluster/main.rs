@@ -58,6 +58,7 @@ mod swap_fails;
 mod tiebreaker;
 mod unmounted;
 mod witness_down;
+mod write_protection;
 
 use std::time::Duration;
 

@@ -306,12 +306,13 @@ impl LocalReplica {
     /// missing on the peer. A directory that is not a replica yet is left writable, and so is
     /// the mount point of a missing disk.
     pub fn make_directories_read_only(&self) {
-        for directory in self
-            .directories
-            .iter()
-            .filter(|directory| directory.path.join(META_DIR).join("identity").exists())
-        {
-            if mount::has_protective_read_only_mount(&directory.path) {
+        for directory in &self.directories {
+            // Consult the mount table first, so that neither a protected disk nor the mount of an
+            // unresponsive engine is accessed.
+            if mount::has_protective_read_only_mount(&directory.path)
+                || mount::has_engine_mount(&directory.path)
+                || !directory.path.join(META_DIR).join("identity").exists()
+            {
                 continue;
             }
             if let Err(failure) = ReadOnlyCover::attach(&directory.path) {

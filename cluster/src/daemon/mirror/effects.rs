@@ -137,6 +137,8 @@ impl Mirror {
                         }
                     }
                 }
+                // Without an engine, recording the consent has removed the read-only mounts.
+                self.write_protect_directories_if_engine_stopped();
             }
             Effect::Respond(response) => {
                 tracing::info!(

@@ -174,11 +174,13 @@ impl Mirror {
     /// the new one gets an initial sync.
     fn on_peer_replaced(&mut self) -> Result<(), Failure> {
         if self.disk.is_replica() {
-            self.disk.record_identity_change(
+            let recorded = self.disk.record_identity_change(
                 &IdentityChange::ReplacePeer,
                 self.engine.is_some(),
                 self.app.is_running(),
-            )?;
+            );
+            self.write_protect_directories_if_engine_stopped();
+            recorded?;
         }
         self.feed_event_to_controller(Event::PeerReplaced);
         Ok(())
@@ -230,7 +232,10 @@ impl Mirror {
                 hint,
             ));
         }
-        let result = self.disk.restore_pre_resync_snapshot(dry_run)?;
+        let result = self.disk.restore_pre_resync_snapshot(dry_run);
+        // Even a dry run or a failed attempt has removed the read-only mounts.
+        self.write_protect_directories_if_engine_stopped();
+        let result = result?;
         if !dry_run {
             self.status_store.log_notice(
                 &name,
@@ -240,9 +245,6 @@ impl Mirror {
             self.feed_input_to_controller(Input::Stored(
                 self.disk.build_controller_input_from_disk_metadata(),
             ));
-        }
-        if self.guarded {
-            self.write_protect_directories_if_engine_stopped();
         }
         Ok(RestoreResponse {
             schema: SCHEMA,

@@ -11,6 +11,7 @@
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount.
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
+//! - `protection` keeps the directories read-only while no engine is running.
 //! - `scripted` handles addresses that are moved by scripts.
 //! - `stale` handles application instances that predate the mount.
 
@@ -21,6 +22,7 @@ mod effects;
 mod engine;
 mod fence;
 mod messages;
+mod protection;
 mod scripted;
 mod stale;
 
@@ -52,6 +54,7 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use fsrepl::engine::control::api::EngineView;
 use fsrepl::engine::options::Ack;
 use parking_lot::Mutex;
+use protection::ProtectionCheck;
 use scripted::ScriptedAddresses;
 use stale::StaleGuard;
 use std::collections::VecDeque;
@@ -112,6 +115,8 @@ pub struct Mirror {
     stale: StaleGuard,
     /// True if the directory is protected by a read-only mount while the module is not running.
     guarded: bool,
+    /// `None` while an engine is running or the write protection is switched off.
+    protection_check: Option<ProtectionCheck>,
     /// A dependency of this module that is not serving.
     missing_dependency: Option<String>,
     last_published: Option<(Phase, ReasonCode, String)>,
@@ -214,6 +219,7 @@ impl Mirror {
             scripted,
             stale: StaleGuard::new(node, module),
             guarded: node.status_store.desired_state(&module.name).guard,
+            protection_check: None,
             missing_dependency: None,
             last_published: None,
         })
@@ -284,6 +290,7 @@ impl Mirror {
         self.poll_unavailable_directories();
         self.poll_fence_result();
         self.feed_input_to_controller(Input::Tick);
+        self.reconcile_write_protection();
         self.update_systemd_drop_ins();
     }
 

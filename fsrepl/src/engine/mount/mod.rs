@@ -427,6 +427,13 @@ pub fn has_protective_read_only_mount(dir: &Path) -> bool {
         .is_ok_and(|dir| matches!(find_protective_read_only_mount_id(&dir), Ok(Some(_))))
 }
 
+/// Returns true if the topmost mount on `dir` is the file system of an engine, whether or not that
+/// engine is alive. No request is sent to it.
+pub fn has_engine_mount(dir: &Path) -> bool {
+    mountinfo::canonicalize_mount_point(dir)
+        .is_ok_and(|dir| mountinfo::fuse_device_mounted_on(&dir).is_some())
+}
+
 /// Returns the ID of the topmost mount on `dir` if it is a read-only bind mount of `dir` over
 /// itself.
 pub(super) fn find_protective_read_only_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
@@ -549,6 +556,19 @@ mod tests {
             }
             check("data", "data2").unwrap();
             check("data", "sibling").unwrap();
+        });
+    }
+
+    #[test]
+    fn mount_table_watch_reports_each_change_once() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            let watch = mountinfo::MountTableWatch::open().unwrap();
+            assert!(!watch.has_changed());
+            remove_stale_mounts(temp.path()).unwrap();
+            assert!(watch.has_changed());
+            assert!(!watch.has_changed());
         });
     }
 

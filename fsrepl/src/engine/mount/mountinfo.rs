@@ -1,6 +1,7 @@
 //! The mount table of the calling thread, and the stack of mounts on a directory.
 
 use fsrepl_types::report::{Failure, FailureKind};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
 use rustix::mount::UnmountFlags;
 use std::ffi::OsString;
@@ -38,6 +39,33 @@ pub struct Mount {
 /// Fails if `/proc` cannot be read.
 pub fn list_mounts() -> io::Result<Vec<Mount>> {
     read_mountinfo(Path::new("/proc/thread-self/mountinfo"))
+}
+
+/// Detects changes of the calling thread's mount table without reading it.
+#[derive(Debug)]
+pub struct MountTableWatch {
+    table: std::fs::File,
+}
+
+impl MountTableWatch {
+    /// Starts watching.
+    ///
+    /// # Errors
+    /// Fails if `/proc` cannot be read.
+    pub fn open() -> io::Result<MountTableWatch> {
+        std::fs::File::open("/proc/thread-self/mountinfo").map(|table| MountTableWatch { table })
+    }
+
+    /// Returns true if the table has changed since it was opened or since the previous call, or if
+    /// that cannot be determined. Never blocks.
+    pub fn has_changed(&self) -> bool {
+        let no_wait = Timespec {
+            tv_sec: 0,
+            tv_nsec: 0,
+        };
+        let mut fds = [PollFd::new(&self.table, PollFlags::PRI)];
+        poll(&mut fds, Some(&no_wait)) != Ok(0)
+    }
 }
 
 /// Parses a `mountinfo` file.
