@@ -42,6 +42,7 @@ mod node_replaced;
 mod notifications;
 mod one_network_cut;
 mod paused;
+mod read_requests;
 mod refused_once;
 mod repair;
 mod repeated_swaps;

@@ -1,11 +1,12 @@
 //! Forwards operator requests to a module's engine.
 
 use super::super::node::LocalConfig;
-use super::build_usage_failure;
+use super::{build_refusal_failure, build_usage_failure};
 use cluster_config::Module;
 use fsrepl::engine::control::api::{AddressedRequest, Request, Status};
 use fsrepl::engine::control::{self, conflict_commands};
-use fsrepl::engine::options::select_directories;
+use fsrepl::engine::mount::has_engine_mount;
+use fsrepl::engine::options::{DirectoryOptions, select_directories};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::Value;
 use std::time::Duration;
@@ -61,6 +62,7 @@ pub fn forward_to_engine(
     };
     match control::call_engine(&config.paths.run, &module.name, &addressed, timeout) {
         Err(failure) if failure.kind == FailureKind::Unreachable && works_offline => {
+            ensure_no_engine_mount(&directories)?;
             conflict_commands::handle_offline_request(&directories, &selected, request)
         }
         Err(failure) if failure.kind == FailureKind::Unreachable => Err(Failure {
@@ -72,6 +74,22 @@ pub fn forward_to_engine(
             ..failure
         }),
         response => response,
+    }
+}
+
+/// Fails if an engine's file system is mounted on one of the directories. Reading through it could
+/// block indefinitely or delay the unmount, and would not reach the conflict copies.
+fn ensure_no_engine_mount(directories: &[DirectoryOptions]) -> Result<(), Failure> {
+    match (directories.iter()).find(|directory| has_engine_mount(&directory.path)) {
+        None => Ok(()),
+        Some(directory) => Err(build_refusal_failure(
+            format!(
+                "cannot access the conflict copies in {}",
+                directory.path.display()
+            ),
+            "the directory is mounted, but its replication engine does not respond",
+            "try again in a few seconds",
+        )),
     }
 }
 

@@ -14,9 +14,11 @@ use cluster_config::ModuleKind;
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
 use fsrepl::conflict_copy::NewestFiles;
+use fsrepl::engine::mount::private::DetachedView;
 use fsrepl_types::report::Failure;
 use std::cmp::Ordering;
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -109,8 +111,11 @@ fn check_initial_sync_source_for_likely_mistake(
 
 /// Summarises the files in these directories, omitting the excluded ones. If there are several
 /// directories, the newest files are listed with absolute paths.
+///
+/// Each item holds the configured path, the path through which the directory is read (`None` if it
+/// is missing), and the exclusion patterns.
 fn summarize_directories<'a>(
-    directories: impl ExactSizeIterator<Item = (&'a Path, &'a [String])>,
+    directories: impl ExactSizeIterator<Item = (&'a Path, Option<PathBuf>, &'a [String])>,
 ) -> DataSummary {
     let deadline = Instant::now() + COUNT_TIME_LIMIT;
     let mut side = DataSummary {
@@ -119,19 +124,20 @@ fn summarize_directories<'a>(
     };
     let mut newest = NewestFiles::default();
     let has_several = directories.len() > 1;
-    for (root, exclude) in directories {
-        let Ok(top) = fs::metadata(root) else {
+    for (root, source, exclude) in directories {
+        let opened = source.and_then(|source| Some((fs::metadata(&source).ok()?, source)));
+        let Some((top, source)) = opened else {
             side.missing.push(root.to_owned());
             continue;
         };
         if side.free_bytes == 0 {
             side.free_bytes =
-                rustix::fs::statvfs(root).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+                rustix::fs::statvfs(&source).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
         }
         let exclude = Exclude::new(exclude).unwrap_or_default();
         let mut open = vec![PathBuf::new()];
         while let Some(dir) = open.pop() {
-            for entry in fs::read_dir(root.join(&dir))
+            for entry in fs::read_dir(source.join(&dir))
                 .into_iter()
                 .flatten()
                 .flatten()
@@ -168,7 +174,25 @@ fn summarize_directories<'a>(
     side
 }
 
-/// Summarises this node's data.
+/// Opens a directory for a walk that cannot delay a mount or an unmount. Returns `None` if the
+/// directory is missing.
+fn open_detached_view(directory: &Path) -> Result<Option<DetachedView>, Failure> {
+    let operation = format!("cannot inspect {}", directory.display());
+    match DetachedView::open(directory) {
+        Ok(view) => Ok(Some(view)),
+        Err(err) => match err.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),
+            ErrorKind::ResourceBusy => Err(build_refusal_failure(
+                operation,
+                "the directory is in use as the primary's replica",
+                "see `understudy status`",
+            )),
+            _ => Err(Failure::from_io(operation, &err, "")),
+        },
+    }
+}
+
+/// Summarises this node's data. Fails on a primary, whose mounts must not be kept busy.
 pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Failure> {
     let module = operator::find_module(node, module)?.module;
     if module.kind != ModuleKind::Mirror {
@@ -178,8 +202,18 @@ pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Fa
             "specify a mirror module",
         ));
     }
-    Ok(summarize_directories(module.replicate.iter().map(
-        |replicate| (replicate.directory.as_path(), replicate.exclude.as_slice()),
+    let views = (module.replicate.iter())
+        .map(|replicate| open_detached_view(&replicate.directory))
+        .collect::<Result<Vec<_>, Failure>>()?;
+    let directories = module.replicate.iter().zip(&views);
+    Ok(summarize_directories(directories.map(
+        |(replicate, view)| {
+            (
+                replicate.directory.as_path(),
+                view.as_ref().map(DetachedView::path),
+                replicate.exclude.as_slice(),
+            )
+        },
     )))
 }
 
@@ -488,8 +522,8 @@ mod tests {
         let exclude = ["/cache".to_owned()];
         let found = summarize_directories(
             [
-                (temp.path(), &exclude[..]),
-                (Path::new("/nonexistent/x"), &[]),
+                (temp.path(), Some(temp.path().to_owned()), &exclude[..]),
+                (Path::new("/nonexistent/x"), None, &[]),
             ]
             .into_iter(),
         );

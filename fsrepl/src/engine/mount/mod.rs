@@ -152,8 +152,22 @@ pub(super) fn replication_failure(dir: &Path, err: impl Into<std::io::Error>) ->
     )
 }
 
+/// Returns true if `pid` is this process's parent and runs the same program, possibly in a version
+/// that an upgrade has since replaced.
+fn is_supervisor(pid: u32) -> bool {
+    let program_of = |pid: u32| {
+        let link = std::fs::read_link(format!("/proc/{pid}/exe")).ok()?;
+        Some(link.to_str()?.trim_end_matches(" (deleted)").to_owned())
+    };
+    pid == std::os::unix::process::parent_id()
+        && program_of(pid).is_some_and(|program| Some(program) == program_of(std::process::id()))
+}
+
 fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
-    let holders = holders::find_processes_using_dir(dir);
+    let mut holders = holders::find_processes_using_dir(dir);
+    // The supervisor may be reading a conflict copy for an operator. It never writes the
+    // application's files, so nothing that it has open can escape replication.
+    holders.retain(|holder| !is_supervisor(holder.pid));
     if holders.is_empty() {
         return Ok(());
     }
@@ -569,6 +583,23 @@ mod tests {
             remove_stale_mounts(temp.path()).unwrap();
             assert!(watch.has_changed());
             assert!(!watch.has_changed());
+        });
+    }
+
+    /// Regression test: a reader that used the directory's path entered the engine's file system
+    /// and kept it busy.
+    #[test]
+    fn detached_view_never_enters_the_mount_of_an_engine() {
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            fs::write(temp.path().join("data"), "backing").unwrap();
+            let view = private::DetachedView::open(temp.path()).unwrap();
+            let engine = fuse(temp.path());
+            assert_eq!(fs::read(view.path().join("data")).unwrap(), b"backing");
+            let err = private::DetachedView::open(temp.path()).unwrap_err();
+            assert_eq!(err.kind(), std::io::ErrorKind::ResourceBusy);
+            drop(engine);
+            remove_stale_mounts(temp.path()).unwrap();
         });
     }
 

@@ -7,7 +7,7 @@ use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 /// A detached, private clone of the mount that contains a directory, rooted at that directory.
@@ -84,6 +84,38 @@ impl AsFd for PrivateTree {
     /// and as the mount argument of `open_by_handle_at`.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.root.as_fd()
+    }
+}
+
+/// A detached clone of the mount at a directory, for reading it while engines may start and stop.
+/// Files that are open through it keep no mount on the directory busy, and its paths never lead
+/// into a file system that an engine mounts later.
+#[derive(Debug)]
+pub struct DetachedView {
+    mount: OwnedFd,
+}
+
+impl DetachedView {
+    /// Clones the mount that is visible at `dir`.
+    ///
+    /// # Errors
+    /// `ResourceBusy` if an engine's file system is mounted on `dir`, because a clone would keep it
+    /// alive after the unmount. `NotFound` if `dir` does not exist.
+    pub fn open(dir: &Path) -> io::Result<DetachedView> {
+        let ensure_no_engine_mount = || match super::has_engine_mount(dir) {
+            true => Err(io::Error::from(io::ErrorKind::ResourceBusy)),
+            false => Ok(()),
+        };
+        ensure_no_engine_mount()?;
+        let mount = clone_mount(dir)?;
+        // An engine may have mounted its file system since the first check.
+        ensure_no_engine_mount()?;
+        Ok(DetachedView { mount })
+    }
+
+    /// Returns a path to the directory, which is valid in this process while the view exists.
+    pub fn path(&self) -> PathBuf {
+        PathBuf::from(format!("/proc/self/fd/{}", self.mount.as_raw_fd()))
     }
 }
 

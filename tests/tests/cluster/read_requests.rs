@@ -1,0 +1,51 @@
+//! Read requests neither interfere with a transition nor wait for an unresponsive engine.
+
+use crate::SCENARIO_TIMEOUT;
+use cluster::api::Request;
+use serde_json::json;
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Instant;
+use tests::cluster::{MODULE, Setup, Site};
+use tests::lab::run_scenario;
+
+/// Regression test: the daemon's open directories blocked the unmount and then the start of the
+/// next engine, which left both nodes stopped.
+#[test]
+fn inspecting_the_data_does_not_disturb_a_switchover() {
+    run_scenario("c-inspect-swap", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let dir = site.nodes[0].mounted_dir().join("many");
+        fs::create_dir(&dir).expect("create the directory");
+        for number in 0..1000 {
+            fs::write(dir.join(number.to_string()), "").expect("create a file");
+        }
+        let request = json!(Request::InspectFirstStart {
+            module: MODULE.to_owned(),
+            node: None,
+        });
+        let verb = request["verb"].as_str().expect("a request has a verb");
+        // The deadline ends the polling if the switchover panics.
+        let (is_done, deadline) = (AtomicBool::new(false), Instant::now() + crate::WORK_TIMEOUT);
+        let node = &site.nodes[0];
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(SeqCst) && Instant::now() < deadline {
+                    node.send_daemon_request(verb, &request["args"])
+                        .expect("inspect the data");
+                }
+            });
+            node.send_module_request("swap", json!({}));
+            site.wait_in_sync_with_primary(1);
+            is_done.store(true, SeqCst);
+        });
+        for node in &site.nodes {
+            let codes = node.logged_reason_codes();
+            assert!(
+                !codes.iter().any(|code| code == "directory_cut_off"),
+                "{}: {codes:?}",
+                node.name
+            );
+        }
+    });
+}
