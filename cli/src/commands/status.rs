@@ -12,11 +12,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::io::IsTerminal;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-/// The timeout for an engine's status. An engine responds from memory, so one that takes longer is
-/// stuck.
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time from the start of the command until it stops waiting for engines, so that it completes
+/// within 2 s. An engine responds from memory, so one that takes longer is stuck.
+const ENGINE_TIMEOUT: Duration = Duration::from_millis(1800);
+/// The time that an engine gets even if the daemon's response has used up [`ENGINE_TIMEOUT`].
+const MIN_ENGINE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The polling interval of `--watch`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The escape sequence that clears the screen and moves the cursor to the top.
@@ -83,7 +85,8 @@ struct Status {
 
 impl Status {
     fn collect(name: Option<&str>, global: &Global) -> Result<Status, Failure> {
-        let cluster = match node::fetch_cluster_status(global, None) {
+        let started = Instant::now();
+        let cluster = match node::fetch_cluster_status(global, name) {
             Ok(status) => status,
             Err(failure) if node::is_daemon_down(&failure) => {
                 let replicas = query_selected_engines(name, global)?;
@@ -103,6 +106,19 @@ impl Status {
             daemon_error: None,
             unsupervised: Vec::new(),
         };
+        let cluster = match name {
+            Some(name) if cluster.module(name).is_some() => {
+                return Ok(fetched(Some(cluster), Vec::new()));
+            }
+            // Only the status of all modules shows which engines the daemon manages.
+            Some(_) => node::fetch_cluster_status(global, None)?,
+            None => cluster,
+        };
+        // Round to tenths of a second, because the timeout appears in error messages.
+        let elapsed = Duration::from_millis(started.elapsed().as_millis() as u64 / 100 * 100);
+        let timeout = ENGINE_TIMEOUT
+            .saturating_sub(elapsed)
+            .max(MIN_ENGINE_TIMEOUT);
         let running: Vec<String> = engine::list_running_engines(&global.run)?
             .into_iter()
             .filter(|running| !cluster.manages_engine(running))
@@ -112,18 +128,17 @@ impl Status {
                 let replicas = if running.is_empty() {
                     Vec::new()
                 } else {
-                    query_all_engines(&global.run, &running)?
+                    query_all_engines(&global.run, &running, timeout)?
                 };
                 Ok(fetched(Some(cluster), replicas))
-            }
-            Some(name) if cluster.module(name).is_some() => {
-                let one = node::fetch_cluster_status(global, Some(name))?;
-                Ok(fetched(Some(one), Vec::new()))
             }
             Some(argument) => {
                 let name = replica::resolve_running_replica(argument, &running);
                 if running.contains(&name) {
-                    return Ok(fetched(None, vec![query_engine(&global.run, &name)?]));
+                    return Ok(fetched(
+                        None,
+                        vec![query_engine(&global.run, &name, timeout)?],
+                    ));
                 }
                 Err(node::fetch_module_status(global, argument)
                     .err()
@@ -193,8 +208,8 @@ fn summarize_modules_without_daemon(
         .collect()
 }
 
-fn query_engine(run_dir: &Path, name: &str) -> Result<EngineReport, Failure> {
-    engine::call_engine(run_dir, name, &engine::Request::Status {}, ENGINE_TIMEOUT)
+fn query_engine(run_dir: &Path, name: &str, timeout: Duration) -> Result<EngineReport, Failure> {
+    engine::call_engine(run_dir, name, &engine::Request::Status {}, timeout)
         .map(EngineReport::Responded)
 }
 
@@ -207,17 +222,37 @@ fn query_selected_engines(
         Some(argument) => Ok(vec![query_engine(
             &global.run,
             &replica::resolve_running_replica(argument, &running),
+            ENGINE_TIMEOUT,
         )?]),
-        None => query_all_engines(&global.run, &running),
+        None => query_all_engines(&global.run, &running, ENGINE_TIMEOUT),
     }
 }
 
 /// Returns the status or error of every replica. Fails if none responds.
-fn query_all_engines(run_dir: &Path, running: &[String]) -> Result<Vec<EngineReport>, Failure> {
+fn query_all_engines(
+    run_dir: &Path,
+    running: &[String],
+    timeout: Duration,
+) -> Result<Vec<EngineReport>, Failure> {
+    // Query the engines concurrently, so that their timeouts do not add up.
+    let responses: Vec<_> = std::thread::scope(|scope| {
+        let queries: Vec<_> = running
+            .iter()
+            .map(|name| scope.spawn(move || query_engine(run_dir, name, timeout)))
+            .collect();
+        queries
+            .into_iter()
+            .map(|query| {
+                query
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+            .collect()
+    });
     let mut replicas = Vec::new();
     let mut last = None;
-    for name in running {
-        replicas.push(query_engine(run_dir, name).unwrap_or_else(|failure| {
+    for (name, response) in running.iter().zip(responses) {
+        replicas.push(response.unwrap_or_else(|failure| {
             let error = failure.to_string();
             last = Some(failure);
             EngineReport::Unreachable {
@@ -251,11 +286,12 @@ fn nothing_running_error(run_dir: &Path) -> Failure {
 /// Implements `--check` for monitoring systems, which expect a Nagios plugin exit code. For the
 /// codes 1 to 3, it returns a failure whose `FailureKind` maps to that exit code.
 fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
-    let fetched = match name {
-        Some(name) => node::fetch_module_status(global, name)
+    let fetched = node::fetch_cluster_status(global, name).and_then(|cluster| match name {
+        // The failure of `fetch_module_status` lists the existing modules.
+        Some(name) if cluster.module(name).is_none() => node::fetch_module_status(global, name)
             .and_then(|_| node::fetch_cluster_status(global, Some(name))),
-        None => node::fetch_cluster_status(global, None),
-    };
+        _ => Ok(cluster),
+    });
     let (code, line) = match fetched {
         Ok(cluster) => render::cluster::render_monitoring_output(&cluster, name, SystemTime::now()),
         Err(failure) if node::is_daemon_down(&failure) => {

@@ -137,6 +137,7 @@ pub fn start_module(node: &Arc<Node>, module: Module) -> io::Result<()> {
     let handle = ModuleHandle {
         module: module.clone(),
         inputs: inputs.clone(),
+        status_query_lock: Arc::default(),
     };
     // Register the module before its thread starts, so that messages from other nodes find it.
     node.modules.handles.write().insert(name.to_owned(), handle);
@@ -215,6 +216,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
             ModuleHandle {
                 module: module.clone(),
                 inputs: handle.inputs.clone(),
+                status_query_lock: handle.status_query_lock.clone(),
             },
         );
         let _ = handle

@@ -2,6 +2,7 @@
 
 use crate::SCENARIO_TIMEOUT;
 use cluster::api::Request;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -46,6 +47,28 @@ fn inspecting_the_data_does_not_disturb_a_switchover() {
                 "{}: {codes:?}",
                 node.name
             );
+        }
+    });
+}
+
+/// Regression test: after the engine's timeout, the daemon read through the engine's mount and
+/// blocked until the engine continued.
+#[test]
+fn status_responds_while_the_engine_is_stopped() {
+    run_scenario("c-status-stopped", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let node = &site.nodes[0];
+        let engine = node
+            .engine_pid()
+            .and_then(Pid::from_raw)
+            .expect("the engine is running");
+        kill_process(engine, Signal::STOP).expect("stop the engine");
+        // The second request finds the query of the first one still blocked.
+        let statuses = [node.module_status(), node.module_status()];
+        // The daemon may have killed the engine in the meantime.
+        let _ = kill_process(engine, Signal::CONT);
+        for status in statuses {
+            assert_eq!(status["name"], MODULE, "{status}");
         }
     });
 }

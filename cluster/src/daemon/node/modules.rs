@@ -24,6 +24,9 @@ pub struct ModuleHandle {
     pub module: Arc<Module>,
     /// The mailbox of the module's thread.
     pub inputs: Sender<ModuleMessage>,
+    /// Held while a status request queries the engine or the disk, so that a hung disk blocks at
+    /// most one thread for this module.
+    pub status_query_lock: Arc<Mutex<()>>,
 }
 
 impl ModuleHandle {

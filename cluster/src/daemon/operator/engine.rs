@@ -3,12 +3,15 @@
 use super::super::node::LocalConfig;
 use super::{build_refusal_failure, build_usage_failure};
 use cluster_config::Module;
-use fsrepl::engine::control::api::{AddressedRequest, Request, Status};
+use fsrepl::engine::control::api::{
+    AddressedRequest, ConflictCopies, MergeResponses, Request, Status,
+};
 use fsrepl::engine::control::{self, conflict_commands};
 use fsrepl::engine::mount::has_engine_mount;
 use fsrepl::engine::options::{DirectoryOptions, select_directories};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::Value;
+use std::path::Path;
 use std::time::Duration;
 
 /// Sends `request` to the engine of `module` on this node. `only` selects one directory by name or
@@ -91,6 +94,29 @@ fn ensure_no_engine_mount(directories: &[DirectoryOptions]) -> Result<(), Failur
             "try again in a few seconds",
         )),
     }
+}
+
+/// Returns the module's conflict copies and pre-resync snapshot on this node, or `None` if its
+/// engine does not respond. Without an engine, they are read from disk, to which `timeout` does not
+/// apply. An engine's file system is never accessed.
+pub fn read_conflict_copies(
+    run: &Path,
+    module: &Module,
+    timeout: Duration,
+) -> Option<ConflictCopies> {
+    let request = Request::ListConflictCopies {};
+    match control::call_engine::<ConflictCopies>(run, &module.name, &request, timeout) {
+        Err(failure) if failure.kind == FailureKind::Unreachable => {}
+        response => return response.ok(),
+    }
+    let directories = module.directory_options();
+    ensure_no_engine_mount(&directories).ok()?;
+    // A failed disk must not hide the conflict copies on the other disks.
+    let listings = directories.iter().map(|directory| {
+        let listing = conflict_commands::list_copies_offline(&directory.path);
+        (directory.name.clone(), listing.unwrap_or_default())
+    });
+    Some(ConflictCopies::merge_if_several(listings.collect()))
 }
 
 /// Returns the status of the module's engine, or `None` if it does not respond.

@@ -13,22 +13,30 @@ use crate::health::incidents::IncidentDebouncer;
 use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
 use crate::{health, support};
-use cluster_config::ModuleKind;
+use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::heartbeat::{LinkState, Presence};
+use crossbeam::channel::{Receiver, bounded};
 use fsrepl::conflict_copy::snapshot;
-use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request};
-use fsrepl::engine::control::conflict_commands;
+use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request, Status};
+use fsrepl::engine::control::call_engine;
 use fsrepl::engine::options::Ack;
 use fsrepl_types::report::DataState;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
 /// Timeout for engine queries, which are answered from memory.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The total time for which a status request waits for engines, disks and other nodes. Details that
+/// arrive later are omitted.
+const DETAILS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which a background query waits for the list of conflict copies. It is long because
+/// an engine with a hung disk has one control connection fewer after each abandoned query.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the status from memory, without querying engines. It lists only the newest conflict
 /// copies, and contains no file names, because the console shows it to viewers.
@@ -89,22 +97,93 @@ fn collect_local_warnings(config: &LocalConfig) -> Vec<api::Warning> {
     .concat()
 }
 
-/// Returns the status of all modules, or of `only`, including details queried from the engines.
+/// Returns the status of all modules, or of `only`, including the details that the engines provide
+/// within [`DETAILS_TIMEOUT`].
 pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
+    let deadline = Instant::now() + DETAILS_TIMEOUT;
+    let mut mirrors: Vec<ModuleHandle> = node.modules.list();
+    mirrors.retain(|handle| {
+        handle.module.kind == ModuleKind::Mirror
+            && only.is_none_or(|name| name == handle.module.name)
+    });
+    // Start all local queries first, so that one unresponsive engine does not use up the time of
+    // the others.
+    let queries: Vec<_> = mirrors
+        .iter()
+        .map(|handle| start_details_query(node, handle, deadline))
+        .collect();
+    let peer_snapshots: BTreeMap<&str, snapshot::SnapshotStatus> = mirrors
+        .iter()
+        .filter_map(|handle| {
+            let name = handle.module.name.as_str();
+            Some((name, query_peer_resync_snapshot(node, handle, deadline)?))
+        })
+        .collect();
+    let details: BTreeMap<&str, LocalDetails> = mirrors
+        .iter()
+        .zip(queries)
+        .filter_map(|(handle, query)| {
+            Some((
+                handle.module.name.as_str(),
+                query.recv_deadline(deadline).ok()?,
+            ))
+        })
+        .collect();
     build_status(node, only, |handle, stored| {
-        let engine = query_conflict_copies(&node.config, handle);
-        let copies = list_conflict_copies(node, handle, engine.as_ref());
-        let local = engine.unwrap_or_else(|| read_resync_snapshot_status_from_disk(handle));
-        let module = build_module_status(node, handle, stored);
+        let name = handle.module.name.as_str();
+        let local = details.get(name);
+        let copies = local.and_then(|local| local.copies.as_ref());
         api::ModuleStatus {
-            kept: copies,
-            consistent: local.consistent,
-            peer_consistent: query_peer_resync_snapshot(node, &module),
-            crash_consistent: local.crash_consistent,
-            lag: query_local_lag(&node.config, handle, stored),
-            ..module
+            kept: list_conflict_copies(node, handle, copies),
+            consistent: copies.and_then(|copies| copies.consistent.clone()),
+            peer_consistent: peer_snapshots.get(name).cloned(),
+            crash_consistent: copies.is_some_and(|copies| copies.crash_consistent),
+            lag: local
+                .and_then(|local| local.lag)
+                .filter(|_| stored.snapshot.state == State::Prim),
+            ..build_module_status(node, handle, stored)
         }
     })
+}
+
+/// The parts of a mirror's status that come from its engine or its disks.
+struct LocalDetails {
+    copies: Option<ConflictCopies>,
+    lag: Option<Lag>,
+}
+
+/// Queries a mirror's details in a separate thread, because a read from a hung disk cannot be
+/// interrupted. Nothing is sent if an earlier query is still blocked at `deadline`.
+fn start_details_query(
+    node: &Node,
+    handle: &ModuleHandle,
+    deadline: Instant,
+) -> Receiver<LocalDetails> {
+    let (sender, receiver) = bounded(1);
+    let (run, module) = (node.config.paths.run.clone(), handle.module.clone());
+    let lock = handle.status_query_lock.clone();
+    let has_lag = matches!(module.ack, Ack::Fsync | Ack::Async)
+        && node
+            .status_store
+            .local_module_status(&module.name)
+            .is_some_and(|snapshot| snapshot.state == State::Prim);
+    let query = move || {
+        let Some(_guard) = lock.try_lock_until(deadline) else {
+            return;
+        };
+        let lag = has_lag.then(|| query_local_lag(&run, &module)).flatten();
+        let copies = super::engine::read_conflict_copies(&run, &module, LISTING_TIMEOUT);
+        // The status request may have stopped waiting.
+        let _ = sender.send(LocalDetails { copies, lag });
+    };
+    if let Err(err) = thread::Builder::new().name("status".into()).spawn(query) {
+        tracing::warn!(
+            module = handle.module.name,
+            %err,
+            "failed to start the thread that queries the replication engine for the status"
+        );
+    }
+    receiver
 }
 
 fn build_status(
@@ -446,13 +525,10 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
     handle.module.virtual_ips.iter().map(one).collect()
 }
 
-fn query_local_lag(config: &LocalConfig, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
-    if !matches!(handle.module.ack, Ack::Fsync | Ack::Async) || local.snapshot.state != State::Prim
-    {
-        return None;
-    }
-    let counters =
-        super::engine::query_engine_status(config, &handle.module, ENGINE_TIMEOUT)?.counters;
+fn query_local_lag(run: &Path, module: &Module) -> Option<Lag> {
+    let status: Status =
+        call_engine(run, &module.name, &Request::Status {}, ENGINE_TIMEOUT).ok()?;
+    let counters = status.counters;
     Some(Lag {
         bytes: *counters.get("on_way_bytes")?,
         seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0,
@@ -475,22 +551,6 @@ pub fn query_primary_lag(node: &Node, name: &str) -> Option<Lag> {
         super::call_node_with_timeout(node, primary, &request, ENGINE_TIMEOUT).ok()?
     };
     status.modules.pop()?.lag
-}
-
-/// Queries the local engine for its conflict copies.
-fn query_conflict_copies(config: &LocalConfig, handle: &ModuleHandle) -> Option<ConflictCopies> {
-    if handle.module.kind != ModuleKind::Mirror {
-        return None;
-    }
-    let response = super::engine::forward_to_engine(
-        config,
-        &handle.module,
-        &Request::ListConflictCopies {},
-        None,
-        ENGINE_TIMEOUT,
-    )
-    .ok()?;
-    serde_json::from_value(response).ok()
 }
 
 /// Lists the conflict copies on all nodes of the module, each labelled with its node. Remote
@@ -532,28 +592,25 @@ fn list_conflict_copies(
     handle.module.nodes.iter().flat_map(on).collect()
 }
 
-/// Reads the state of the pre-resync snapshot from the module's first directory, for when no engine
-/// runs.
-fn read_resync_snapshot_status_from_disk(handle: &ModuleHandle) -> ConflictCopies {
-    let first = handle.module.replicate.first();
-    first
-        .and_then(|one| conflict_commands::list_copies_offline(&one.directory).ok())
-        .unwrap_or_default()
-}
-
 /// Returns the conflict copies and the pre-resync snapshot state of this node, whether or not an
 /// engine runs.
 pub(super) fn local_conflict_copies(config: &LocalConfig, handle: &ModuleHandle) -> ConflictCopies {
-    query_conflict_copies(config, handle)
-        .unwrap_or_else(|| read_resync_snapshot_status_from_disk(handle))
+    super::engine::read_conflict_copies(&config.paths.run, &handle.module, ENGINE_TIMEOUT)
+        .unwrap_or_default()
 }
 
 /// Queries the pre-resync snapshot of a peer that this node is resynchronising. Operators usually
 /// check the primary, and must learn there that losing it would leave no usable copy.
 fn query_peer_resync_snapshot(
     node: &Node,
-    module: &api::ModuleStatus,
+    handle: &ModuleHandle,
+    deadline: Instant,
 ) -> Option<snapshot::SnapshotStatus> {
+    let stored = PeerStatus {
+        facts: None,
+        snapshot: node.status_store.local_module_status(&handle.module.name)?,
+    };
+    let module = build_module_status(node, handle, &stored);
     let peer = module.other_node(node.name())?;
     let is_inconsistent = peer.data_state() == Some(DataState::Inconsistent);
     if !(peer.reachable && is_inconsistent && module.state_on_node(node.name())?.is_serving()) {
@@ -566,8 +623,9 @@ fn query_peer_resync_snapshot(
         request: Request::ListConflictCopies {},
     });
     let id = node.config.cluster.node(&peer.node)?.id;
+    let timeout = deadline.checked_duration_since(Instant::now())?;
     let response: EngineResponse<ConflictCopies> =
-        super::call_node_with_timeout(node, id, &request, ENGINE_TIMEOUT).ok()?;
+        super::call_node_with_timeout(node, id, &request, timeout).ok()?;
     response.answer.consistent
 }
 
