@@ -3,12 +3,14 @@
 //! - [`address`]: adding addresses to interfaces and removing them;
 //! - [`interface`]: finding interfaces.
 //!
-//! [`farm`] shares one address among several servers.
+//! [`farm`] shares one address among several servers. [`probe`] measures whether an interface
+//! reaches its network.
 
 pub mod address;
 pub mod announce;
 pub mod farm;
 pub mod interface;
 pub mod manager;
+pub mod probe;
 
 pub use interface::{AddressError, read_network_snapshot};

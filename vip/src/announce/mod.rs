@@ -80,7 +80,8 @@ pub fn build_arp_probe(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
     )
 }
 
-fn build_arp_frame(
+/// Builds a broadcast ARP frame about `address`, from `mac` and `sender`, with the MAC `target`.
+pub(crate) fn build_arp_frame(
     operation: ArpOperation,
     address: Ipv4Addr,
     mac: MacAddr,

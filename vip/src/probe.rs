@@ -1,0 +1,356 @@
+//! Measures whether an interface reaches its network: reads link state, finds neighbours, and
+//! probes them with ARP and neighbour discovery. The caller schedules the probes and evaluates the
+//! responses.
+
+pub use pnet_base::MacAddr;
+
+use crate::announce::announcer::{Kind, PacketSocket};
+use crate::announce::conflict::parse_address_claim;
+use crate::announce::{build_arp_frame, build_neighbor_solicitation};
+use crate::interface::{AddressError, Interface, Netlink, Snapshot};
+use futures_util::{StreamExt, TryStreamExt};
+use pnet_packet::arp::ArpOperations;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use rustix::io::Errno;
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+/// The time limit of one query to the kernel.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of entries read from a neighbour or routing table.
+const MAX_TABLE_ENTRIES: usize = 1024;
+/// The maximum number of messages read from a socket in one call.
+const MAX_BATCH_LEN: usize = 512;
+/// The number of queued frames at which a default socket buffer may have overflowed.
+const OVERFLOW_BATCH_LEN: usize = 64;
+/// The rtnetlink multicast group of link notifications.
+const RTMGRP_LINK: u32 = 1;
+
+/// A host that the kernel knows on one of this node's links.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KnownHost {
+    /// The index of the interface.
+    pub index: u32,
+    pub ip: IpAddr,
+    /// True for the next hop of a route, false for an entry of the neighbour table.
+    pub is_gateway: bool,
+}
+
+/// Blocking access to the kernel's network state. It must not be used inside a tokio runtime.
+pub struct NetworkReader {
+    runtime: tokio::runtime::Runtime,
+    link_events: OwnedFd,
+}
+
+impl NetworkReader {
+    /// Subscribes to link notifications.
+    pub fn open() -> io::Result<NetworkReader> {
+        let link_events = rustix::net::socket_with(
+            AddressFamily::NETLINK,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+            None,
+        )?;
+        rustix::net::bind(&link_events, &SocketAddrNetlink::new(0, RTMGRP_LINK))?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        Ok(NetworkReader {
+            runtime,
+            link_events,
+        })
+    }
+
+    /// Returns true if a link may have changed since the last call. This is much cheaper than
+    /// reading a snapshot.
+    pub fn take_link_change(&self) -> bool {
+        let mut buffer = [0_u8; 64];
+        for count in 0..MAX_BATCH_LEN {
+            // Any other error, such as an overflow, may hide a change.
+            let received =
+                rustix::net::recv(&self.link_events, &mut buffer[..], RecvFlags::empty());
+            if matches!(received, Err(Errno::AGAIN)) {
+                return count > 0;
+            }
+        }
+        true
+    }
+
+    /// Reads all interfaces and their addresses.
+    pub fn read_snapshot(&self) -> io::Result<Snapshot> {
+        self.run_query(crate::interface::read_network_snapshot())
+    }
+
+    /// Reads the gateways and the resolved entries of the neighbour tables.
+    pub fn read_known_hosts(&self) -> io::Result<Vec<KnownHost>> {
+        self.run_query(query_known_hosts())
+    }
+
+    fn run_query<T>(&self, query: impl Future<Output = Result<T, AddressError>>) -> io::Result<T> {
+        let bounded = async { tokio::time::timeout(QUERY_TIMEOUT, query).await };
+        match self.runtime.block_on(bounded) {
+            Ok(result) => result.map_err(|err| io::Error::other(err.to_string())),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+}
+
+/// Uses one socket per table, because a socket with an unfinished dump refuses the next one.
+async fn query_known_hosts() -> Result<Vec<KnownHost>, AddressError> {
+    let mut hosts = Vec::new();
+    for request in [
+        RouteMessageBuilder::<Ipv4Addr>::new().build(),
+        RouteMessageBuilder::<Ipv6Addr>::new().build(),
+    ] {
+        let netlink = Netlink::open()?;
+        let routes = netlink.handle.route().get(request).execute();
+        let mut routes = std::pin::pin!(routes.take(MAX_TABLE_ENTRIES));
+        while let Some(route) = routes.try_next().await? {
+            hosts.extend(parse_gateway(&route));
+        }
+    }
+    let netlink = Netlink::open()?;
+    let entries = netlink.handle.neighbours().get().execute();
+    let mut entries = std::pin::pin!(entries.take(MAX_TABLE_ENTRIES));
+    while let Some(entry) = entries.try_next().await? {
+        hosts.extend(parse_neighbor(&entry));
+    }
+    Ok(hosts)
+}
+
+fn parse_gateway(route: &RouteMessage) -> Option<KnownHost> {
+    let (mut index, mut ip) = (None, None);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Oif(value) => index = Some(*value),
+            RouteAttribute::Gateway(RouteAddress::Inet(value)) => ip = Some(IpAddr::V4(*value)),
+            RouteAttribute::Gateway(RouteAddress::Inet6(value)) => ip = Some(IpAddr::V6(*value)),
+            _ => {}
+        }
+    }
+    Some(KnownHost {
+        index: index?,
+        ip: ip?,
+        is_gateway: true,
+    })
+}
+
+fn parse_neighbor(entry: &NeighbourMessage) -> Option<KnownHost> {
+    let is_resolved = matches!(
+        entry.header.state,
+        NeighbourState::Reachable | NeighbourState::Stale | NeighbourState::Delay
+    );
+    let ip = entry
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
+            _ => None,
+        })?;
+    is_resolved.then_some(KnownHost {
+        index: entry.header.ifindex,
+        ip,
+        is_gateway: false,
+    })
+}
+
+/// How a probe is addressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// As in ordinary address resolution, because the target's MAC address is not certain.
+    Resolve,
+    /// Only to the target, which has this MAC address.
+    Unicast(MacAddr),
+    /// To all hosts, in a form that makes other probers report the target as
+    /// [`Observation::Candidate`]. The target has this MAC address.
+    Shared(MacAddr),
+}
+
+/// A request to probe one neighbour.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    pub target: IpAddr,
+    pub delivery: Delivery,
+}
+
+/// The meaning of a received frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Observation {
+    /// A host responded to this node, so the link works in both directions.
+    Response { ip: IpAddr, mac: MacAddr },
+    /// A host with this address probably exists. This does not show that this node can send.
+    Candidate(IpAddr),
+}
+
+/// The frames that arrived since the previous read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Received {
+    pub observations: Vec<Observation>,
+    /// True if so many frames arrived that the kernel may have dropped responses.
+    pub may_be_incomplete: bool,
+}
+
+/// The non-blocking packet sockets of one Ethernet interface.
+pub struct Prober {
+    arp: PacketSocket,
+    neighbor: PacketSocket,
+}
+
+impl Prober {
+    /// Opens the sockets. Requires `CAP_NET_RAW`.
+    pub fn open(interface: &Interface) -> io::Result<Prober> {
+        Ok(Prober {
+            arp: PacketSocket::open(interface, Kind::Arp)?,
+            neighbor: PacketSocket::open(interface, Kind::Neighbor)?,
+        })
+    }
+
+    /// Sends a probe from the interface's `mac` and its permanent address `source`. Without a
+    /// source, an IPv6 probe is not sent, because it would be taken for duplicate address
+    /// detection.
+    pub fn send(&self, probe: Probe, mac: MacAddr, source: Option<IpAddr>) -> io::Result<()> {
+        match build_frame(probe, mac, source) {
+            Some(frame) if probe.target.is_ipv4() => self.arp.send(&frame),
+            Some(frame) => self.neighbor.send(&frame),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the queued frames. `mac` is the interface's address.
+    pub fn receive(&self, mac: MacAddr) -> Received {
+        let mut received = Received::default();
+        let mut buffer = [0_u8; 512];
+        for socket in [&self.arp, &self.neighbor] {
+            for count in 1..=MAX_BATCH_LEN {
+                // A socket reports an error once after its link was down, and then works again.
+                let Ok(Some(frame)) = socket.receive(&mut buffer) else {
+                    break;
+                };
+                received.observations.extend(parse_frame(frame, mac));
+                received.may_be_incomplete |= count >= OVERFLOW_BATCH_LEN;
+            }
+        }
+        received
+    }
+}
+
+fn build_frame(probe: Probe, mac: MacAddr, source: Option<IpAddr>) -> Option<Vec<u8>> {
+    let mut frame = match (probe.target, source) {
+        (IpAddr::V4(target), source) => {
+            let sender = match source {
+                Some(IpAddr::V4(sender)) => sender,
+                _ => Ipv4Addr::UNSPECIFIED,
+            };
+            let target_mac = match probe.delivery {
+                Delivery::Shared(target_mac) => target_mac,
+                Delivery::Resolve | Delivery::Unicast(_) => MacAddr::zero(),
+            };
+            build_arp_frame(ArpOperations::Request, target, mac, target_mac, sender)
+        }
+        (IpAddr::V6(target), Some(IpAddr::V6(source))) => {
+            build_neighbor_solicitation(target, mac, Some(source))
+        }
+        (IpAddr::V6(_), _) => return None,
+    };
+    match probe.delivery {
+        Delivery::Resolve => {}
+        Delivery::Unicast(target_mac) => frame[..6].copy_from_slice(&target_mac.octets()),
+        Delivery::Shared(_) => frame[..6].fill(0xff),
+    }
+    Some(frame)
+}
+
+/// Decodes an untrusted frame that arrived on the interface with the address `mac`.
+fn parse_frame(frame: &[u8], mac: MacAddr) -> Option<Observation> {
+    let destination = read_bytes::<6>(frame, 0)?;
+    let is_broadcast = destination == [0xff; 6];
+    let is_response = if read_bytes::<2>(frame, 12)? == [0x08, 0x06] {
+        let is_reply = read_bytes::<2>(frame, 20)? == [0, 2];
+        // An ordinary request has a zero or broadcast target MAC address.
+        let target_mac = read_bytes::<6>(frame, 32)?;
+        if is_broadcast && !is_reply && target_mac != [0; 6] && target_mac != [0xff; 6] {
+            let target = IpAddr::from(read_bytes::<4>(frame, 38)?);
+            return Some(Observation::Candidate(target));
+        }
+        is_reply
+    } else {
+        let is_advertisement = read_bytes::<1>(frame, 54)? == [136];
+        // An ordinary solicitation is never broadcast.
+        if is_broadcast && !is_advertisement {
+            let target = IpAddr::from(read_bytes::<16>(frame, 62)?);
+            return Some(Observation::Candidate(target));
+        }
+        is_advertisement
+    };
+    let claim = parse_address_claim(frame)?;
+    Some(if is_response && destination == mac.octets() {
+        Observation::Response {
+            ip: claim.ip,
+            mac: claim.mac,
+        }
+    } else {
+        Observation::Candidate(claim.ip)
+    })
+}
+
+fn read_bytes<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
+    frame.get(offset..offset + N)?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::announce::build_announcement_frames;
+
+    const LOCAL: MacAddr = MacAddr(2, 0, 0, 0, 0, 1);
+    const PEER: MacAddr = MacAddr(2, 0, 0, 0, 0, 2);
+    const CLIENT: MacAddr = MacAddr(2, 0, 0, 0, 0, 9);
+
+    /// Returns the addresses of the peer and a client, in both families.
+    fn test_addresses() -> [[IpAddr; 2]; 2] {
+        [["10.0.0.2", "10.0.0.9"], ["fd00::2", "fd00::9"]]
+            .map(|pair| pair.map(|text| text.parse().unwrap()))
+    }
+
+    #[test]
+    fn only_shared_probes_reveal_their_target() {
+        for [peer, target] in test_addresses() {
+            for (delivery, expected) in [
+                (Delivery::Shared(CLIENT), target),
+                (Delivery::Resolve, peer),
+                (Delivery::Unicast(LOCAL), peer),
+            ] {
+                let frame = build_frame(Probe { target, delivery }, PEER, Some(peer)).unwrap();
+                assert_eq!(
+                    parse_frame(&frame, LOCAL),
+                    Some(Observation::Candidate(expected))
+                );
+                for length in 0..frame.len() {
+                    parse_frame(&frame[..length], LOCAL);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn only_replies_to_this_node_are_responses() {
+        for [_, ip] in test_addresses() {
+            let mut frame = build_announcement_frames(ip, CLIENT).pop().unwrap();
+            assert_eq!(parse_frame(&frame, LOCAL), Some(Observation::Candidate(ip)));
+            frame[..6].copy_from_slice(&LOCAL.octets());
+            assert_eq!(
+                parse_frame(&frame, LOCAL),
+                Some(Observation::Response { ip, mac: CLIENT })
+            );
+        }
+    }
+}
