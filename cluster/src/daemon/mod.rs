@@ -16,8 +16,10 @@
 //! - `node`: the shared state, divided into configuration, peers, quorum and modules
 //! - `warnings`: warnings about free space and outdated programs
 //! - `quorum_poller`: monitoring of the quorum during normal operation
+//! - `client_network`: monitoring of the interfaces through which clients reach this node
 //! - `replaced`: handling of a server that has been replaced by another of the same name
 
+mod client_network;
 pub mod console;
 pub mod http;
 mod mailbox;
@@ -167,6 +169,7 @@ pub fn run(
     let _ = node.peers.heartbeats.set(heartbeat_service);
     registry::start_all_modules(&node);
     node.modules.mark_loaded();
+    let network_monitor = client_network::spawn_monitor(&node).map_err(build_startup_failure)?;
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
     operator::status::spawn_health_notifier(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, http_security, console.as_ref())
@@ -180,7 +183,7 @@ pub fn run(
     ready();
     let after_exit = stop.wait_for_signal();
     tracing::info!("daemon stopping; engines and applications keep running");
-    drop((control, server, http));
+    drop((control, server, http, network_monitor));
     registry::stop_module_threads(&node.modules);
     Ok(after_exit)
 }
