@@ -389,6 +389,26 @@ impl Site {
         }
     }
 
+    /// Brings a node's link on one network up or down at the hub's end, which changes the node's
+    /// carrier.
+    pub fn set_link_up(&self, node_index: usize, network_index: usize, up: bool) {
+        let port = self.networks[network_index].ports[node_index];
+        self.hub.set_link_up(port, up);
+    }
+
+    /// Attaches a node's port to the bridge of one network, or detaches it. The node keeps its
+    /// carrier.
+    pub fn set_port_forwarding(&self, node_index: usize, network_index: usize, forwarding: bool) {
+        let network = &self.networks[network_index];
+        let port = interface_name(network.ports[node_index]);
+        if forwarding {
+            self.hub
+                .run(["ip", "link", "set", &port, "master", &network.bridge]);
+        } else {
+            self.hub.run(["ip", "link", "set", &port, "nomaster"]);
+        }
+    }
+
     /// Returns true if the node reaches its peer over every network.
     pub fn are_all_networks_up(&self, node_index: usize) -> bool {
         let Ok(status) = self.nodes[node_index].send_daemon_request("status", &json!({})) else {

@@ -9,6 +9,7 @@ mod application_killed;
 mod both_power_cut;
 mod cache_loss;
 mod check_fails;
+mod client_network;
 mod common;
 mod conflict_copy;
 mod connection_flood;

@@ -1,0 +1,60 @@
+//! A node loses the client network while a second network between the nodes stays up.
+
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use tests::cluster::site::REACTION_TIMEOUT;
+use tests::cluster::{Setup, Site};
+use tests::engine::poll_until_some;
+use tests::lab::run_scenario;
+
+/// Waits until both nodes have probed the hub, which runs the clients, often enough to rely on it.
+/// Each probe recreates the node's entry in the hub's neighbour table.
+fn wait_until_hub_is_probed(site: &Site) {
+    let addresses = [1, 2].map(|host| site.host_address(host).to_string());
+    for _ in 0..6 {
+        for address in &addresses {
+            site.hub.run(["ip", "neighbour", "flush", "to", address]);
+        }
+        let has_entry = |address: &String| {
+            let entry = site.hub.run(["ip", "neighbour", "show", "to", address]);
+            entry.contains("lladdr")
+        };
+        let are_both_probing = || addresses.iter().all(has_entry).then_some(());
+        assert!(
+            poll_until_some(REACTION_TIMEOUT, are_both_probing).is_some(),
+            "both nodes should probe the clients' host"
+        );
+    }
+}
+
+fn assert_client_network_loss_causes_handover(name: &'static str, set_lost: fn(&Site, bool)) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let setup = Setup {
+            networks: 2,
+            ..Setup::default()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.start_clients(name), site.start_vip_monitor());
+        clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
+        wait_until_hub_is_probed(&site);
+        set_lost(&site, true);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        set_lost(&site, false);
+        site.wait_in_sync_with_primary(1);
+        site.stop_and_assert_no_data_loss(1, clients, Some(vip_monitor));
+    });
+}
+
+#[test]
+fn primary_without_carrier_hands_over() {
+    assert_client_network_loss_causes_handover("c-no-carrier", |site, lost| {
+        site.set_link_up(0, 0, !lost)
+    });
+}
+
+/// There is neither a gateway nor a witness, so the nodes must discover the clients' host.
+#[test]
+fn primary_cut_off_with_carrier_hands_over() {
+    assert_client_network_loss_causes_handover("c-cut-off", |site, lost| {
+        site.set_port_forwarding(0, 0, !lost)
+    });
+}
