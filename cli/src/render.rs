@@ -328,6 +328,10 @@ fn render_one_directory_of_conflict_copy(tree: &ConflictCopyInfo, node: &str) ->
     let (description, dirs_label) = match (tree.moving, tree.whole) {
         (None, true) => ("the entire directory", "directory"),
         (None, false) => ("only the changed files", "new directory"),
+        (Some(_), false) => (
+            "part of the directory (totals are not final yet)",
+            "directory",
+        ),
         _ => (
             "the entire directory (totals are not final yet)",
             "directory",

@@ -25,8 +25,9 @@ pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;
 pub use unrelated::{
-    LOST_FOUND, count_moved_files_and_update_manifests, has_files_in_lost_and_found, measure_tree,
-    move_into_conflict_copy, record_pending_move_to_conflict_copy,
+    LOST_FOUND, cancel_pending_moves, count_moved_files_and_update_manifests,
+    has_files_in_lost_and_found, measure_tree, move_into_conflict_copy,
+    record_pending_move_to_conflict_copy,
 };
 
 use crate::apply::Exclude;
@@ -129,7 +130,7 @@ pub struct Manifest {
     #[serde(default)]
     pub whole: bool,
     /// The progress of an unfinished move of the directory's content into this conflict copy. The
-    /// next replication session completes the move; such a copy is never removed automatically.
+    /// next replication session completes the move, unless [`cancel_pending_moves`] cancels it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<MoveStage>,
 }

@@ -74,6 +74,28 @@ fn create_empty_copy_for_pending_move(
     pending.store(&builder.copies_dir)
 }
 
+/// Cancels every unfinished move. Entries that have been moved already stay in their conflict copy,
+/// and a copy without entries is removed.
+///
+/// Call it only after the replica's metadata has durably recorded that the directory's content is
+/// the replica's data. Until then, the pending move is all that protects it from a resync.
+pub fn cancel_pending_moves(meta_dir: &OwnedFd) -> io::Result<()> {
+    for mut tree in list_copies(meta_dir)? {
+        if !tree.moving.is_some_and(MoveStage::is_moving_files) {
+            continue;
+        }
+        let copies_dir = open_copies_dir(meta_dir)?;
+        if list_names(open_copy_root(&copies_dir, &tree)?.as_fd())?.is_empty() {
+            super::delete_copy_files(&copies_dir, &CString::new(tree.id.as_str())?)?;
+        } else {
+            tree.whole = tree.moving == Some(MoveStage::Excluded);
+            tree.moving = Some(MoveStage::Counted);
+            tree.store(&copies_dir)?;
+        }
+    }
+    Ok(())
+}
+
 /// Performs or resumes the move recorded by [`record_pending_move_to_conflict_copy`]. Afterwards, the
 /// directory contains only excluded files.
 pub fn move_into_conflict_copy(
@@ -451,6 +473,31 @@ mod tests {
             replica.read_from_conflict_copy(1, "one").as_deref(),
             Some("second")
         );
+    }
+
+    #[test]
+    fn cancelled_move_keeps_moved_and_remaining_files() {
+        let replica = Replica::new();
+        replica.write("moved", "first");
+        replica.write("remaining", "second");
+        record_pending_move_to_conflict_copy(&replica.meta_dir, "1-a", Uuid::new_v4(), "a reason")
+            .unwrap();
+        let tree = open_copy_root(
+            &open_copies_dir(&replica.meta_dir).unwrap(),
+            &list_copies(&replica.meta_dir).unwrap()[0],
+        )
+        .unwrap();
+        move_entry(replica.root.as_fd(), c"moved", tree.as_fd()).unwrap();
+
+        cancel_pending_moves(&replica.meta_dir).unwrap();
+        replica.move_all_to_conflict_copy(&[]);
+        count_moved_files_and_update_manifests(&replica.meta_dir).unwrap();
+        assert!(replica.has_path("remaining"));
+        assert_eq!(
+            replica.read_from_conflict_copy(0, "moved").as_deref(),
+            Some("first")
+        );
+        assert!(!list_copies(&replica.meta_dir).unwrap()[0].whole);
     }
 
     #[test]

@@ -172,11 +172,15 @@ fn run_replicated(
         Some(clustered) => shared.begin_generation_for_promotion(&clustered.promotion)?,
         None => shared.store_identity(Identity::mark_directories_up_to_date)?,
     }
-    // The pre-resync snapshot may be dropped only now, after the replica's metadata has recorded
-    // that this node is the primary.
+    // The pre-resync snapshot and pending moves may be dropped only now, after the replica's
+    // metadata has recorded that this node is the primary.
     let set = shared.identity.lock().set;
     for (directory, tree) in shared.directories.iter().zip(trees) {
         super::rollback::drop_snapshot(None, &directory.meta_dir);
+        // A failure need not prevent serving, because the next admission as secondary retries.
+        if let Err(err) = crate::conflict_copy::cancel_pending_moves(&directory.meta_dir) {
+            tracing::warn!(%err, "failed to cancel an unfinished move into a conflict copy");
+        }
         registry.register(&options.name, tree.path(), set)?;
     }
     let probed = (shared.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));

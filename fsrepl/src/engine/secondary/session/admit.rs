@@ -366,8 +366,17 @@ impl Secondary {
             .store(&next)
             .map_err(|failure| record_failed(failure.without_hint()))?;
         let (session, node) = (next.session, next.node);
-        *identity = Some(next);
+        let stored = identity.insert(next);
         for directory in &self.directories {
+            // Only a directory that awaits its first copy has content to move. Any other pending
+            // move is left over from an admission that failed, and would empty a valid replica
+            // without the activity log recording it.
+            if stored.directories[directory.index].state == MemberState::Current
+                && !stored.current.is_nil()
+            {
+                conflict_copy::cancel_pending_moves(&directory.meta_dir)
+                    .map_err(|err| record_failed(err.to_string()))?;
+            }
             (self
                 .registry
                 .register(&self.options.name, &directory.path, sender.set))

@@ -1,18 +1,24 @@
-//! Tests of the state that a secondary records when a disk fails.
+//! Tests of the state that a secondary records and reports after a failure.
 
 use super::{Secondary, SecondaryDirectory};
+use crate::conflict_copy;
 use crate::engine::mount::private::PrivateTree;
 use crate::engine::options::{DirectoryOptions, Listen, ReceiveOptions, RuntimeDirs, Transport};
 use crate::engine::out_of_band::ctime_scan;
 use crate::engine::records::registry::Registry;
+use crate::id::ObjectId;
 use crate::identity::{IdentityStore, Location, META_DIR, boot_id};
+use crate::op;
+use crate::replica::{Compare, DirectoryHello, Hello, Welcome};
 use crate::sys::run_in_private_mount_namespace;
+use fsrepl_net::wire::Channel;
 use fsrepl_net::wire::keys::Auth;
-use fsrepl_types::identity::{ConflictCopy, ConflictScope, Identity, Side};
+use fsrepl_types::identity::{ConflictCopy, ConflictScope, Identity, MemberState, Side};
 use fsrepl_types::report::DataState;
 use std::fs::{self, File};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use uuid::Uuid;
 
 /// A replica of two directories that is in sync as the secondary.
 struct TestReplica {
@@ -55,6 +61,10 @@ impl TestReplica {
 
     /// Returns a secondary that has the replica's identity, but has opened no directory.
     fn build_secondary(&self) -> Arc<Secondary> {
+        self.build_secondary_with(Vec::new())
+    }
+
+    fn build_secondary_with(&self, directories: Vec<Arc<SecondaryDirectory>>) -> Arc<Secondary> {
         let dirs = RuntimeDirs {
             state: self.temp.path().join("state"),
             run: self.temp.path().join("run"),
@@ -74,13 +84,83 @@ impl TestReplica {
         let (store, identity) = self.open_store();
         Secondary::new(
             options,
-            Vec::new(),
+            directories,
             store,
             identity,
             registry,
             Arc::new(|_| ()),
         )
     }
+}
+
+/// Runs `test` with a secondary that has opened all directories of a new replica.
+fn run_with_open_secondary(test: impl FnOnce(&TestReplica, &Arc<Secondary>) + Send) {
+    run_in_private_mount_namespace(|| {
+        let replica = TestReplica::create();
+        let trees: Vec<_> = (replica.directories.iter())
+            .map(|directory| PrivateTree::open(&directory.path).unwrap())
+            .collect();
+        let directories = (trees.iter().enumerate())
+            .map(|(index, tree)| SecondaryDirectory::open(&replica.directories, index, tree, None))
+            .map(|directory| Arc::new(directory.unwrap()))
+            .collect();
+        test(&replica, &replica.build_secondary_with(directories));
+    });
+}
+
+/// Returns the handshake message of a primary that has the same history as `secondary`.
+fn encode_hello(secondary: &Secondary, session: Uuid) -> Vec<u8> {
+    let mut sender = Identity {
+        node: Uuid::new_v4(),
+        ..secondary.identity().unwrap()
+    };
+    sender.mark_directories_up_to_date();
+    let directory = DirectoryHello {
+        id_high_water: ObjectId::ROOT,
+        exclude: Vec::new(),
+        dirty: Vec::new(),
+    };
+    op::encode(&Hello::Ordered {
+        session,
+        directories: vec![directory; sender.directories.len()],
+        sender: Box::new(sender),
+        incarnation: Uuid::new_v4(),
+        lost_power: false,
+        timeout_ms: 1000,
+    })
+}
+
+fn admit_primary(secondary: &Secondary, session: Uuid) -> Welcome {
+    let hello = encode_hello(secondary, session);
+    let from = "127.0.0.1:1".parse().unwrap();
+    let response = secondary.respond_to_handshake(from, Channel::Ordered, &hello);
+    op::decode(&response.unwrap()).unwrap()
+}
+
+/// Regression test: the move that a failed admission had recorded emptied the directory in a later
+/// session, whose resync compared only the dirty regions.
+#[test]
+fn pending_move_is_cancelled_only_if_directory_holds_replica_data() {
+    run_with_open_secondary(|replica, secondary| {
+        for directory in &secondary.directories {
+            fs::write(replica.directories[directory.index].path.join("file"), "x").unwrap();
+            let meta_dir = &directory.meta_dir;
+            conflict_copy::record_pending_move_to_conflict_copy(meta_dir, "1-a", Uuid::nil(), "")
+                .unwrap();
+        }
+        secondary
+            .update_identity(|identity| identity.directories[1].state = MemberState::Receiving)
+            .unwrap();
+
+        let welcome = admit_primary(secondary, Uuid::new_v4());
+        assert_eq!(welcome.directories[0].compare, Compare::Changed);
+        let list_stages = |index: usize| -> Vec<_> {
+            let copies = conflict_copy::list_copies(&secondary.directories[index].meta_dir);
+            copies.unwrap().iter().map(|copy| copy.moving).collect()
+        };
+        assert!(list_stages(0).is_empty());
+        assert_eq!(list_stages(1), [Some(conflict_copy::MoveStage::Names)]);
+    });
 }
 
 /// Regression test: the failed write discarded the change in memory, so the next write to the
