@@ -239,6 +239,15 @@ impl Identity {
         };
     }
 
+    /// Like [`Identity::require_conflict_copy`], but assigns the requirement to the next session, so
+    /// that no copy that exists or is being made can fulfil it.
+    pub fn require_conflict_copy_in_next_session(&mut self, scope: ConflictScope) {
+        self.require_conflict_copy(scope);
+        if let ConflictCopy::Required { session, .. } = &mut self.conflict_copy {
+            *session = self.session + 1;
+        }
+    }
+
     /// Returns true if a resync must not begin because a conflict copy is outstanding.
     pub fn needs_conflict_copy(&self) -> bool {
         matches!(self.conflict_copy, ConflictCopy::Required { .. })

@@ -331,6 +331,7 @@ pub enum ConflictCopy {
         scope: ConflictScope,
         /// The number of the session in which the conflict copy became required. The copy's
         /// manifest repeats it, so that a copy finished just before a crash is recognised.
+        /// A scan for out-of-band modifications records the number of the next session.
         session: u64,
     },
     /// An operator has allowed the next resync to overwrite the data without a conflict copy.

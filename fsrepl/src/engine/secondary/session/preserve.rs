@@ -29,6 +29,11 @@ impl Secondary {
         let identity = self.identity().ok_or(RecordError::NotAReplica)?;
         let fulfilled = identity.conflict_copy;
         match fulfilled {
+            // A scan recorded this after the admission, and may not have marked its findings dirty
+            // yet. The next session waits for that scan.
+            ConflictCopy::Required {
+                session: number, ..
+            } if number > identity.session => return Err(ResyncBlocked::MoreToCopy),
             ConflictCopy::Required {
                 scope,
                 session: number,

@@ -56,7 +56,7 @@ impl Secondary {
                 .map(|()| directory.mark_modified_objects_dirty(spans, &findings)),
             // The scan failed after finding a modification, so any other file may be modified too.
             Err(_) if directory.scan.has_findings() => self.update_identity(|identity| {
-                identity.require_conflict_copy(ConflictScope::Everything);
+                identity.require_conflict_copy_in_next_session(ConflictScope::Everything);
                 identity.require_full_resync();
             }),
             Err(_) => Ok(()),
@@ -161,7 +161,10 @@ impl Secondary {
         };
         let Err(err) = copy() else { return Ok(()) };
         tracing::error!(%err, "cannot make a conflict copy of files modified out of band");
-        self.update_identity(|identity| identity.require_conflict_copy(ConflictScope::Changes))
+        // A copy of the current session may have selected its objects before these are dirty.
+        self.update_identity(|identity| {
+            identity.require_conflict_copy_in_next_session(ConflictScope::Changes)
+        })
     }
 
     /// Ends the session, so that the next one covers the new dirty regions, and waits until it

@@ -219,8 +219,37 @@ fn scan_error_after_out_of_band_change_forces_full_comparison() {
             with_finding.conflict_copy,
             ConflictCopy::Required {
                 scope: ConflictScope::Everything,
-                session: with_finding.session,
+                session: with_finding.session + 1,
             }
         );
+    });
+}
+
+/// Regression test: the scan's requirement was equal to the one that the session was fulfilling, so
+/// it was cleared although the session's copy lacked the modified files.
+#[test]
+fn requirement_from_scan_differs_from_that_of_running_session() {
+    run_in_private_mount_namespace(|| {
+        let replica = TestReplica::create();
+        let tree = PrivateTree::open(&replica.directories[0].path).unwrap();
+        let mut directory = SecondaryDirectory::open(&replica.directories, 0, &tree, None).unwrap();
+        // A pipe in place of the root directory makes the scan fail.
+        directory.root = std::io::pipe().unwrap().0.into();
+        let (secondary, directory) = (replica.build_secondary(), Arc::new(directory));
+        secondary
+            .update_identity(|identity| identity.require_conflict_copy(ConflictScope::Everything))
+            .unwrap();
+        let being_fulfilled = replica.load_identity().conflict_copy;
+
+        let period = ctime_scan::period_from_unix_epoch_to_now(&directory.meta_dir).unwrap();
+        directory.scan.begin(&[period]);
+        directory.scan.record_modification_found();
+        secondary.start_out_of_band_scan(&directory).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        assert!(directory.scan.wait(|| Instant::now() < deadline));
+
+        let identity = replica.load_identity();
+        assert!(identity.needs_conflict_copy());
+        assert_ne!(identity.conflict_copy, being_fulfilled);
     });
 }
