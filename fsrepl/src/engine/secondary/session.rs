@@ -552,12 +552,25 @@ impl Secondary {
         stream: TcpStream,
         established: Established,
     ) -> io::Result<()> {
+        let Ok(Hello::Bulk {
+            session: session_id,
+        }) = op::decode(&established.peer_hello)
+        else {
+            return Err(io::Error::other(
+                "the primary sent the wrong handshake message on the resync connection",
+            ));
+        };
         let (link, receiver) =
             transport::open_link(stream, self.options.transport, ReaderThread::Fixed)?;
-        if let Some(current) = self.current.lock().as_mut() {
-            current.bulk = Some(link.clone());
+        // Check the ID again, because another session may have been admitted since the handshake.
+        match self.current.lock().as_mut() {
+            Some(current) if current.session_id == session_id => current.bulk = Some(link.clone()),
+            _ => {
+                link.shutdown();
+                return Ok(());
+            }
         }
-        let outcome = self.serve_resync_queries(&link, receiver, established);
+        let outcome = self.serve_resync_queries(session_id, &link, receiver, established);
         // Close the connection now, so that the primary does not wait for a response until the
         // session ends.
         link.shutdown();
@@ -566,6 +579,7 @@ impl Secondary {
 
     fn serve_resync_queries(
         &self,
+        session_id: Uuid,
         link: &Link,
         receiver: Receiver,
         established: Established,
@@ -581,7 +595,8 @@ impl Secondary {
                     ));
                 }
                 let query: Query = op::decode(frame.body).map_err(io::Error::other)?;
-                let Some(session) = self.wait_until_applied(frame.header.after.get()) else {
+                let Some(session) = self.wait_until_applied(session_id, frame.header.after.get())
+                else {
                     return Ok(());
                 };
                 let index = usize::from(frame.header.directory.get());
@@ -670,11 +685,14 @@ impl Secondary {
         }
     }
 
-    /// Waits until the session has applied everything up to `seq`, and returns it. Returns `None`
-    /// if the session has ended.
-    fn wait_until_applied(&self, seq: u64) -> Option<Arc<Session>> {
+    /// Waits until session `session_id` has applied everything up to `seq`, and returns it. Returns
+    /// `None` if that session has ended.
+    fn wait_until_applied(&self, session_id: Uuid, seq: u64) -> Option<Arc<Session>> {
         loop {
-            let session = self.current.lock().as_ref()?.active_session.clone();
+            let session = (self.current.lock().as_ref())
+                .filter(|current| current.session_id == session_id)?
+                .active_session
+                .clone();
             if let Some(session) = session.filter(|session| session.last_applied_seq() >= seq) {
                 return Some(session);
             }

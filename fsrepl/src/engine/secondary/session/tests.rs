@@ -11,12 +11,14 @@ use crate::identity::{IdentityStore, Location, META_DIR, boot_id};
 use crate::op;
 use crate::replica::{Compare, DirectoryHello, Hello, Welcome};
 use crate::sys::run_in_private_mount_namespace;
-use fsrepl_net::wire::Channel;
 use fsrepl_net::wire::keys::Auth;
+use fsrepl_net::wire::{self, Channel};
 use fsrepl_types::identity::{ConflictCopy, ConflictScope, Identity, MemberState, Side};
 use fsrepl_types::report::DataState;
 use std::fs::{self, File};
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
@@ -251,5 +253,41 @@ fn requirement_from_scan_differs_from_that_of_running_session() {
         let identity = replica.load_identity();
         assert!(identity.needs_conflict_copy());
         assert_ne!(identity.conflict_copy, being_fulfilled);
+    });
+}
+
+/// Returns an accepted connection, and the thread that runs the primary's side of the handshake and
+/// then closes the connection.
+fn connect_as_primary(channel: Channel, hello: Vec<u8>) -> (TcpStream, JoinHandle<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let primary = std::thread::spawn(move || {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        wire::connect(&client, &Auth::Insecure, channel, &hello, deadline).unwrap();
+    });
+    (listener.accept().unwrap().0, primary)
+}
+
+/// Regression test: a bulk connection whose session ended after the handshake replaced the bulk
+/// connection of the next session.
+#[test]
+fn bulk_connection_attaches_only_to_its_own_session() {
+    run_with_open_secondary(|_, secondary| {
+        let (previous, current) = (Uuid::new_v4(), Uuid::new_v4());
+        admit_primary(secondary, current);
+        for (session, is_attached) in [(previous, false), (current, true)] {
+            let hello = op::encode(&Hello::Bulk { session });
+            let (stream, primary) = connect_as_primary(Channel::Bulk, hello);
+            let deadline = Instant::now() + Duration::from_secs(60);
+            let established =
+                wire::accept(&stream, &Auth::Insecure, deadline, |_, _| Ok(Vec::new())).unwrap();
+            primary.join().unwrap();
+            secondary
+                .serve_resync_connection(stream, established)
+                .unwrap();
+            let has_bulk = secondary.current.lock().as_ref().unwrap().bulk.is_some();
+            assert_eq!(has_bulk, is_attached);
+        }
+        assert!(secondary.wait_until_applied(previous, 0).is_none());
     });
 }
