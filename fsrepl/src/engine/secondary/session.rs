@@ -700,6 +700,16 @@ impl Secondary {
         }
     }
 
+    /// Updates the status after a session failed between its admission, which changed the data
+    /// state, and its first operation. The session must still be in `current`, so that the status
+    /// of a later one is not overwritten.
+    fn report_failed_session_start(&self, reason: String, code: EngineReason) {
+        let mut resync_status = self.resync_status.lock();
+        *resync_status = None;
+        self.status
+            .set(State::Wait, self.data_state(), reason, code);
+    }
+
     pub(crate) fn handle_connection(
         self: &Arc<Secondary>,
         stream: TcpStream,
@@ -724,9 +734,12 @@ impl Secondary {
         // unauthenticated connections.
         drop(slot);
         let outcome = match accepted {
-            Ok(established) if established.channel == Channel::Ordered => {
-                self.serve_replication_stream(stream, established)
-            }
+            Ok(established) if established.channel == Channel::Ordered => self
+                .serve_replication_stream(stream, established)
+                .inspect_err(|err| {
+                    let reason = format!("failed to start the replication session: {err}");
+                    self.report_failed_session_start(reason, EngineReason::CannotReplicate);
+                }),
             Ok(established) => self.serve_resync_connection(stream, established),
             Err(HandshakeError::Refusing(text)) => {
                 self.report_refusal(from, &Refusal::from_text(&text));
@@ -734,6 +747,10 @@ impl Secondary {
             }
             Err(err) => {
                 self.log_rejection(from, &err.to_string());
+                if own_session_id.is_some() {
+                    let reason = format!("lost the primary: {err}");
+                    self.report_failed_session_start(reason, EngineReason::PrimaryLost);
+                }
                 Ok(())
             }
         };

@@ -11,6 +11,7 @@ use crate::identity::{IdentityStore, Location, META_DIR, boot_id};
 use crate::op;
 use crate::replica::{Compare, DirectoryHello, Hello, Welcome};
 use crate::sys::run_in_private_mount_namespace;
+use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_net::wire::keys::Auth;
 use fsrepl_net::wire::{self, Channel};
 use fsrepl_types::identity::{ConflictCopy, ConflictScope, Identity, MemberState, Side};
@@ -289,5 +290,26 @@ fn bulk_connection_attaches_only_to_its_own_session() {
             assert_eq!(has_bulk, is_attached);
         }
         assert!(secondary.wait_until_applied(previous, 0).is_none());
+    });
+}
+
+/// Regression test: the status stayed `uptodate` if a session failed just after its admission.
+#[test]
+fn status_shows_data_state_after_failed_session_start() {
+    run_with_open_secondary(|replica, secondary| {
+        // A damaged record of the exclude patterns makes the start of a session fail.
+        let meta_dir = replica.directories[0].path.join(META_DIR);
+        fs::write(meta_dir.join("excluded"), "damaged").unwrap();
+        assert_eq!(secondary.status.get().0.data, DataState::Uptodate);
+
+        let hello = encode_hello(secondary, Uuid::new_v4());
+        let (stream, primary) = connect_as_primary(Channel::Ordered, hello);
+        let from = stream.peer_addr().unwrap();
+        let slot = PortSlots::new(8, 8).acquire(from.ip(), &stream).unwrap();
+        secondary.handle_connection(stream, from, slot);
+        primary.join().unwrap();
+
+        assert_ne!(secondary.data_state(), DataState::Uptodate);
+        assert_eq!(secondary.status.get().0.data, secondary.data_state());
     });
 }
