@@ -2,6 +2,7 @@
 //! (ADR 72).
 
 use super::process::Engine;
+use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request};
 use fsrepl_types::report::FailureKind;
@@ -11,13 +12,15 @@ use std::time::Duration;
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval between two probes while a disk has a problem.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The time that an engine has to respond, in addition to the requested delay.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The least time that an engine has to respond, in addition to the requested delay.
+const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay before a request is repeated that the engine did not accept.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reports each change in the condition of `engine` and of its disks, until the engine has exited.
 pub(super) fn watch_health(
     engine: &Engine,
-    disk_timeout: Duration,
+    profile: &Profile,
     report: impl Fn(Component, Condition),
 ) {
     let (mut disk_condition, mut engine_condition) = (Condition::Healthy, Condition::Healthy);
@@ -27,12 +30,14 @@ pub(super) fn watch_health(
             report(component, current);
         }
     };
+    // Three retries take twice as long as the detection of a lost host.
+    let response_timeout = MIN_RESPONSE_TIMEOUT.max(profile.promote * 2 / 3);
     let (mut delay, mut unanswered_requests) = (PROBE_INTERVAL, 0);
     while !engine.has_exited() {
         let request = Request::Health {
             delay_ms: delay.as_millis() as u64,
         };
-        match engine.call::<HealthResponse>(&request, delay + RESPONSE_TIMEOUT) {
+        match engine.call::<HealthResponse>(&request, delay + response_timeout) {
             Ok(HealthResponse { problems, .. }) => {
                 unanswered_requests = 0;
                 delay = if problems.is_empty() {
@@ -40,7 +45,7 @@ pub(super) fn watch_health(
                 } else {
                     RECHECK_INTERVAL
                 };
-                let current = classify_disks(&problems, disk_timeout);
+                let current = classify_disks(&problems, profile.disk_timeout);
                 report_change(Component::Disk, &mut disk_condition, current);
             }
             Err(failure) if failure.kind == FailureKind::TimedOut => {
@@ -49,8 +54,8 @@ pub(super) fn watch_health(
             // The engine is starting, exiting or busy with other clients.
             Err(_) => {
                 unanswered_requests = 0;
-                std::thread::sleep(RESPONSE_TIMEOUT);
-                delay = PROBE_INTERVAL - RESPONSE_TIMEOUT;
+                std::thread::sleep(RETRY_DELAY);
+                delay = PROBE_INTERVAL - RETRY_DELAY;
             }
         }
         let current = Condition::of_engine(unanswered_requests);

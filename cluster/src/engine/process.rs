@@ -8,6 +8,7 @@
 use super::spec::EngineSpec;
 use crate::module::process::ProcessStat;
 use cluster_config::{Fence, Quorum};
+use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::{Confirmed, EngineView, Request};
@@ -193,7 +194,7 @@ impl Engine {
             is_stop_requested: Arc::default(),
         };
         engine
-            .spawn_watchers(Some(child), spec.profile.disk_timeout, on_event)
+            .spawn_watchers(Some(child), spec.profile, on_event)
             .map_err(|err| build_start_error(&spec.module, err))?;
         Ok(engine)
     }
@@ -202,7 +203,7 @@ impl Engine {
     pub fn reattach(
         paths: &EnginePaths,
         module: &str,
-        disk_timeout: Duration,
+        profile: Profile,
         on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
     ) -> Option<(Engine, EngineView)> {
         let view = query_status(paths, module)?;
@@ -213,8 +214,39 @@ impl Engine {
             exited: Arc::default(),
             is_stop_requested: Arc::default(),
         };
-        engine.spawn_watchers(None, disk_timeout, on_event).ok()?;
+        engine.spawn_watchers(None, profile, on_event).ok()?;
         Some((engine, view))
+    }
+
+    /// Finds an engine of `module` that an earlier daemon started and that still exists, although
+    /// it does not respond. It can only be killed and waited for.
+    pub fn find_unresponsive(paths: &EnginePaths, module: &str) -> Option<Engine> {
+        let text = fs::read(exit_reason_file_path(&paths.run, module)).ok()?;
+        let engine = Engine {
+            run: paths.run.clone(),
+            module: module.to_owned(),
+            pid: serde_json::from_slice::<ExitRecord>(&text).ok()?.pid,
+            exited: Arc::default(),
+            is_stop_requested: Arc::default(),
+        };
+        // The PID may have been reused. A process that was already killed has no command line.
+        let arguments = fs::read(format!("/proc/{}/cmdline", engine.pid)).ok()?;
+        let spec = paths.spec_file(module);
+        let is_engine = ProcessStat::read(engine.pid)?.has_exited()
+            || (arguments.split(|byte| *byte == 0))
+                .any(|argument| argument == spec.as_os_str().as_encoded_bytes());
+        if !is_engine || !engine.is_alive() {
+            return None;
+        }
+        let watched = engine.clone();
+        let wait_for_exit = move || {
+            while watched.is_alive() {
+                std::thread::sleep(POLL_BACKOFF.1);
+            }
+            watched.exited.store(true, SeqCst);
+        };
+        let thread = std::thread::Builder::new().name("engine".into());
+        thread.spawn(wait_for_exit).ok().map(|_| engine)
     }
 
     /// Returns true if an engine of `module` is running on this node as primary.
@@ -235,7 +267,7 @@ impl Engine {
     fn spawn_watchers(
         &self,
         child: Option<Child>,
-        disk_timeout: Duration,
+        profile: Profile,
         on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
     ) -> io::Result<()> {
         let on_event = Arc::new(on_event);
@@ -243,7 +275,7 @@ impl Engine {
         std::thread::Builder::new()
             .name("engine-health".into())
             .spawn(move || {
-                super::health::watch_health(&engine, disk_timeout, |component, condition| {
+                super::health::watch_health(&engine, &profile, |component, condition| {
                     on_health(ProcessEvent::Health(component, condition))
                 })
             })?;
@@ -332,7 +364,14 @@ impl Engine {
 
     fn is_alive(&self) -> bool {
         to_pid(self.pid).is_some_and(|pid| test_kill_process(pid).is_ok())
-            && ProcessStat::read(self.pid).is_some_and(|stat| !stat.has_exited())
+            && ProcessStat::read(self.pid)
+                .is_some_and(|stat| !stat.has_exited() || self.has_other_threads())
+    }
+
+    /// Returns true if the process has threads besides its main thread. After SIGKILL, the main
+    /// thread is a zombie at once, while another one may stay blocked on a disk.
+    fn has_other_threads(&self) -> bool {
+        fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|tasks| tasks.count() > 1)
     }
 
     /// Sends a request that has no result.

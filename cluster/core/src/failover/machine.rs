@@ -470,6 +470,8 @@ impl Machine {
                 Action::RecordFailure => self.view.restart_budget.record_failure(now),
                 Action::Backoff => self.view.backoff_until = now + self.view.policy.retry_backoff(),
                 Action::ThenStop => self.view.stop_requested = true,
+                // The primary may continue alone without a record of it on this node.
+                Action::AbandonEngine => self.view.was_in_sync = false,
                 Action::OverrideQuorum => {
                     let peer = self.view.reachable_peer();
                     self.view.overridden_generation =

@@ -197,14 +197,14 @@ impl View {
     /// Returns the result of the election between both nodes, or `None` if the peer is unreachable.
     ///
     /// A peer that cannot read its replica may have the newest data, and cannot record its consent.
-    /// This node then wins only if it could also become primary with the peer lost, and only if a
-    /// witness records the decision or the operator has made it.
+    /// This node then wins only if it could also become primary with the peer lost. A secondary
+    /// also needs a witness that records the decision, or the operator's command.
     pub fn elect_primary(&self) -> Option<Election> {
         let peer = &self.reachable_peer()?.candidate;
         let is_arbitrated = self.policy.kind.remembers_which_node_may_be_primary();
 
         let may_promote = || match self.promotion_blocker() {
-            None if is_arbitrated => true,
+            None if is_arbitrated || self.replica.role == Role::Primary => true,
             // In these cases, only the operator's `promote` leads to this phase.
             None | Some(PromotionBlocker::FailoverOff) => self.phase == Phase::Asking,
             Some(_) => false,
@@ -408,6 +408,12 @@ fn can_replicate_from_peer(view: &View) -> bool {
     )
 }
 
+/// Returns true if the peer is known to have newer data. An unreadable replica has no generation,
+/// which compares as older, but it may be the newest copy.
+fn is_superseded(view: &View) -> bool {
+    !view.replica.is_unreadable && view.compare_data_with_peer() == Some(Relation::Behind)
+}
+
 fn is_peer_lost(view: &View) -> bool {
     view.presence == Presence::Lost
 }
@@ -495,9 +501,9 @@ guards! {
     IDLE "no session, peer is reachable but not primary" |view| {
         !view.replication && view.reachable_peer().is_some() && view.serving_peer().is_none()
     };
-    SUPERSEDED "peer has newer data" |view| view.compare_data_with_peer() == Some(Relation::Behind);
+    SUPERSEDED "peer has newer data" is_superseded;
     SUPERSEDED_NOT_OVERRIDDEN "peer has newer data, and the operator has not overridden it" |view| {
-        view.compare_data_with_peer() == Some(Relation::Behind) && !view.is_promotion_forced_despite_newer_peer_data()
+        is_superseded(view) && !view.is_promotion_forced_despite_newer_peer_data()
     };
     LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split_brain;
     BOTH_SERVE "both are primary, no automatic resolution" |view| {

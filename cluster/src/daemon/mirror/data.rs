@@ -85,7 +85,7 @@ impl OfflineState {
         });
         let copies = ConflictCopies::merge_if_several(listings.collect()).kept;
         let mut unavailable = None;
-        let identity = OfflineReplica::open(directories, state).map(|mut offline| {
+        let identity = open_write_protected(directories, state).map(|mut offline| {
             let mut identity = offline.identity().cloned();
             let transferred = (identity.as_mut()).map_or(Ok(()), |found| {
                 apply_deferred_outdate(state, &mut offline, found)
@@ -99,6 +99,28 @@ impl OfflineState {
             unavailable,
         }
     }
+}
+
+/// Opens the replica, and at once restores the write protection that this removes. A later write of
+/// the metadata may block for as long as a disk hangs.
+fn open_write_protected(
+    directories: &[DirectoryOptions],
+    state: &Path,
+) -> Result<OfflineReplica, Failure> {
+    let is_protected =
+        |path: &&Path| mount::has_protective_read_only_mount(path) || mount::has_engine_mount(path);
+    let paths = directories.iter().map(|directory| directory.path.as_path());
+    let protected: Vec<&Path> = paths.filter(is_protected).collect();
+    let replica = OfflineReplica::open(directories, state)?;
+    for path in protected.into_iter().filter(|path| has_metadata(path)) {
+        // The module's thread tries again, and reports a failure.
+        let _ = ReadOnlyCover::attach(path);
+    }
+    Ok(replica)
+}
+
+fn has_metadata(directory: &Path) -> bool {
+    directory.join(META_DIR).join("identity").exists()
 }
 
 impl LocalReplica {
@@ -129,7 +151,7 @@ impl LocalReplica {
 
     /// Returns true while an earlier operation on the replica is blocked on a disk. It may still
     /// change the replica, so nothing that is read now would be reliable.
-    fn is_blocked(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
         let is_running = |engine: &Engine| !engine.has_exited();
         self.blocked_engine.as_ref().is_some_and(is_running)
             || self.worker.is_blocked()
@@ -163,6 +185,7 @@ impl LocalReplica {
     /// Makes the replica unavailable until the killed `engine` has exited.
     pub fn wait_for_blocked_engine(&mut self, engine: Engine) {
         self.blocked_engine = Some(engine);
+        self.is_unreadable |= self.identity.is_none();
         self.mark_disk_failed(self.worker.not_responding().to_string());
     }
 
@@ -227,6 +250,7 @@ impl LocalReplica {
     /// Updates the cached replica metadata from the engine's status. Returns true if it has
     /// changed.
     pub fn update_from_engine_status(&mut self, view: &EngineView) -> bool {
+        self.may_be_stale |= view.is_primary() && !view.is_retired;
         let has_changed = view.identity.is_some() && self.identity != view.identity;
         if has_changed {
             self.identity.clone_from(&view.identity);
@@ -250,9 +274,10 @@ impl LocalReplica {
                 }
             }
             // The original reason is more specific.
-            Err(_) if self.unavailable.is_some() => return,
+            Err(_) if self.unavailable.is_some() && self.is_replica() => return,
             Err(failure) => Some(failure),
         };
+        self.is_unreadable |= self.may_be_stale && self.identity.is_some();
         self.is_unreadable |= self.identity.is_none()
             && failure.is_some()
             && (self.is_blocked() || OfflineReplica::may_exist(&self.directories, &self.state));
@@ -311,7 +336,7 @@ impl LocalReplica {
             // unresponsive engine is accessed.
             if mount::has_protective_read_only_mount(&directory.path)
                 || mount::has_engine_mount(&directory.path)
-                || !directory.path.join(META_DIR).join("identity").exists()
+                || !has_metadata(&directory.path)
             {
                 continue;
             }
@@ -417,7 +442,10 @@ impl LocalReplica {
         let Err(failure) = self.record_on_replica_disks(change, app_running) else {
             return Ok(());
         };
-        if change.ends_session() && self.unavailable.is_some() {
+        let has_disk_failed = self.unavailable.is_some() || failure.kind != FailureKind::Refused;
+        if change.ends_session() && has_disk_failed && !engine_running {
+            // The next read must transfer the deferred record before an engine starts.
+            self.set_unavailable(self.unavailable.clone().or(Some(failure.to_string())));
             let deferred = self.record_in_state_directory(change);
             // Without a record of the resignation, the peer may take over only through a witness.
             self.is_unreadable |= *change == IdentityChange::Resign && !deferred;
@@ -450,7 +478,7 @@ impl LocalReplica {
         }
         let change = change.clone();
         let identity = self.access_disks(move |directories, state| {
-            OfflineReplica::open(directories, state)
+            open_write_protected(directories, state)
                 .and_then(|mut offline| offline.record_identity_change(&change).cloned())
         })??;
         self.identity = Some(identity);

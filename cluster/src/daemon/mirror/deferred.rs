@@ -74,9 +74,12 @@ pub(super) fn apply_deferred_outdate(
     let Some(record) = DeferredOutdate::load(state, identity)? else {
         return Ok(());
     };
-    let change = record.to_change(identity);
-    change.apply(identity);
-    replica.record_identity_change(&change)?;
+    // The resignation also records that the failed disk may have lost unflushed writes.
+    let changes = [IdentityChange::Resign, record.to_change(identity)];
+    changes.iter().for_each(|change| change.apply(identity));
+    for change in &changes {
+        replica.record_identity_change(change)?;
+    }
     let path = record_path(state, identity);
     fs::remove_file(&path)
         .and_then(|()| File::open(state)?.sync_all())

@@ -80,6 +80,14 @@ impl Mirror {
                     module = self.module.name,
                     "the replication engine has failed; killing it"
                 );
+                // An engine that reports its own failure still responds, but its disks may not.
+                if self
+                    .view
+                    .as_ref()
+                    .is_some_and(|view| view.exit_cause().is_some())
+                {
+                    self.retire_primary_engine();
+                }
                 if let Some((_, engine)) = self.engine.clone()
                     && !self.kill_engine(&engine)
                 {
@@ -127,6 +135,10 @@ impl Mirror {
                             "cannot allow the peer to continue \
                              without this node: failed to record the decision on disk"
                         );
+                        // A write that has timed out makes the replica unavailable.
+                        inputs.push_back(Input::Stored(
+                            self.disk.build_controller_input_from_disk_metadata(),
+                        ));
                         // A hung engine would block every repetition of the request for as long.
                         // Without the engine, the consent is recorded directly on disk.
                         if failure.kind == FailureKind::TimedOut

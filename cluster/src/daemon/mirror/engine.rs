@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 pub(super) enum EngineStartError {
     #[error("the previous instance of the application is still using the replicated directory")]
     ApplicationNotStopped,
+    #[error("an earlier operation on the replicated directory is still waiting for a disk")]
+    DiskBlocked,
     #[error(transparent)]
     Spawn(Failure),
     #[error(transparent)]
@@ -39,6 +41,9 @@ impl Mirror {
     pub(super) fn start_engine(&mut self, role: RoleSpec) -> Result<(), EngineStartError> {
         if !self.ensure_application_stopped() {
             return Err(EngineStartError::ApplicationNotStopped);
+        }
+        if self.disk.is_blocked() {
+            return Err(EngineStartError::DiskBlocked);
         }
         if matches!(role, RoleSpec::Primary(_)) {
             self.disk.mark_primary_engine_running();
@@ -164,9 +169,14 @@ impl Mirror {
         let Some((engine, view)) = Engine::reattach(
             &self.node.config.paths,
             &self.module.name,
-            self.node.config.cluster.profile.disk_timeout,
+            self.node.config.cluster.profile,
             on_event,
         ) else {
+            if let Some(engine) =
+                Engine::find_unresponsive(&self.node.config.paths, &self.module.name)
+            {
+                self.kill_engine(&engine);
+            }
             return self.stop_leftover_processes();
         };
         self.engine_outdated = runs_different_binary(engine.pid());
@@ -312,21 +322,29 @@ impl Mirror {
 
     /// Stops an engine whose disk has failed, and marks the directories as unavailable.
     pub(super) fn abandon_engine(&mut self, reason: String) {
-        let is_primary = self.view.take().is_some_and(|view| view.is_primary());
+        if self.view.take().is_some_and(|view| view.is_primary()) {
+            self.retire_primary_engine();
+        }
         if let Some((_, engine)) = self.engine.take() {
-            if is_primary {
-                match engine.call::<RecordResponse>(&Request::Retire {}, ENGINE_RETIRE_TIMEOUT) {
-                    Ok(response) => self.disk.set_final_identity(response.identity),
-                    Err(err) => tracing::warn!(
-                        module = self.module.name,
-                        err = %err.without_hint(),
-                        "the replication engine did not report its final state"
-                    ),
-                }
-            }
             self.kill_engine(&engine);
         }
         self.disk.mark_disk_failed(reason);
+    }
+
+    /// Makes the engine stop acknowledging writes, and stores its final metadata, which can no
+    /// longer be read from a failed disk.
+    pub(super) fn retire_primary_engine(&mut self) {
+        let Some((_, engine)) = &self.engine else {
+            return;
+        };
+        match engine.call::<RecordResponse>(&Request::Retire {}, ENGINE_RETIRE_TIMEOUT) {
+            Ok(response) => self.disk.set_final_identity(response.identity),
+            Err(err) => tracing::warn!(
+                module = self.module.name,
+                err = %err.without_hint(),
+                "the replication engine did not report its final state"
+            ),
+        }
     }
 
     /// Makes the engine connect immediately, because the peer's engine has just started as

@@ -33,7 +33,8 @@ pub enum IdentityChange {
     /// A generation on another node has superseded this replica's history. This closes the session.
     Superseded,
     /// A primary with a failed disk gives up its role, so that it never starts again without its
-    /// peer. It has no effect on a node that has run alone, whose data is the only current copy.
+    /// peer, and its unflushed writes count as lost. This has no effect on a node that has run
+    /// alone, whose data is the only current copy.
     Resign,
     /// Records the intent to start this generation, before the peer or the quorum is asked for
     /// permission to start it. An existing intent is kept.
@@ -96,7 +97,11 @@ impl IdentityChange {
                 identity.mark_superseded_by_peer_generation(*next)
             }
             IdentityChange::Resign if identity.state.has_run_degraded() => {}
-            IdentityChange::Superseded | IdentityChange::Resign => identity.mark_superseded(),
+            IdentityChange::Resign => {
+                identity.mark_superseded();
+                identity.state = identity.state.mark_page_cache_lost();
+            }
+            IdentityChange::Superseded => identity.mark_superseded(),
             IdentityChange::RecordIntent(next) => {
                 identity.record_pending_generation_request(*next);
             }
