@@ -832,6 +832,30 @@ mod tests {
         );
     }
 
+    /// Regression test: the bounded history dropped the generation of the absent peer.
+    #[test]
+    fn peer_that_missed_many_generations_compares_only_changes() {
+        let (primary, secondary) = create_in_sync_pair();
+        for (mut survivor, absent) in [(primary.clone(), secondary.clone()), (secondary, primary)] {
+            for _ in 0..200 {
+                continue_degraded(&mut survivor);
+            }
+            assert_accepts(
+                &survivor,
+                build_receiver_state(&absent),
+                false,
+                EngineReason::LocalOutdated,
+                Compare::Changed,
+            );
+            assert_refuses(
+                &absent,
+                build_receiver_state(&survivor),
+                true,
+                EngineReason::LocalNewer,
+            );
+        }
+    }
+
     #[test]
     fn primary_crash_at_end_of_resync_still_allows_partial_resync() {
         let (mut sender, mut receiver) = create_in_sync_pair();

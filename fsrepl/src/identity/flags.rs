@@ -98,6 +98,7 @@ impl From<IdentityFlags> for Identity {
             peer: flags.peer,
             replaced: flags.replaced,
             directories: Vec::new(),
+            pinned: Vec::new(),
         }
     }
 }

@@ -11,7 +11,9 @@ pub use change::IdentityChange;
 pub use directory::{Member, MemberState};
 pub use state::{Activity, Cache, ConflictCopy, ConflictScope, Origin, ReplicaState, Role, Side};
 
-use crate::limits::{IDENTITY_ABANDONED_INTENTS, IDENTITY_HISTORY, IDENTITY_REPLACED};
+use crate::limits::{
+    IDENTITY_ABANDONED_INTENTS, IDENTITY_HISTORY, IDENTITY_PINNED, IDENTITY_REPLACED,
+};
 use crate::report::DataState;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -94,6 +96,13 @@ pub struct Identity {
     /// The directories, in the order of the configuration. `IdentityStore` fills them in.
     #[serde(default)]
     pub directories: Vec<Member>,
+    /// The generations of `history` that the peer may be in, oldest first, at most
+    /// [`IDENTITY_PINNED`]. They are not trimmed until the pair is in sync again.
+    ///
+    /// It is not sent to the peer. It must follow all fields that are sent, because the handshake
+    /// encodes fields by position.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pinned: Vec<Uuid>,
 }
 
 impl Identity {
@@ -120,6 +129,7 @@ impl Identity {
             peer: Uuid::nil(),
             replaced: Vec::new(),
             directories: Vec::new(),
+            pinned: Vec::new(),
         }
     }
 
@@ -188,6 +198,7 @@ impl Identity {
     /// changes relative to this state.
     pub fn record_in_sync(&mut self, side: Side, boot: String) {
         self.base = self.current;
+        self.pinned.clear();
         self.state = ReplicaState::in_sync(side);
         self.mark_directories_up_to_date();
         for member in &mut self.directories {
@@ -302,14 +313,20 @@ impl Identity {
         let mut history: Vec<Uuid> = superseded.iter().copied().chain(abandoned).collect();
         if !previous.is_nil() && previous != next {
             history.push(previous);
+            // The peer cannot have adopted a generation in which this node was still alone, because
+            // `begin_mirroring` is durable first. `base` alone would not do: it lags behind if the
+            // end of a resync is interrupted, and is nil if a full comparison is required.
+            if !matches!(self.state.last_activity(), Some(Activity::Alone(_))) {
+                self.pin_generations(&[previous]);
+            }
             if was_primary {
                 self.primary_generations.push(previous);
             }
         }
         history.append(&mut self.history);
-        history.truncate(IDENTITY_HISTORY);
         self.history = history;
-        self.drop_primary_generations_not_in_history();
+        self.pin_superseded_generations(superseded);
+        self.trim_history();
         self.state = self.state.begin_generation();
         // The activity log of a directory that was replaced or rolled back does not record its
         // differences from the peer.
@@ -349,9 +366,9 @@ impl Identity {
             .copied()
             .filter(|id| *id != self.current && !self.history.contains(id))
             .collect();
+        self.pin_superseded_generations(&new);
         self.history.splice(0..0, new);
-        self.history.truncate(IDENTITY_HISTORY);
-        self.drop_primary_generations_not_in_history();
+        self.trim_history();
         self.mark_force_promoted();
     }
 
@@ -437,11 +454,45 @@ impl Identity {
         self.set = sender.set;
         self.current = sender.current;
         self.history.clone_from(&sender.history);
-        self.history.truncate(IDENTITY_HISTORY);
-        self.drop_primary_generations_not_in_history();
+        self.pinned.clear();
+        self.trim_history();
         self.lease_holder = LeaseHolder::Peer;
         self.ban_replaced_replicas(&sender.replaced);
         self.clear_generation_requests();
+    }
+
+    /// Pins the entries of `superseded` that the peer may be in. The list starts with the peer's
+    /// abandoned requests, its pending request and its current generation; ancestors follow.
+    fn pin_superseded_generations(&mut self, superseded: &[Uuid]) {
+        let count = superseded.len().min(IDENTITY_ABANDONED_INTENTS + 2);
+        self.pin_generations(&superseded[..count]);
+    }
+
+    /// Exempts `generations` from trimming. At the limit, the oldest pins after the first are
+    /// dropped: the peer is in the first unless it has received a later generation.
+    fn pin_generations(&mut self, generations: &[Uuid]) {
+        for generation in generations {
+            if !self.pinned.contains(generation) {
+                self.pinned.push(*generation);
+            }
+        }
+        while self.pinned.len() > IDENTITY_PINNED {
+            self.pinned.remove(1);
+        }
+    }
+
+    /// Drops the oldest generations beyond [`IDENTITY_HISTORY`], except `base` and the pinned ones.
+    /// Without those, a peer that returns after many generations would appear unrelated.
+    fn trim_history(&mut self) {
+        while self.history.len() > IDENTITY_HISTORY {
+            let oldest = self
+                .history
+                .iter()
+                .rposition(|id| *id != self.base && !self.pinned.contains(id))
+                .unwrap_or(self.history.len() - 1);
+            self.history.remove(oldest);
+        }
+        self.drop_primary_generations_not_in_history();
     }
 
     fn drop_primary_generations_not_in_history(&mut self) {
@@ -495,6 +546,51 @@ mod tests {
         }
         assert_eq!(identity.history.len(), IDENTITY_HISTORY);
         assert_eq!(identity.history[0], last);
+    }
+
+    fn start_many_generations(identity: &mut Identity) {
+        for _ in 0..3 * IDENTITY_HISTORY {
+            identity.begin_generation(Uuid::new_v4(), &[], "boot".into());
+        }
+        assert_eq!(identity.history.len(), IDENTITY_HISTORY);
+    }
+
+    #[test]
+    fn history_retains_every_generation_that_the_peer_may_be_in() {
+        let mut identity = Identity::for_new_replica_set("n");
+        identity.record_in_sync(Side::Primary, "boot".into());
+        let in_sync = identity.current;
+        start_many_generations(&mut identity);
+        identity.require_full_resync();
+        // The end of a resync is interrupted, so the peer may have adopted this generation.
+        identity.begin_mirroring(Side::Primary, "boot".into());
+        let offered = identity.current;
+        start_many_generations(&mut identity);
+        // An operator overrules a peer with a long history of its own.
+        let overruled: Vec<Uuid> = (0..=IDENTITY_HISTORY).map(|_| Uuid::new_v4()).collect();
+        identity.supersede_generations(&overruled);
+        start_many_generations(&mut identity);
+        let expected = [in_sync, offered, overruled[0]];
+        assert!(expected.iter().all(|id| identity.history.contains(id)));
+        assert!(identity.primary_generations.contains(&in_sync));
+
+        identity.record_in_sync(Side::Primary, "boot".into());
+        start_many_generations(&mut identity);
+        assert!(!expected.iter().any(|id| identity.history.contains(id)));
+    }
+
+    #[test]
+    fn pins_leave_room_for_recent_generations() {
+        let mut identity = Identity::for_new_replica_set("n");
+        let mut offered = Vec::new();
+        for _ in 0..2 * IDENTITY_HISTORY {
+            identity.begin_mirroring(Side::Primary, "boot".into());
+            offered.push(identity.current);
+            identity.begin_generation(Uuid::new_v4(), &[], "boot".into());
+        }
+        assert_eq!(identity.pinned.len(), IDENTITY_PINNED);
+        assert_eq!(identity.history.first(), offered.last());
+        assert_eq!(identity.history.last(), offered.first());
     }
 
     #[test]

@@ -2,6 +2,9 @@
 
 /// Maximum previous generations stored in a replica's identity file.
 pub const IDENTITY_HISTORY: usize = 64;
+/// Maximum generations that are exempt from trimming because the peer may be in them. The rest of
+/// the history remains available for recent generations, one of which the quorum has recorded.
+pub const IDENTITY_PINNED: usize = IDENTITY_HISTORY / 2;
 /// Maximum abandoned generation requests that the identity file stores until the next generation.
 /// Each requires losing the peer, so there are few.
 pub const IDENTITY_ABANDONED_INTENTS: usize = 16;

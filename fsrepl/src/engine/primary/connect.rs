@@ -135,7 +135,11 @@ pub fn connect_to_secondary(
     let session = Uuid::new_v4();
     let hello = Hello::Ordered {
         session,
-        sender: Box::new(identity.clone()),
+        // The pins are local, and a secondary of an earlier version rejects an additional field.
+        sender: Box::new(Identity {
+            pinned: Vec::new(),
+            ..identity.clone()
+        }),
         incarnation: run_info.incarnation,
 
         lost_power: run_info.lost_power,
