@@ -5,6 +5,7 @@
 use crate::replica::Compare;
 use fsrepl_types::identity::{ConflictScope, Identity, Origin, Role};
 use fsrepl_types::report::{DataState, EngineReason};
+use uuid::Uuid;
 
 /// The state that the sender reports in the handshake.
 #[derive(Clone, Debug)]
@@ -23,6 +24,35 @@ pub struct Local {
     pub has_data: bool,
     /// True if the receiver's machine crashed while the pair was in sync.
     pub lost_power: bool,
+}
+
+/// A session whose number the receiver has recorded, but in which the sender cannot have sent any
+/// operation yet.
+///
+/// If the handshake times out, the sender never learns the number. Its next attempt still reports
+/// the previous one, which would otherwise indicate a disk that was restored from an image.
+#[derive(Clone, Copy, Debug)]
+pub struct UnusedSession {
+    /// The ID of the sender's process.
+    pub incarnation: Uuid,
+    /// The session number that the sender reported.
+    pub reported: u64,
+    /// The session number that the receiver recorded.
+    pub recorded: u64,
+}
+
+impl UnusedSession {
+    /// Returns true if the handshake of `sender`, from process `incarnation`, repeats the one that
+    /// began this session.
+    ///
+    /// The sender may then be treated as if it had recorded the number. That hides no rollback: the
+    /// first attempt compared the real numbers, and recorded any need for a full comparison or a
+    /// conflict copy together with the new number.
+    pub fn is_retried_by(&self, sender: &Identity, incarnation: Uuid, local: &Identity) -> bool {
+        incarnation == self.incarnation
+            && sender.session == self.reported
+            && local.session == self.recorded
+    }
 }
 
 /// The local data that a receiver must save as a conflict copy before it accepts the sender's data.
@@ -382,7 +412,6 @@ fn refuse(reason_code: EngineReason, reason: &str, hint: &str) -> Admission {
 mod tests {
     use super::*;
     use fsrepl_types::identity::Side;
-    use uuid::Uuid;
 
     const BOOT: &str = "this boot";
 
@@ -760,6 +789,24 @@ mod tests {
             EngineReason::LocalOutdated,
             Compare::Content,
         );
+    }
+
+    #[test]
+    fn only_the_same_process_and_session_numbers_count_as_a_retry() {
+        let (mut sender, mut receiver) = create_in_sync_pair();
+        (sender.session, receiver.session) = (4, 5);
+        let incarnation = Uuid::new_v4();
+        let unused = UnusedSession {
+            incarnation,
+            reported: 4,
+            recorded: 5,
+        };
+        assert!(unused.is_retried_by(&sender, incarnation, &receiver));
+        assert!(!unused.is_retried_by(&sender, Uuid::new_v4(), &receiver));
+        sender.session = 3;
+        assert!(!unused.is_retried_by(&sender, incarnation, &receiver));
+        (sender.session, receiver.session) = (4, 6);
+        assert!(!unused.is_retried_by(&sender, incarnation, &receiver));
     }
 
     /// Regression test: a primary's disk was restored from an image, which its session number

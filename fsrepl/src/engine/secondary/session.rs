@@ -18,6 +18,7 @@ use fsrepl_types::identity::{Cache, Identity, IdentityChange, Side};
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
 use crate::conflict_copy::snapshot;
+use crate::engine::admission::UnusedSession;
 use crate::engine::options::ReceiveOptions;
 use crate::engine::records::consistency;
 use crate::engine::records::registry::Registry;
@@ -89,6 +90,8 @@ pub(crate) struct Secondary {
     /// Held from the arrival of a primary's handshake message until that primary is stored in
     /// `current` or refused. It is taken before any other lock.
     admission_lock: Mutex<()>,
+    /// The last admitted session, until its bulk connection is accepted. This is a leaf lock.
+    unused_session: Mutex<Option<UnusedSession>>,
     current: Mutex<Option<AdmittedPrimary>>,
     /// The status text for the running resync.
     resync_status: Mutex<Option<String>>,
@@ -139,6 +142,7 @@ impl Secondary {
             registry,
             status: StatusCell::new(report, line),
             admission_lock: Mutex::default(),
+            unused_session: Mutex::default(),
             current: Mutex::new(None),
 
             resync_status: Mutex::new(None),

@@ -5,7 +5,9 @@ use super::error::ResyncBlocked;
 use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
-use crate::engine::admission::{Admission, Local, Preserve, Sender, decide_admission};
+use crate::engine::admission::{
+    Admission, Local, Preserve, Sender, UnusedSession, decide_admission,
+};
 use crate::engine::options::Listen;
 use crate::engine::rollback;
 use crate::identity::boot_id;
@@ -73,7 +75,10 @@ impl Secondary {
                             "correct the exclude patterns on the primary",
                         )
                     })?;
-                let welcome = self.admit_primary(&sender, lost_power)?;
+                let welcome = self.admit_primary(&sender, incarnation, lost_power)?;
+                crate::faults::hold("UNDERSTUDY_TEST_ADMISSION_HOLD", || {
+                    self.stopping.load(SeqCst)
+                });
                 let directories = (directories
                     .into_iter()
                     .zip(excludes)
@@ -129,6 +134,10 @@ impl Secondary {
                         "connect again",
                     ));
                 }
+                // The primary sends operations once it has this response. From then on, the previous
+                // session number means a rollback, even from the same process: a virtual machine
+                // can be restored together with its memory.
+                *self.unused_session.lock() = None;
                 Ok(op::encode(&Welcome::default()))
             }
             _ => Err(build_refusal(
@@ -286,8 +295,24 @@ impl Secondary {
 
     /// Accepts the sender if the admission rules allow it for every directory, and durably records
     /// that a resync is beginning.
-    fn admit_primary(&self, sender: &Identity, lost_power: bool) -> Result<Welcome, Refusal> {
+    fn admit_primary(
+        &self,
+        sender: &Identity,
+        incarnation: Uuid,
+        lost_power: bool,
+    ) -> Result<Welcome, Refusal> {
         let mut identity = self.identity.lock();
+        let reported = sender.session;
+        let unused = *self.unused_session.lock();
+        let retried = unused.filter(|unused| {
+            identity
+                .as_ref()
+                .is_some_and(|local| unused.is_retried_by(sender, incarnation, local))
+        });
+        let sender = &Identity {
+            session: retried.map_or(reported, |unused| unused.recorded),
+            ..sender.clone()
+        };
         let boot = boot_id().unwrap_or_default();
         let admit = |directory: &Arc<SecondaryDirectory>| {
             self.admit_directory(
@@ -356,17 +381,22 @@ impl Secondary {
         let mut next = local
             .cloned()
             .unwrap_or_else(|| self.identity_store.join(sender, &self.options.name, &boot));
-        next.session = identity
-            .as_ref()
-            .map_or(0, |local| local.session)
-            .max(sender.session)
-            + 1;
+        let previous = identity.as_ref().map_or(0, |local| local.session);
+        next.session = match retried {
+            Some(unused) => unused.recorded,
+            None => previous.max(reported) + 1,
+        };
         update_identity_for_accepted_primary(&mut next, sender, &accepted, boot);
         self.identity_store
             .store(&next)
             .map_err(|failure| record_failed(failure.without_hint()))?;
         let (session, node) = (next.session, next.node);
         let stored = identity.insert(next);
+        *self.unused_session.lock() = Some(UnusedSession {
+            incarnation,
+            reported,
+            recorded: session,
+        });
         for directory in &self.directories {
             // Only a directory that awaits its first copy has content to move. Any other pending
             // move is left over from an admission that failed, and would empty a valid replica
