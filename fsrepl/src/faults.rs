@@ -114,19 +114,6 @@ pub fn checkpoint_interval() -> Duration {
     })
 }
 
-/// Returns the handshake timeout. `UNDERSTUDY_TEST_HANDSHAKE=30s` overrides it.
-pub fn handshake_timeout() -> Duration {
-    static TIMEOUT: OnceLock<Duration> = OnceLock::new();
-    *TIMEOUT.get_or_init(|| {
-        let timeout = read_test_variable("UNDERSTUDY_TEST_HANDSHAKE")
-            .and_then(|text| humantime::parse_duration(&text).ok());
-        if let Some(timeout) = timeout {
-            tracing::warn!(?timeout, "fault injection: handshake timeout overridden");
-        }
-        timeout.unwrap_or(crate::limits::HANDSHAKE_TIMEOUT)
-    })
-}
-
 /// Delays a flush that the primary waits for, if `UNDERSTUDY_TEST_FSYNC_DELAY` is set.
 ///
 /// The value is a duration such as `5s` or `20ms`. With `1h:2`, the first two flushes are not

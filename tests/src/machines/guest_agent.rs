@@ -185,11 +185,6 @@ impl Agent {
         let mut command = build_understudy_command(args);
         // Power cuts are more frequent than the engine's checkpoints at their default interval, so
         // shorten the interval to let some cuts occur during a checkpoint.
-        //
-        // Extend the handshake timeout because guests are slow. A handshake that times out while
-        // the secondary flushes leaves the session number on only one disk and forces a full
-        // comparison, which the test accepts only after a power cut.
-        command.env("UNDERSTUDY_TEST_HANDSHAKE", "30s");
         command
             .env("UNDERSTUDY_TEST_CHECKPOINT", "2s")
             .env("RUST_LOG", "info,fsrepl::engine::primary::supervise=debug")

@@ -5,7 +5,7 @@ use crate::activity_log::DirtySet;
 use crate::engine::options::MountOptions;
 use crate::faults;
 use crate::id::Seq;
-use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT};
+use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::replica::primary::Primary;
 use crate::replica::{DirectoryHello, Hello, Refusal, Welcome};
@@ -211,7 +211,7 @@ fn open_channel(
     stream
         .set_nodelay(true)
         .map_err(|err| build_dial_error("the secondary".into(), err))?;
-    let deadline = Instant::now() + faults::handshake_timeout();
+    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let established = wire::connect(
         &stream,
         &options.auth,

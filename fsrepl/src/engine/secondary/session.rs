@@ -25,7 +25,7 @@ use crate::engine::records::registry::Registry;
 use crate::engine::rollback;
 use crate::engine::status::StatusCell;
 use crate::id::ObjectId;
-use crate::limits::{LAZY_MTIME_DELAY, SESSION_CLOSE_TIMEOUT};
+use crate::limits::{HANDSHAKE_TIMEOUT, LAZY_MTIME_DELAY, SESSION_CLOSE_TIMEOUT};
 use crate::objects::Housekeeper;
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::parallel::map_in_parallel;
@@ -720,7 +720,7 @@ impl Secondary {
         from: SocketAddr,
         slot: PortSlot,
     ) {
-        let deadline = Instant::now() + crate::faults::handshake_timeout();
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         let mut own_session_id = None;
         let response = |channel: Channel, hello: &[u8]| {
             let response = self.respond_to_handshake(from, channel, hello);
