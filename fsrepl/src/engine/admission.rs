@@ -162,12 +162,11 @@ fn classify_generations(sender: &Identity, local: &Local) -> Relation {
 /// `discard_local` is the operator's permission to overwrite local data. It does not cover data
 /// that is *newer* than the sender's, because the option may stay in a service file for years.
 pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admission {
-    let compare_mode = local
-        .identity
-        .as_ref()
-        .map_or(Compare::Content, |local_identity| {
-            choose_resync_comparison_mode(sender.identity, local_identity)
-        });
+    let full = match &local.identity {
+        Some(local_identity) => find_full_compare_reason(sender.identity, local_identity),
+        None => Some(FullCompareReason::NoBase),
+    };
+    let compare_mode = full.map_or(Compare::Changed, |_| Compare::Content);
     let relation = classify_generations(sender.identity, local);
     let preserving = |admission| {
         let scope = required_conflict_copy_scope(
@@ -224,15 +223,12 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         ),
         (Relation::Same, _) => preserving(accept(
             EngineReason::SameGeneration,
-            append_resync_scope_to_reason("both nodes have the same data generation", compare_mode),
+            append_resync_scope_to_reason("both nodes have the same data generation", full),
             compare_mode,
         )),
         (Relation::Older, _) => preserving(accept(
             EngineReason::LocalOutdated,
-            append_resync_scope_to_reason(
-                "the primary continued without the secondary",
-                compare_mode,
-            ),
+            append_resync_scope_to_reason("the primary continued without the secondary", full),
             compare_mode,
         )),
         (Relation::Newer, _) => refuse(
@@ -247,7 +243,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         (Relation::Diverged, true) => {
             let reason = append_resync_scope_to_reason(
                 "the secondary's diverged changes are discarded because of --discard-local",
-                compare_mode,
+                full,
             );
             preserving(accept(EngineReason::LocalDiscarded, reason, compare_mode))
         }
@@ -281,14 +277,42 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
     }
 }
 
-fn append_resync_scope_to_reason(reason: &str, compare: Compare) -> String {
-    match compare {
-        Compare::Changed => format!("{reason}: only the changed data is compared"),
-        Compare::Attributes | Compare::Content => {
-            format!(
-                "{reason}, but the activity log does not cover all differences: everything is \
-                 compared"
-            )
+fn append_resync_scope_to_reason(reason: &str, full: Option<FullCompareReason>) -> String {
+    match full {
+        None => format!("{reason}: only the changed data is compared"),
+        Some(full) => format!(
+            "{reason}: everything is compared, because {}",
+            full.as_str()
+        ),
+    }
+}
+
+/// The reason why the activity logs cannot be trusted to cover all differences.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FullCompareReason {
+    SessionMismatch,
+    CheckpointMismatch,
+    NoBase,
+    DifferentBases,
+}
+
+impl FullCompareReason {
+    fn as_str(self) -> &'static str {
+        match self {
+            FullCompareReason::SessionMismatch => {
+                "the session numbers differ (a disk was restored from an image, or a node stopped \
+                 while connecting)"
+            }
+            FullCompareReason::CheckpointMismatch => {
+                "the checkpoint counts differ (a disk was restored from an image)"
+            }
+            FullCompareReason::NoBase => {
+                "a node has no record of the last common state (an initial sync or a full \
+                 comparison was interrupted, or data was replaced or rolled back)"
+            }
+            FullCompareReason::DifferentBases => {
+                "the activity logs of the nodes start at different generations"
+            }
         }
     }
 }
@@ -350,27 +374,34 @@ fn required_conflict_copy_scope(
     })
 }
 
-/// Determines how much the resync must compare.
+/// Returns the reason why the resync must compare everything, or `None` if the dirty regions are
+/// sufficient.
 ///
 /// The activity logs of both nodes together cover every difference if both have been recording
 /// since the last point at which the replicas were equal, or since an earlier one. The secondary
 /// records that point first; a primary that crashed before doing the same is still recording since
 /// the previous one.
-fn choose_resync_comparison_mode(sender: &Identity, local_identity: &Identity) -> Compare {
+fn find_full_compare_reason(
+    sender: &Identity,
+    local_identity: &Identity,
+) -> Option<FullCompareReason> {
     let both_have_base = !sender.base.is_nil() && !local_identity.base.is_nil();
     let has_common_base = local_identity.base == sender.base
         || local_identity.base == sender.current
         || sender.base == local_identity.current;
-    let has_common_base = both_have_base && has_common_base;
     // A disk that was restored from an old image lacks the last session or some of its checkpoints.
     // The secondary records a checkpoint first, so a difference of one only means a crash between
     // the two writes.
-    let rolled_back = local_identity.session != sender.session
-        || local_identity.checkpoint.abs_diff(sender.checkpoint) > 1;
-    if has_common_base && !rolled_back {
-        Compare::Changed
+    if local_identity.session != sender.session {
+        Some(FullCompareReason::SessionMismatch)
+    } else if local_identity.checkpoint.abs_diff(sender.checkpoint) > 1 {
+        Some(FullCompareReason::CheckpointMismatch)
+    } else if !both_have_base {
+        Some(FullCompareReason::NoBase)
+    } else if !has_common_base {
+        Some(FullCompareReason::DifferentBases)
     } else {
-        Compare::Content
+        None
     }
 }
 
@@ -1016,6 +1047,32 @@ mod tests {
             EngineReason::SameGeneration,
             Compare::Content,
         );
+    }
+
+    #[test]
+    fn full_comparison_states_its_reason() {
+        let (sender, receiver) = create_in_sync_pair();
+        let (base, other) = (receiver.base, Uuid::new_v4());
+        for (session, checkpoint, base, expected) in [
+            (1, 0, base, FullCompareReason::SessionMismatch),
+            (0, 2, base, FullCompareReason::CheckpointMismatch),
+            (0, 0, Uuid::nil(), FullCompareReason::NoBase),
+            (0, 0, other, FullCompareReason::DifferentBases),
+        ] {
+            let mut sender = Identity {
+                session,
+                checkpoint,
+                base,
+                ..sender.clone()
+            };
+            continue_degraded(&mut sender);
+            match decide_admission_for_identity(&sender, &build_receiver_state(&receiver), false) {
+                Admission::Accept { reason, .. } => {
+                    assert!(reason.ends_with(expected.as_str()), "{reason}")
+                }
+                refused => panic!("{refused:?}"),
+            }
+        }
     }
 
     #[test]

@@ -53,6 +53,9 @@ pub struct Progress {
     pub is_comparing_names: AtomicBool,
     /// The number of directories sent plus the number of query responses received.
     pub steps: AtomicU64,
+    /// The status text, if the primary compares everything although the secondary has admitted it
+    /// for a comparison of the changes.
+    pub full_compare_status: Mutex<Option<String>>,
     started_at: Instant,
 }
 
@@ -119,6 +122,7 @@ impl Default for Progress {
             bytes: (zero(), zero(), zero()),
             is_comparing_names: AtomicBool::new(true),
             steps: zero(),
+            full_compare_status: Mutex::default(),
             started_at: Instant::now(),
         }
     }

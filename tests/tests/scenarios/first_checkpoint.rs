@@ -4,7 +4,7 @@
 
 use crate::{LIMIT, THREADS};
 use serde_json::Value;
-use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some, understudy_command};
 use tests::files::create_varied_tree;
 use tests::lab::run_scenario;
 use tests::ledger::Workload;
@@ -44,6 +44,39 @@ fn first_checkpoint_clears_dirty_regions_of_initial_sync() {
         );
         workload.stop();
         pair.stop_and_compare();
+    });
+}
+
+/// Regression test: if the secondary left before the first checkpoint had completed, the next
+/// resync compared everything while the status claimed that only the changes were compared.
+#[test]
+fn full_comparison_before_first_checkpoint_states_its_reason() {
+    run_scenario("first-checkpoint-missed", LIMIT, |lab| {
+        let mut pair = Pair::create_without_starting(lab);
+        create_varied_tree(&pair.dir_a.join("tree"));
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        pair.secondary().wait_ready();
+        pair.primary = Some(
+            pair.primary_engine_command()
+                .env("UNDERSTUDY_TEST_HANG", "checkpoint:1")
+                .spawn(),
+        );
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+        pair.secondary
+            .take()
+            .expect("the secondary is running")
+            .kill();
+        pair.primary().wait_state("ALONE", "uptodate");
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        let expected = "everything is compared, because the primary's activity log";
+        pair.primary().wait_for_event_since(
+            0,
+            "the reason",
+            DEFAULT_TIMEOUT,
+            |event| matches!(event, OutputEvent::State { reason, .. } if reason.contains(expected)),
+        );
+        pair.wait_in_sync();
     });
 }
 

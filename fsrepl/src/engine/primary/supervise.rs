@@ -14,7 +14,7 @@ mod keepalive;
 mod resync_failure;
 
 use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
-use crate::activity_log::{ActivityLog, RegionKey};
+use crate::activity_log::{ActivityLog, DirtySet, RegionKey};
 use crate::apply::ReplicatedDir;
 use crate::arbiter::Arbiter;
 use crate::engine::mount::writeback::Writeback;
@@ -63,6 +63,54 @@ enum ResyncStepError {
     Transfer(#[from] ResyncError),
 }
 
+/// The reason why a resync compares everything although the generations do not require it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FullPlanReason {
+    Requested,
+    PrimaryLog,
+    SecondaryLog,
+    BothLogs,
+    NoDurableObjectIds,
+}
+
+impl FullPlanReason {
+    /// Returns the reason why the dirty regions of both nodes cover every object, or `None` if they
+    /// do not.
+    fn from_dirty_regions(local: &DirtySet, remote: &DirtySet) -> Option<FullPlanReason> {
+        let union = local.union(remote);
+        if local.is_everything() {
+            Some(FullPlanReason::PrimaryLog)
+        } else if remote.is_everything() {
+            Some(FullPlanReason::SecondaryLog)
+        } else if union.is_everything() {
+            Some(FullPlanReason::BothLogs)
+        } else if union.id_high_water < ObjectId::ROOT {
+            Some(FullPlanReason::NoDurableObjectIds)
+        } else {
+            None
+        }
+    }
+
+    fn as_str(self) -> &'static str {
+        match self {
+            FullPlanReason::Requested => "a full resync was requested",
+            FullPlanReason::PrimaryLog => {
+                "the primary's activity log marks all files as dirty (no checkpoint has completed \
+                 since the initial sync or the last full comparison, or the log was lost or \
+                 overflowed)"
+            }
+            FullPlanReason::SecondaryLog => {
+                "the secondary's activity log marks all files as dirty (for example, it was lost \
+                 or overflowed)"
+            }
+            FullPlanReason::BothLogs => "the activity logs together mark all files as dirty",
+            FullPlanReason::NoDurableObjectIds => {
+                "a node's object table was lost, or no checkpoint has covered it yet"
+            }
+        }
+    }
+}
+
 /// One replicated directory of a primary.
 pub(crate) struct PrimaryDirectory {
     pub options: DirectoryOptions,
@@ -107,7 +155,8 @@ impl PrimaryDirectory {
         }
     }
 
-    /// Determines the regions that this session must compare.
+    /// Determines the regions that this session must compare. If they are everything although
+    /// `compare` is [`Compare::Changed`], also returns the reason.
     ///
     /// It must run after the session has started. An operation that was logged earlier is then in
     /// the dirty set, and one that is logged later is replicated normally, because it gets its
@@ -116,20 +165,20 @@ impl PrimaryDirectory {
         &self,
         bulk: &mut BulkClient,
         compare: Compare,
-    ) -> Result<Plan, ResyncStepError> {
+    ) -> Result<(Plan, Option<FullPlanReason>), ResyncStepError> {
         self.mark_dirty(std::mem::take(&mut *self.repair_regions.lock()).into_iter())?;
         let full = self.full_resync_requested.swap(false, SeqCst);
-        if full {
-            tracing::info!("comparing all files, as requested");
-        }
         if full || compare != Compare::Changed {
             // Mark everything dirty, so that the full comparison restarts after an interruption or
             // a crash of this node.
             self.mark_dirty(Plan::compare_everything().dirty.keys())?;
-            return Ok(Plan {
+            let plan = Plan {
                 hash: full || compare == Compare::Content,
                 ..Plan::compare_everything()
-            });
+            };
+            // The secondary has stated the reason for any other `compare` in its handshake.
+            let reason = (compare == Compare::Changed).then_some(FullPlanReason::Requested);
+            return Ok((plan, reason));
         }
         let local_dirty = self.activity_log.dirty_regions();
         let remote_dirty = bulk
@@ -138,16 +187,16 @@ impl PrimaryDirectory {
         // The secondary clears its dirty regions as soon as the resync completes, so keep them here
         // until both disks are known to have the resynced data and its object IDs.
         self.mark_dirty(remote_dirty.keys())?;
-        let plan = Plan::from_dirty_regions(
-            &local_dirty.with_objects_dirty_above_id(self.objects().table.id_high_water()),
-            &remote_dirty,
-        );
+        let local_dirty =
+            local_dirty.with_objects_dirty_above_id(self.objects().table.id_high_water());
+        let plan = Plan::from_dirty_regions(&local_dirty, &remote_dirty);
         tracing::debug!(
             marks = plan.dirty.len(),
             everything = plan.dirty.is_everything(),
             "comparing the regions that have changed"
         );
-        Ok(plan)
+        let reason = FullPlanReason::from_dirty_regions(&local_dirty, &remote_dirty);
+        Ok((plan, reason))
     }
 
     /// Marks the regions that this session will compare as dirty, until a checkpoint succeeds with
@@ -742,7 +791,10 @@ impl Supervisor {
         bulk: &mut BulkClient,
         compare: Compare,
     ) -> Result<(), ResyncStepError> {
-        let plan = directory.build_resync_plan(bulk, compare)?;
+        let (plan, full_reason) = directory.build_resync_plan(bulk, compare)?;
+        if let Some(reason) = full_reason {
+            self.report_full_comparison(directory, progress, reason);
+        }
         let replicated_dir = &directory.replicated_dir;
         let max_rate = self.shared.options.resync_max_rate;
         let is_queue_empty = || replicated_dir.resync_queue.lock().is_empty();
@@ -756,6 +808,34 @@ impl Supervisor {
         )
         .run(bulk, || directory.stream.end_resync(is_queue_empty))
         .map_err(ResyncStepError::Transfer)
+    }
+
+    /// Logs why all of `directory` is compared, and corrects the status, which claims that only the
+    /// changes are.
+    fn report_full_comparison(
+        &self,
+        directory: &PrimaryDirectory,
+        progress: &Progress,
+        reason: FullPlanReason,
+    ) {
+        let (name, reason) = (&directory.options.name, reason.as_str());
+        tracing::info!(directory = %name, reason, "comparing all files");
+        let mut text = format!("resync of the secondary: everything is compared, because {reason}");
+        if self.shared.directories.len() > 1 {
+            text = format!("{text} (directory {name})");
+        }
+        // The keepalive thread publishes the resync status under this lock, so it cannot restore
+        // the previous text.
+        let _running = self.shared.progress.lock();
+        *progress.full_compare_status.lock() = Some(text.clone());
+        self.shared.status.update(|line| {
+            let mut line = line.clone();
+            // The error of a previous attempt stays until the keepalive thread replaces it.
+            if line.reason_code == EngineReason::Resync {
+                line.reason = text;
+            }
+            line
+        });
     }
 
     /// Puts the pair in sync after the resync of all directories. Returns the channel that receives
@@ -928,5 +1008,25 @@ impl Supervisor {
             shared.primary.complete_suspended_ops();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dirty_regions_that_cover_everything_have_a_reason() {
+        let clean = DirtySet::new([], ObjectId(100));
+        let no_ids = DirtySet::new([], ObjectId(0));
+        let everything = DirtySet::everything();
+        for (local, remote, expected) in [
+            (&clean, &clean, None),
+            (&everything, &clean, Some(FullPlanReason::PrimaryLog)),
+            (&clean, &everything, Some(FullPlanReason::SecondaryLog)),
+            (&clean, &no_ids, Some(FullPlanReason::NoDurableObjectIds)),
+        ] {
+            assert_eq!(FullPlanReason::from_dirty_regions(local, remote), expected);
+        }
     }
 }

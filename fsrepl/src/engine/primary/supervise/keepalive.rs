@@ -65,14 +65,15 @@ fn monitor_session(
         // before `ALONE` (degraded) is reported below.
         let running = shared.progress.lock();
         let progress = running.clone();
-        if progress.is_some()
+        if let Some(progress) = &progress
             && started.elapsed() > RETRY_REPORT_DELAY
             && let Some(resync_reason) = resync_reason.take()
         {
+            let full_compare_status = progress.full_compare_status.lock().clone();
             shared.status.set(
                 State::Alone,
                 DataState::Uptodate,
-                resync_reason,
+                full_compare_status.unwrap_or(resync_reason),
                 EngineReason::Resync,
             );
         }
