@@ -6,6 +6,7 @@ use std::time::Instant;
 use tests::rng;
 use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
+mod partial_failures;
 mod transcripts;
 
 /// The number of simulated fault sequences in the full test tier, which take about a minute.
@@ -50,6 +51,21 @@ fn fencing_without_a_quorum_loses_no_acknowledged_write() {
     let simulator = Simulator::new(Defects::default());
     for n in 0..testbed::scale_case_count_to_test_tier(FENCING_HISTORIES) {
         let plan = Plan::with_fencing(first.wrapping_add(n));
+        if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
+            panic!("{}", simulator.explain_failure(&plan, failure));
+        }
+    }
+}
+
+/// The number of simulated fault sequences with partial failures, in the full test tier.
+const PARTIAL_FAILURE_HISTORIES: u64 = 6_000;
+
+#[test]
+fn no_sequence_of_partial_failures_violates_a_guarantee() {
+    let first = rng::choose_and_print_seed("partial failures");
+    let simulator = Simulator::new(Defects::default());
+    for n in 0..testbed::scale_case_count_to_test_tier(PARTIAL_FAILURE_HISTORIES) {
+        let plan = Plan::with_partial_failures(first.wrapping_add(n));
         if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
             panic!("{}", simulator.explain_failure(&plan, failure));
         }

@@ -2,12 +2,13 @@
 //! advertisement and arbitration, and applies the controller's effects to the simulated world.
 
 use super::engine::{Engine, Primary};
+use super::health::UnavailableReplica;
 use super::host::{AppState, CrashPoint, Data};
 use super::log::node_name;
 use super::queue::{Body, Packet, Proc, QUORUM_HOST, SimEvent};
 use super::quorum_host::MODULE;
 use super::world::World;
-use cluster_core::controller::{Controller, Effect, Input, Promotion, Stored};
+use cluster_core::controller::{Controller, Effect, IdentityChange, Input, Promotion, Stored};
 use cluster_core::failover::{AdvertisedState, Command, Event, Machine, Phase, Step};
 use cluster_core::heartbeat::{PeerChange, PeerMonitor, Presence};
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
@@ -34,6 +35,10 @@ pub(super) struct Daemon {
     pub controller: Controller,
     /// The disk state that the controller last received.
     stored: Stored,
+    /// Set from a failed access to the replica until it has been read again.
+    pub unavailable: Option<UnavailableReplica>,
+    /// True if a primary engine has run since the replica was last read.
+    pub may_be_stale: bool,
     arbitration: Option<LeadRequest>,
     /// The peer's pending request for consent to a new generation: the network it arrived on, the
     /// requesting process, that process's run ID, and the generation.
@@ -106,6 +111,8 @@ impl World {
                 epoch,
             ),
             stored: Stored::default(),
+            unavailable: None,
+            may_be_stale: false,
             arbitration: None,
             pending_consent: None,
             quorum_queried_at: now,
@@ -123,6 +130,7 @@ impl World {
             .push(self.now + 1, SimEvent::DaemonTick { node, run });
         self.log
             .info(self.now, node_name(node), || "the daemon starts".into());
+        self.read_replica_at_daemon_start(node);
         self.notify_controller_of_disk_state(node);
         self.adopt_engine(node);
         let daemon = self.hosts[node].daemon.as_ref();
@@ -138,10 +146,7 @@ impl World {
     fn adopt_engine(&mut self, node: usize) {
         let host = &mut self.hosts[node];
         // An engine that has finished, or that the previous daemon fenced, is terminated.
-        let is_active = |engine: &&Engine| {
-            engine.is_secondary() || engine.is_primary() && engine.accepts && !engine.fails_requests
-        };
-        let Some(engine) = host.engine.as_ref().filter(is_active) else {
+        let Some(engine) = host.engine.as_ref().filter(|engine| engine.is_active()) else {
             self.remove_engine(node);
             let host = &mut self.hosts[node];
             host.app.state = AppState::Down;
@@ -224,6 +229,8 @@ impl World {
             },
         );
         self.run_controller(node, Input::Tick);
+        self.poll_unavailable_replica(node);
+        self.measure_health(node);
     }
 
     fn apply_peer_changes(&mut self, node: usize, changes: Vec<PeerChange>) {
@@ -334,7 +341,7 @@ impl World {
     }
 
     /// Changes the replica's metadata (`Identity`), if there is one. Returns false if the node lost
-    /// power meanwhile.
+    /// power meanwhile, or if the disk has failed, which makes a running engine exit.
     pub(super) fn update_identity(
         &mut self,
         node: usize,
@@ -351,6 +358,10 @@ impl World {
         node: usize,
         change: impl FnOnce(&mut Option<Identity>),
     ) -> bool {
+        if self.has_failed_disk(node) {
+            self.kill_engine(node);
+            return false;
+        }
         let host = &mut self.hosts[node];
         let (mut identity, current) = (host.disk.identity.clone(), host.disk.replica.current);
         let boot = host.boot_id();
@@ -362,6 +373,12 @@ impl World {
         if die != Some(CrashPoint::Before) {
             host.disk.identity = identity;
             host.refresh_replica_summary(self.config.durable);
+            if let Some(daemon) = &mut host.daemon
+                && let Some(known) = &mut daemon.unavailable
+            {
+                known.identity.clone_from(&host.disk.identity);
+                (known.is_unreadable, daemon.may_be_stale) = (false, false);
+            }
         }
         let replica = &host.disk.replica;
         if replica.current != current && replica.role == Role::Primary {
@@ -482,6 +499,9 @@ impl World {
     }
 
     fn read_stored_state(&self, node: usize) -> Stored {
+        if let Some(stored) = self.stored_state_if_unavailable(node) {
+            return stored;
+        }
         let disk = &self.hosts[node].disk;
         let session = disk
             .replica
@@ -553,7 +573,11 @@ impl World {
             Effect::StartSecondary(keeping) => self.start_secondary(node, keeping),
             Effect::Promote(promotion) => self.promote(node, promotion),
             Effect::RequestEngineExit => self.send_shutdown_notice(node),
-            Effect::StopEngine | Effect::AbandonEngine(_) => self.remove_engine(node),
+            Effect::StopEngine => {
+                self.remove_engine(node);
+                self.reread_replica(node);
+            }
+            Effect::AbandonEngine(_) => self.abandon_engine(node),
             Effect::Quiesce => self.quiesce_engine(node),
             Effect::KillEngine => self.kill_engine(node),
             Effect::FenceEngine => self.with_engine(node, |engine| {
@@ -574,12 +598,17 @@ impl World {
                 }
             }
             Effect::Respond(response) => self.send_consent_response(node, response),
+            Effect::Record(change) if self.has_failed_disk(node) => {
+                self.record_despite_failed_disk(node, &change);
+            }
             Effect::Record(change) => {
                 self.update_identity(node, |identity| change.apply(identity));
             }
             Effect::MoveLease(holder, session, then) => {
                 let forgets = self.defects.secondary_forgets_lease && holder == LeaseHolder::Peer;
-                if self.read_stored_state(node).session != Some(session) {
+                if self.has_failed_disk(node)
+                    || self.read_stored_state(node).session != Some(session)
+                {
                     return self.run_controller(node, Input::LeaseMoveFailed(session));
                 }
                 if forgets || self.update_identity(node, |identity| identity.lease_holder = holder)
@@ -663,13 +692,16 @@ impl World {
         self.run_controller(node, Input::Quorum(event, age));
     }
 
-    fn with_daemon(&mut self, node: usize, change: impl FnOnce(&mut Daemon)) {
+    pub(super) fn with_daemon(&mut self, node: usize, change: impl FnOnce(&mut Daemon)) {
         if let Some(daemon) = &mut self.hosts[node].daemon {
             change(daemon);
         }
     }
 
     fn begin_arbitration(&mut self, node: usize, mut from: Candidate, late: bool) {
+        if self.has_failed_disk(node) {
+            return self.mark_replica_unavailable(node);
+        }
         let fresh = self.random_uuid();
         let mut next = fresh;
         if !self.update_identity(node, |identity| {
@@ -717,6 +749,10 @@ impl World {
             || host.disk.replica.current != known
         {
             return false;
+        }
+        if self.has_failed_disk(node) {
+            let from = known.unwrap_or_default();
+            return self.record_despite_failed_disk(node, &IdentityChange::YieldTo { next, from });
         }
         if !self.defects.consent_unrecorded
             && !self.update_identity(node, |identity| {
@@ -766,6 +802,10 @@ impl World {
         let next = promotion.generation.unwrap_or_else(|| self.random_uuid());
         if promotion.accepted {
             self.apply_accept_override(node, next);
+        }
+        self.with_daemon(node, |daemon| daemon.may_be_stale = true);
+        if self.has_failed_disk(node) {
+            return self.fail_engine_start(node);
         }
         let boot = self.hosts[node].boot_id();
         let recorded = self.update_or_create_replica_metadata(node, |identity| {

@@ -16,6 +16,9 @@ pub struct Defects {
     pub exits_without_draining: bool,
     /// A node consents to the peer's new generation without recording the consent.
     pub consent_unrecorded: bool,
+    /// The record in the state directory that a replica is outdated is not transferred to the
+    /// replica when its disk returns.
+    pub forgets_deferred_outdate: bool,
     /// The primary does not record that the secondary may have all acknowledged writes.
     pub mirroring_unrecorded: bool,
     /// The secondary overwrites its copy without recording that it is inconsistent.

@@ -12,7 +12,7 @@ pub(super) use secondary::Secondary;
 
 use super::host::{AppState, Ops};
 use super::log::node_name;
-use super::queue::{Body, Packet, Proc, SimEvent};
+use super::queue::{Body, Ms, Packet, Proc, SimEvent};
 use super::world::World;
 use cluster_core::Moment;
 use cluster_core::controller::{Cause, EngineReport, Input};
@@ -74,6 +74,8 @@ pub(super) struct Engine {
     pub session: u32,
     pub sent: u32,
     pub expected: u32,
+    /// The start of a hang that the daemon measures ([`super::Fault::EngineHangs`]).
+    pub hung_since: Option<Ms>,
     silence: Duration,
     last_tick: Moment,
 }
@@ -90,6 +92,7 @@ impl Engine {
             session: 0,
             sent: 0,
             expected: 1,
+            hung_since: None,
             silence,
             last_tick,
         }
@@ -101,6 +104,11 @@ impl Engine {
 
     pub fn is_secondary(&self) -> bool {
         matches!(self.role, EngineRole::Secondary(_))
+    }
+
+    /// Returns false if the engine has finished or was fenced, so that no daemon may adopt it.
+    pub fn is_active(&self) -> bool {
+        self.is_secondary() || self.accepts && !self.fails_requests
     }
 
     pub fn is_in_sync(&self) -> bool {
@@ -168,6 +176,9 @@ impl World {
     }
 
     pub(super) fn start_secondary(&mut self, node: usize, preserves_conflicts: bool) {
+        if self.has_failed_disk(node) {
+            return self.fail_engine_start(node);
+        }
         self.start_engine(
             node,
             EngineRole::Secondary(Secondary::new(preserves_conflicts)),
@@ -188,7 +199,7 @@ impl World {
         self.send_to_daemon(node, Input::Engine(report));
     }
 
-    fn send_to_daemon(&mut self, node: usize, input: Input) {
+    pub(super) fn send_to_daemon(&mut self, node: usize, input: Input) {
         let (run, input) = (self.hosts[node].engine_run, Box::new(input));
         self.queue.push(
             self.now + LOCAL_LATENCY_MS,
@@ -214,7 +225,16 @@ impl World {
 
     /// Removes the engine, whatever ended it. The kernel closes its connection.
     pub(super) fn remove_engine(&mut self, node: usize) {
-        if let Some(engine) = self.hosts[node].engine.take()
+        let host = &mut self.hosts[node];
+        // A hang ends with its process.
+        if host
+            .engine
+            .as_ref()
+            .is_some_and(|engine| engine.hung_since.is_some())
+        {
+            host.paused_until[Proc::Engine as usize] = 0;
+        }
+        if let Some(engine) = host.engine.take()
             && engine.session != 0
         {
             let network = self.first_working_network();
@@ -264,10 +284,11 @@ impl World {
         if engine.is_secondary() {
             self.end_session(node);
             self.hosts[node].engine = None;
-            self.hosts[node].disk.data.flush();
+            self.flush_disk(node);
             self.update_identity(node, |identity| {
                 identity.state = identity.state.mark_secondary_flushed()
             });
+            self.reread_replica(node);
         } else {
             self.quiesce_primary(node);
         }
@@ -313,7 +334,7 @@ impl World {
         self.queue
             .push(self.now + next, SimEvent::EngineTick { node, run });
         if self.rng.one_in(64) {
-            self.hosts[node].disk.data.flush();
+            self.flush_disk(node);
         }
         match (primary_role, silent) {
             (true, true) => self.handle_secondary_loss(node, "silent"),
@@ -326,6 +347,9 @@ impl World {
     }
 
     pub(super) fn deliver_to_engine(&mut self, node: usize, packet: Packet) {
+        let Some(packet) = self.intercept_frame_for_failed_disk(node, packet) else {
+            return;
+        };
         let host = &mut self.hosts[node];
         let Some(engine) = host.engine.as_mut().filter(|engine| engine.up) else {
             if let Body::Stream { session, .. } = packet.body {
@@ -398,6 +422,7 @@ impl World {
         };
         if !engine.up
             || !engine.accepts
+            || host.disk_fault.is_some()
             || primary.quiescing
             || primary.pending.len() >= 6
             || self.ops >= super::host::MAX_OPS

@@ -143,6 +143,15 @@ impl World {
                 let now = self.now;
                 self.hosts[node].clock.set_rate(now, rate, jump);
             }
+            Fault::DiskFails {
+                node,
+                failure,
+                length,
+            } => self.fail_disk(node, failure, length),
+            Fault::EngineHangs { node, length } => self.hang_engine(node, length),
+            Fault::ClientNetworkFails { node, length } => {
+                self.hosts[node].client_network_failed_until = self.now + length
+            }
             Fault::AppHangs { node } => self.hosts[node].app.hangs = true,
             Fault::Check {
                 node,
@@ -345,6 +354,19 @@ fn describe_fault(fault: Fault) -> String {
             "the clock of {} runs at {rate} ‰ and jumps {jump} ms ahead",
             node_name(node)
         ),
+        Fault::DiskFails { node, failure, .. } => {
+            let symptom = if failure.hangs { "hangs" } else { "fails" };
+            let extent = if failure.affects_state_directory {
+                ", including the state directory"
+            } else {
+                ""
+            };
+            format!("the disk of {} {symptom}{extent}", node_name(node))
+        }
+        Fault::EngineHangs { node, .. } => format!("the engine of {} hangs", node_name(node)),
+        Fault::ClientNetworkFails { node, .. } => {
+            format!("the client network of {} fails", node_name(node))
+        }
         Fault::AppFails { node } => format!("the application of {} exits", node_name(node)),
         Fault::AppHangs { node } => {
             format!(

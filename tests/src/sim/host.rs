@@ -2,6 +2,7 @@
 
 use super::daemon::Daemon;
 use super::engine::Engine;
+use super::health::{DeferredOutdate, DiskFault};
 use super::queue::Ms;
 use cluster_core::Moment;
 use cluster_core::quorum::fence::Attempt;
@@ -129,6 +130,10 @@ pub(super) struct Host {
     /// alone.
     pub rolled_back: bool,
     pub addresses: bool,
+    /// The current failure of the replica's disk. A reboot does not end it.
+    pub disk_fault: Option<DiskFault>,
+    pub deferred_outdate: Option<DeferredOutdate>,
+    pub client_network_failed_until: Ms,
     /// The latest run of the fence agent in this boot.
     pub fence: Option<Attempt>,
 }
@@ -157,6 +162,9 @@ impl Host {
             crash_point: None,
             rolled_back: false,
             addresses: false,
+            disk_fault: None,
+            deferred_outdate: None,
+            client_network_failed_until: 0,
             fence: None,
         }
     }

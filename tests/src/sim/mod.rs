@@ -5,7 +5,7 @@
 //! - [`Plan`]: the faults and their times; [`Simulator`]: runs a plan and checks the result;
 //! - `world`, `queue`: virtual time; `net`, `host`, `quorum_host`: links and machines;
 //! - `daemon`: the shell around the decision code; `engine`: the modelled engine; `app`: the
-//!   application;
+//!   application; `health`: failed disks, engines and client networks;
 //! - `ledger`, `operator`: the checkers; [`defects`]: deliberate defects that they must detect.
 
 mod app;
@@ -14,6 +14,7 @@ pub mod defects;
 mod engine;
 mod faults;
 mod fence;
+mod health;
 mod host;
 mod ledger;
 mod log;
@@ -29,7 +30,7 @@ mod world;
 pub use defects::Defects;
 pub use ledger::Rule;
 pub use log::Verbosity;
-pub use plan::{Fault, Plan};
+pub use plan::{DiskFailure, Fault, Plan};
 pub use play::{Outcome, Simulator};
 pub use queue::{Ms, Proc};
 pub use transcript::Transcript;

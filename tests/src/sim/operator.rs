@@ -32,10 +32,12 @@ impl World {
         self.quorum_host.up = true;
         self.last_fault_at = self.now;
         for node in 0..2 {
+            self.restore_disk(node);
             let now = self.now;
             let host = &mut self.hosts[node];
             host.crash_point = None;
             host.app.hangs = false;
+            host.client_network_failed_until = 0;
             host.clock.set_rate(now, 1000, 0);
             host.disk.started = true;
             let (up, boot) = (host.up, host.boot);
@@ -64,7 +66,7 @@ impl World {
         self.last_fault_at = self.now;
     }
 
-    fn controller_phase(&self, node: usize) -> Option<Phase> {
+    pub(super) fn controller_phase(&self, node: usize) -> Option<Phase> {
         self.hosts[node]
             .daemon
             .as_ref()

@@ -9,6 +9,18 @@ use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::QuorumKind;
 use std::time::Duration;
 
+/// The way in which a disk fails.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskFailure {
+    /// True if operations block. Otherwise they return errors.
+    pub hangs: bool,
+    /// True if unflushed data may be lost when the disk returns, provided that the replica is no
+    /// longer in use by then.
+    pub loses_cache: bool,
+    /// True if the state directory cannot be written either.
+    pub affects_state_directory: bool,
+}
+
 /// A fault or an operator command. Durations are in simulated milliseconds, and nodes are indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -123,6 +135,30 @@ pub enum Fault {
         rate: u64,
         /// The size of the jump.
         jump: Ms,
+    },
+    /// The disk that holds the replica fails and later returns.
+    DiskFails {
+        /// The affected node.
+        node: usize,
+        /// The way in which the disk fails.
+        failure: DiskFailure,
+        /// The duration of the failure.
+        length: Ms,
+    },
+    /// The running engine stops responding. Unlike with [`Fault::Pause`], the daemon measures this
+    /// and may kill the engine.
+    EngineHangs {
+        /// The affected node.
+        node: usize,
+        /// The time after which the engine continues, unless it has been killed.
+        length: Ms,
+    },
+    /// The client network fails while the networks between the nodes keep working.
+    ClientNetworkFails {
+        /// The affected node.
+        node: usize,
+        /// The duration of the failure.
+        length: Ms,
     },
     /// The application exits unexpectedly.
     AppFails {
@@ -296,16 +332,7 @@ impl Plan {
     /// detect.
     pub fn with_fencing(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0xfe_9ce);
-        let mut faults = Plan::from_seed(seed).faults;
-        faults.retain(|(_, fault)| {
-            !matches!(
-                fault,
-                Fault::PowerOff {
-                    roll_back: true,
-                    ..
-                }
-            )
-        });
+        let mut faults = Plan::without_rollbacks(seed).faults;
         let partition = Fault::Cut {
             networks: 3,
             directions: 3,
@@ -322,6 +349,38 @@ impl Plan {
             config: rng.pick(&FENCING_CONFIGS),
             faults,
         }
+    }
+
+    /// Returns the faults of [`Plan::from_seed`] plus failures of disks, engines and client
+    /// networks. No disk is restored from a snapshot, because the checkers assume that a running
+    /// peer detects that, which needs the peer's disk.
+    pub fn with_partial_failures(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0xd1_5c);
+        let mut plan = Plan::without_rollbacks(seed);
+        for _ in 0..1 + rng.random_below(3) {
+            let at = rng.random_below(FAULT_WINDOW);
+            plan.faults.push((at, random_partial_failure(&mut rng)));
+        }
+        // All faults are repaired soon after the last one. A late outage leaves time for a hung
+        // disk to reach `disk_timeout`.
+        let at = FAULT_WINDOW + rng.random_below(FAULT_WINDOW);
+        plan.faults.push((at, random_outage(&mut rng)));
+        plan.faults.sort_by_key(|(at, _)| *at);
+        plan
+    }
+
+    fn without_rollbacks(seed: u64) -> Plan {
+        let mut plan = Plan::from_seed(seed);
+        plan.faults.retain(|(_, fault)| {
+            !matches!(
+                fault,
+                Fault::PowerOff {
+                    roll_back: true,
+                    ..
+                }
+            )
+        });
+        plan
     }
 
     /// Generates the fault plan for a seed.
@@ -391,6 +450,25 @@ fn random_outage(rng: &mut Rng) -> Fault {
         },
         Fault::KillDaemonAndEngine { node },
     ])
+}
+
+fn random_partial_failure(rng: &mut Rng) -> Fault {
+    let node = rng.random_below(2) as usize;
+    let max_length = rng.pick(&[500, 2000, 4000, 9000]);
+    let length = 20 + rng.random_below(max_length);
+    match rng.random_below(6) {
+        0 => Fault::EngineHangs { node, length },
+        1 => Fault::ClientNetworkFails { node, length },
+        _ => Fault::DiskFails {
+            node,
+            failure: DiskFailure {
+                hangs: rng.one_in(3),
+                loses_cache: rng.one_in(2),
+                affects_state_directory: rng.one_in(3),
+            },
+            length,
+        },
+    }
 }
 
 fn random_fault(rng: &mut Rng) -> Fault {

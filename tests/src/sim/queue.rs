@@ -154,6 +154,9 @@ pub(super) enum SimEvent {
         succeeds: bool,
     },
     QuorumHostUp,
+    DiskReturns {
+        node: usize,
+    },
     RestoreLinks {
         change: u32,
     },

@@ -2,13 +2,14 @@
 //! event log (the transcript).
 
 use super::defects::Defects;
+use super::ledger::Rule;
 use super::log::Verbosity;
 use super::plan::{Config, Fault};
 use super::play::start_in_sync_pair;
 use super::queue::Ms;
 use super::world::World;
 use cluster_core::NodeId;
-use cluster_core::failover::Command;
+use cluster_core::failover::{Command, Phase};
 use cluster_core::quorum::QuorumKind;
 
 /// A scripted simulation run. At time 0, node1 is primary and in sync with node2.
@@ -51,11 +52,30 @@ impl Transcript {
     }
 
     fn with_config(config: Config) -> Transcript {
-        let mut world = start_in_sync_pair(config, Defects::default(), Verbosity::Off);
+        Transcript::with_config_and_defects(config, Defects::default())
+    }
+
+    fn with_config_and_defects(config: Config, defects: Defects) -> Transcript {
+        let mut world = start_in_sync_pair(config, defects, Verbosity::Off);
         world.run_until(world.now + 500);
         world.set_verbosity(Verbosity::Summary);
         world.log.epoch = world.now;
         Transcript { world }
+    }
+
+    /// Starts with the `lan` profile and deliberate defects.
+    pub fn with_defects(kind: QuorumKind, defects: Defects) -> Transcript {
+        Transcript::with_config_and_defects(Config::with_lan_timings(kind), defects)
+    }
+
+    /// Returns the phases of both nodes, with `None` for a node without a daemon.
+    pub fn phases(&self) -> [Option<Phase>; 2] {
+        [0, 1].map(|node| self.world.controller_phase(node))
+    }
+
+    /// Returns the guarantee that was violated, if any.
+    pub fn violated_rule(&self) -> Option<Rule> {
+        self.world.failure.as_ref().map(|failure| failure.rule)
     }
 
     /// Injects a fault now.

@@ -142,6 +142,7 @@ impl World {
                 self.log.info(self.now, "witness", || "is up again".into());
                 self.quorum_host.up = true;
             }
+            SimEvent::DiskReturns { node } => self.restore_disk_if_due(node),
             SimEvent::RestoreLinks { change } => self.restore_links(change),
             SimEvent::Flap {
                 change,
@@ -170,6 +171,9 @@ impl World {
         };
         // Ignore reports from a previous run of the process.
         if current == run {
+            if matches!(input, Input::EngineExited(_)) {
+                self.reread_replica(node);
+            }
             self.notify_controller_of_disk_state(node);
             self.run_controller(node, input);
         }
@@ -295,6 +299,7 @@ impl World {
         let alive = |host: &Host| {
             host.up
                 && host.daemon.is_some()
+                && host.disk_fault.is_none()
                 && host.paused_until.iter().all(|&until| until <= self.now)
         };
         let is_healthy = self.net.is_connected()

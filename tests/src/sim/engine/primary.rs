@@ -439,7 +439,7 @@ impl World {
 
     /// Flushes the data, records a clean shutdown and exits.
     fn exit_cleanly(&mut self, node: usize) {
-        self.hosts[node].disk.data.flush();
+        self.flush_disk(node);
         if !self.update_identity(node, Identity::record_clean_close) {
             return;
         }
