@@ -1,5 +1,6 @@
 use super::*;
 use crate::heartbeat::{Presence, Profile};
+use crate::node_health::{Component, Condition, HealthLevel};
 use crate::quorum::QuorumKind;
 use crate::replica::{Candidate, DataState, LeaseHolder, Replica};
 use crate::{Moment, NodeId};
@@ -872,4 +873,128 @@ fn operator_can_promote_in_sync_secondary_while_peer_disk_is_unreadable() {
     simulate_peer_with_unreadable_disk(&mut machine);
     assert_eq!(machine.phase(), Phase::Waiting);
     assert_eq!(promote(&mut machine, None), Phase::Asking);
+}
+
+fn fail_component(machine: &mut Machine, component: Component) -> Vec<Step> {
+    let condition = Condition::Failed("it is broken".into());
+    machine.handle_event(moment_at_ms(100), Event::Health(component, condition))
+}
+
+/// Makes the in-sync secondary of `machine` advertise `health`.
+fn advertise_secondary_health(machine: &mut Machine, health: HealthLevel) -> Vec<Step> {
+    let peer = AdvertisedState {
+        health,
+        ..make_advertised_state(2, &make_in_sync_replicas().1, State::Second)
+    };
+    machine.handle_event(moment_at_ms(100), Event::Peer(peer))
+}
+
+#[test]
+fn primary_with_failed_disk_resigns_and_offers_its_role() {
+    for phase in [
+        Phase::Starting,
+        Phase::Prim,
+        Phase::Restarting,
+        Phase::Pausing,
+        Phase::HandStop,
+        Phase::HandSeal,
+    ] {
+        let mut machine = make_primary_machine(QuorumKind::None);
+        machine.decision_inputs_mut().phase = phase;
+        let mut actions = collect_actions(&fail_component(&mut machine, Component::Disk));
+        actions.retain(|action| *action != Action::Offer);
+        assert_eq!(
+            actions,
+            [
+                Action::AbandonEngine,
+                Action::RemoveAddresses,
+                Action::KillApplication,
+                Action::Resign
+            ],
+            "{phase:?}"
+        );
+        assert_eq!(
+            machine.reason_and_code(),
+            ("it is broken; node2 is taking over", ReasonCode::DiskFailed)
+        );
+        let advertised = machine.advertised_state();
+        assert!(advertised.offers && !advertised.candidate.willing);
+    }
+}
+
+#[test]
+fn primary_with_failed_client_network_stops_the_application_cleanly() {
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    let steps = fail_component(&mut machine, Component::ClientNetwork);
+    assert_eq!(collect_actions(&steps), [Action::StopApplication]);
+    assert_eq!(
+        (machine.phase(), machine.reason_and_code().1),
+        (Phase::HandStop, ReasonCode::ClientNetworkFailed)
+    );
+}
+
+#[test]
+fn failed_component_causes_no_handover_unless_it_is_safe_and_allowed() {
+    let obstacles: [fn(&mut View); 4] = [
+        |view| view.policy.failover = false,
+        |view| view.policy.is_async = true,
+        |view| view.in_sync = false,
+        |view| view.presence = Presence::Lost,
+    ];
+    for component in [Component::Disk, Component::ClientNetwork] {
+        for (index, obstacle) in obstacles.iter().enumerate() {
+            let mut machine = make_primary_machine(QuorumKind::Witness);
+            obstacle(machine.decision_inputs_mut());
+            fail_component(&mut machine, component);
+            assert_eq!(machine.phase(), Phase::Prim, "{component:?}, {index}");
+        }
+    }
+}
+
+#[test]
+fn handover_waits_until_the_peer_is_healthy() {
+    for (component, next) in [
+        (Component::Disk, Phase::HandOffer),
+        (Component::ClientNetwork, Phase::HandStop),
+    ] {
+        for level in [HealthLevel::Suspect, HealthLevel::Failed] {
+            let mut machine = make_primary_machine(QuorumKind::Witness);
+            advertise_secondary_health(&mut machine, level);
+            fail_component(&mut machine, component);
+            assert_eq!(machine.phase(), Phase::Prim);
+            advertise_secondary_health(&mut machine, HealthLevel::Healthy);
+            assert_eq!(machine.phase(), next);
+        }
+    }
+}
+
+#[test]
+fn suspect_disk_is_advertised_but_causes_no_handover() {
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    let event = Event::Health(Component::Disk, Condition::Suspect("it is slow".into()));
+    machine.handle_event(moment_at_ms(100), event);
+    assert_eq!(
+        (machine.phase(), machine.advertised_state().health),
+        (Phase::Prim, HealthLevel::Suspect)
+    );
+}
+
+#[test]
+fn switchover_to_a_failed_peer_is_refused() {
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    advertise_secondary_health(&mut machine, HealthLevel::Failed);
+    let steps = machine.handle_event(moment_at_ms(200), Event::Command(Command::Swap));
+    assert!(steps[0].is_refusal() && steps[0].reason_code == ReasonCode::SwapNotReady);
+}
+
+#[test]
+fn secondary_with_failed_disk_waits_until_the_disk_returns() {
+    let mut machine = make_secondary_machine(QuorumKind::Witness);
+    let steps = fail_component(&mut machine, Component::Disk);
+    assert_eq!(collect_actions(&steps), [Action::AbandonEngine]);
+    let unavailable = Event::DirectoryUnavailable(Some("it is broken".into()));
+    machine.handle_event(moment_at_ms(10_000), unavailable);
+    assert_eq!(machine.phase(), Phase::Waiting);
+    machine.handle_event(moment_at_ms(20_000), Event::DirectoryUnavailable(None));
+    assert_eq!(machine.phase(), Phase::Joining);
 }
