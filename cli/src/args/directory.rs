@@ -313,10 +313,11 @@ pub struct KeptArgs {
     /// `restore` or `waive`
     #[arg(value_name = "ARGUMENT", num_args = 0..=4)]
     pub arguments: Vec<String>,
-    /// The node for `restore` [default: this one] or `waive` [default: the secondary]
+    /// The node to act on [default: this one for `restore`, the secondary for `waive`, otherwise
+    /// the one that has the copy]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// For `restore` and `waive`: only report whether it can be done
+    /// Show what `export`, `remove`, `restore` or `waive` would do, but change nothing
     #[arg(long)]
     pub dry_run: bool,
 }

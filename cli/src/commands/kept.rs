@@ -10,6 +10,7 @@ use crate::model::{ClusterStatus, ModuleStatus};
 use crate::{engine, node, output, render, replica};
 use cluster::api::{self, EngineRequest, EngineResponse};
 use cluster::health::snapshot::CRASH_CONSISTENT;
+use fsrepl::conflict_copy::MoveStage;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -28,16 +29,20 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 pub fn run_conflict_copy_command(args: &KeptArgs, global: &Global) -> EngineResult {
     let arguments: Vec<&str> = args.arguments.iter().map(String::as_str).collect();
     match arguments[..] {
-        [] => print_conflict_copies_and_snapshots(None, global),
+        [] => {
+            reject_options_for_listing(args)?;
+            print_conflict_copies_and_snapshots(None, global)
+        }
         [name, "restore"] => restore_pre_resync_snapshot(name, args, global),
         [name, "waive"] => allow_resync_without_conflict_copy(name, args, global),
-        ["remove", id] => remove_conflict_copy(None, id, global),
-        ["export", id, to] => export_conflict_copy(None, id, to, global),
-        [name, "export", id, to] => export_conflict_copy(Some(name), id, to, global),
+        ["remove", id] => remove_conflict_copy(None, id, args, global),
+        ["export", id, to] => export_conflict_copy(None, id, to, args, global),
+        [name, "export", id, to] => export_conflict_copy(Some(name), id, to, args, global),
         [name] if !["remove", "export", "waive"].contains(&name) => {
+            reject_options_for_listing(args)?;
             print_conflict_copies_and_snapshots(Some(name), global)
         }
-        [name, "remove", id] => remove_conflict_copy(Some(name), id, global),
+        [name, "remove", id] => remove_conflict_copy(Some(name), id, args, global),
         _ => Err(Failure::new(
             FailureKind::Usage,
             "invalid arguments",
@@ -46,6 +51,18 @@ pub fn run_conflict_copy_command(args: &KeptArgs, global: &Global) -> EngineResu
             "see `understudy kept --help`",
         )),
     }
+}
+
+fn reject_options_for_listing(args: &KeptArgs) -> EngineResult {
+    if args.dry_run || args.node.is_some() {
+        return Err(Failure::new(
+            FailureKind::Usage,
+            "cannot list conflict copies",
+            "--dry-run and --node apply only to `export`, `remove`, `restore` and `waive`",
+            "omit these options",
+        ));
+    }
+    Ok(())
 }
 
 /// A replica that may hold conflict copies.
@@ -266,6 +283,13 @@ fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> 
             dry_run: args.dry_run,
         };
         node::call_daemon(global, &request, RESTORE_TIMEOUT)?
+    } else if args.node.is_some() {
+        return Err(Failure::new(
+            FailureKind::Usage,
+            format!("cannot restore the pre-resync snapshot of {name}"),
+            "--node applies only to a mirror module of a running daemon",
+            "run the command without --node on the node that has the snapshot",
+        ));
     } else {
         let running = engine::list_running_engines(&global.run)?;
         engine::call_engine(
@@ -422,33 +446,94 @@ fn print_conflict_copies_and_snapshots(name: Option<&str>, global: &Global) -> E
     Ok(())
 }
 
-/// Finds the replica that holds the conflict copy `id`. `verb` names the operation in the error
-/// message.
-fn find_replica_with_conflict_copy(
-    name: Option<&str>,
+/// Selects the replica that holds the conflict copy `id`, on `node` if given, and returns it with
+/// the parts of the copy. Fails unless exactly one replica matches, because copies on different
+/// nodes hold different data. `verb` names the operation in the error message.
+fn select_conflict_copy(
+    found: Vec<(CopyHolder, ConflictCopies)>,
     id: &str,
+    node: Option<&str>,
     verb: &str,
-    global: &Global,
-) -> Result<CopyHolder, Failure> {
-    let found = collect_conflict_copies(name, &fetch_cluster_status(global)?, global)?
-        .into_iter()
-        .find(|(_, copies)| copies.kept.iter().any(|copy| copy.id == id));
-    found.map(|(holder, _)| holder).ok_or_else(|| {
-        let (reason, hint) = (
-            "there is no conflict copy with that ID",
-            "run `understudy kept` to list the conflict copies",
-        );
+) -> Result<(CopyHolder, Vec<ConflictCopyInfo>), Failure> {
+    let mut matching = Vec::new();
+    for (holder, mut copies) in found {
+        copies.kept.retain(|part| part.id == id);
+        if !copies.kept.is_empty() && (node.is_none() || holder.node() == node) {
+            matching.push((holder, copies.kept));
+        }
+    }
+    if matching.len() > 1 {
+        return Err(Failure::new(
+            FailureKind::Usage,
+            format!("cannot {verb} {id}"),
+            "several replicas have a conflict copy with that ID",
+            "specify the module and --node; `understudy kept` lists the conflict copies",
+        ));
+    }
+    matching.pop().ok_or_else(|| {
+        let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
         Failure::new(
             FailureKind::Failed,
             format!("cannot {verb} {id}"),
-            reason,
-            hint,
+            format!("there is no conflict copy with that ID{location}"),
+            "run `understudy kept` to list the conflict copies",
         )
     })
 }
 
-fn remove_conflict_copy(name: Option<&str>, id: &str, global: &Global) -> EngineResult {
-    let holder = find_replica_with_conflict_copy(name, id, "remove", global)?;
+/// Prints the conflict copy that a command would remove, or export to `destination`.
+fn print_dry_run(
+    holder: &CopyHolder,
+    id: &str,
+    parts: &[ConflictCopyInfo],
+    destination: Option<&Path>,
+    global: &Global,
+) {
+    let (name, node) = (holder.name(), holder.node());
+    let files: u64 = parts.iter().map(|part| part.files).sum();
+    let bytes: u64 = parts.iter().map(|part| part.bytes).sum();
+    let destination = destination.map(|path| path.display().to_string());
+    if global.json {
+        output::print_json(&json!({
+            "schema": output::SCHEMA, "dry_run": true, "module": name, "node": node, "id": id,
+            "files": files, "bytes": bytes, "to": destination,
+        }));
+        return;
+    }
+    let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let effect = match destination {
+        Some(path) => format!("exported to {path}"),
+        None => "removed".to_owned(),
+    };
+    output::print_line(&output::to_single_line(&format!(
+        "conflict copy {id} of {name}{location} ({}, {}) would be {effect}; nothing was changed",
+        render::format_count(files, "file"),
+        render::format_bytes(bytes)
+    )));
+}
+
+fn remove_conflict_copy(
+    name: Option<&str>,
+    id: &str,
+    args: &KeptArgs,
+    global: &Global,
+) -> EngineResult {
+    let found = collect_conflict_copies(name, &fetch_cluster_status(global)?, global)?;
+    let (holder, parts) = select_conflict_copy(found, id, args.node.as_deref(), "remove")?;
+    // A dry run sends no request, so that an engine of another version cannot take it for a
+    // removal.
+    if args.dry_run {
+        if (parts.iter()).any(|part| part.moving.is_some_and(MoveStage::is_moving_files)) {
+            return Err(Failure::new(
+                FailureKind::Refused,
+                format!("cannot remove conflict copy {id}"),
+                "files are still being moved into it",
+                "the move resumes when the primary connects, so start the primary and try again",
+            ));
+        }
+        print_dry_run(&holder, id, &parts, None, global);
+        return Ok(());
+    }
     let response: RemoveResponse =
         holder.send_engine_request(Request::KeptRemove { id: id.to_owned() }, global)?;
     let (name, node) = (holder.name(), holder.node());
@@ -478,11 +563,17 @@ fn export_conflict_copy(
     name: Option<&str>,
     id: &str,
     destination: &str,
+    args: &KeptArgs,
     global: &Global,
 ) -> EngineResult {
-    let holder = find_replica_with_conflict_copy(name, id, "copy", global)?;
+    let found = collect_conflict_copies(name, &fetch_cluster_status(global)?, global)?;
+    let (holder, parts) = select_conflict_copy(found, id, args.node.as_deref(), "copy")?;
     let destination =
         std::path::absolute(destination).unwrap_or_else(|_| Path::new(destination).to_owned());
+    if args.dry_run {
+        print_dry_run(&holder, id, &parts, Some(destination.as_path()), global);
+        return Ok(());
+    }
     let response: ExportResponse = holder.send_engine_request(
         Request::KeptExport {
             id: id.to_owned(),
@@ -566,5 +657,28 @@ mod tests {
                 "  missing    the copy has no files of directories wal, logs",
             ]
         );
+    }
+
+    #[test]
+    fn node_option_selects_among_copies_with_the_same_id() {
+        let select = |node: Option<&str>| {
+            let found = ["a", "b"].map(|holder| {
+                let part = ConflictCopyInfo {
+                    id: "1-a".into(),
+                    ..ConflictCopyInfo::default()
+                };
+                let copies = ConflictCopies {
+                    kept: vec![part],
+                    ..ConflictCopies::default()
+                };
+                (CopyHolder::Module("db".into(), holder.into()), copies)
+            });
+            select_conflict_copy(Vec::from(found), "1-a", node, "remove")
+                .map(|(holder, _)| holder.node().map(str::to_owned))
+                .map_err(|failure| failure.kind)
+        };
+        assert_eq!(select(Some("b")), Ok(Some("b".to_owned())));
+        assert_eq!(select(Some("c")), Err(FailureKind::Failed));
+        assert_eq!(select(None), Err(FailureKind::Usage));
     }
 }

@@ -217,6 +217,9 @@ fn assert_conflict_copy_export_covers_both_dirs(site: &Site, id: &str, name: &st
 }
 
 fn assert_conflict_copy_removal_covers_both_dirs(site: &Site, id: &str) {
+    let output = site.nodes[0].run_cli(["kept", MODULE, "remove", id, "--dry-run"]);
+    assert!(output.contains("would be removed"), "{output}");
+    // The removal succeeds only if the dry run has left both parts in place.
     let output = site.nodes[0].run_cli(["kept", MODULE, "remove", id]);
     assert!(output.contains("from directories data, second"), "{output}");
     let output = site.nodes[0].run_cli(["kept", MODULE]);
