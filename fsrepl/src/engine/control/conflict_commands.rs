@@ -19,6 +19,7 @@ use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -65,7 +66,14 @@ pub(crate) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInf
 /// Returns a summary of the newest conflict copies, for reporting to the other node.
 pub fn summarize_newest_copies(mut copies: Vec<ConflictCopyInfo>) -> Vec<ConflictCopyInfo> {
     copies.sort_by(|first, second| first.time.cmp(&second.time));
-    copies.drain(..copies.len().saturating_sub(MAX_REPORTED_CONFLICT_COPIES));
+    // A copy has one entry per replicated directory, and is reported with all of them.
+    let mut newest_ids = BTreeSet::new();
+    for part in copies.iter().rev() {
+        if newest_ids.len() < MAX_REPORTED_CONFLICT_COPIES {
+            newest_ids.insert(part.id.clone());
+        }
+    }
+    copies.retain(|part| newest_ids.contains(&part.id));
     copies
         .iter_mut()
         .for_each(|tree| (tree.renamed_in, tree.newest_files) = Default::default());
@@ -562,5 +570,17 @@ mod tests {
         assert_eq!(response["directory_names"], json!(["data", "wal"]));
         assert_eq!(existing(), [false, false]);
         assert!(replica.remove().is_err());
+    }
+
+    #[test]
+    fn summary_limit_counts_copies_rather_than_parts() {
+        let parts = (0..3 * (MAX_REPORTED_CONFLICT_COPIES + 1)).map(|index| ConflictCopyInfo {
+            id: (index / 3).to_string(),
+            time: format!("{index:04}"),
+            ..ConflictCopyInfo::default()
+        });
+        let summary = summarize_newest_copies(parts.collect());
+        assert_eq!(summary.len(), 3 * MAX_REPORTED_CONFLICT_COPIES);
+        assert!(summary.iter().all(|part| part.id != "0"));
     }
 }
