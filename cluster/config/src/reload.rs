@@ -260,8 +260,8 @@ fn compare_replicate_tables(changes: &mut KeyChanges, old: &Module, new: &Module
     );
 }
 
-/// Compares the directories of a module that has several. Each engine is named after its directory,
-/// and the first after the module, so a change of name or order requires a restart.
+/// Compares the directories of a module that has several. The engine receives the list when it
+/// starts, so a change of name or order requires a restart.
 fn compare_directories(changes: &mut KeyChanges, old: &Module, new: &Module) {
     changes.compare_named_tables(
         "replicate",

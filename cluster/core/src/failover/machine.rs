@@ -5,7 +5,6 @@ use super::Accept;
 use super::event::{Action, Timer};
 use super::event::{AdvertisedState, Command, Event, OnFailure, Trigger};
 use super::table::{self, Row};
-use super::view;
 use super::view::{FailedComponent, LastFailure, View};
 use super::{Phase, State};
 use super::{Policy, ReasonCode};
@@ -533,12 +532,6 @@ impl Machine {
                 view.unavailable.as_deref().unwrap_or_default(),
             )
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())
-    }
-
-    /// Returns true if this condition of the transition table currently holds. Used for
-    /// `can_fail_over` and dry runs.
-    pub fn is_transition_condition_met(&self, guard: view::Guard) -> bool {
-        (guard.test)(&self.view)
     }
 
     /// Returns the reachability of the peer.

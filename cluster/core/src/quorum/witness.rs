@@ -155,11 +155,6 @@ impl Witness {
         }
     }
 
-    /// Returns the ID of this witness's storage.
-    pub fn storage_id(&self) -> Uuid {
-        self.incarnation
-    }
-
     /// Returns the record of a module, if there is one.
     pub fn module_record(&self, module: Uuid) -> Option<&Record> {
         self.modules.get(&module)

@@ -26,9 +26,6 @@ pub type Generation = Uuid;
 
 /// The number of previous generations that are retained.
 pub const MAX_HISTORY: usize = 64;
-/// The maximum number of requested and then abandoned generations that are retained until the next
-/// generation starts. Each one requires a loss of the peer, so there are few.
-pub const MAX_ABANDONED_INTENTS: usize = 16;
 
 /// A previous generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
