@@ -201,6 +201,8 @@ pub struct Refusal {
     pub reason: String,
     /// The `--accept` value with which the command would be carried out, if any.
     pub required_accept: Option<Accept>,
+    /// True if `reason` already states the next step, so that a general hint is redundant.
+    pub includes_hint: bool,
 }
 
 impl Refusal {
@@ -213,6 +215,15 @@ impl Refusal {
         step.is_refusal().then(|| Refusal {
             reason: step.reason.clone(),
             required_accept,
+            includes_hint: matches!(
+                step.reason_code,
+                ReasonCode::OtherConfiguration
+                    | ReasonCode::PeerUnwilling
+                    | ReasonCode::PeerServes
+                    | ReasonCode::AlreadySecondary
+                    | ReasonCode::Stopped
+                    | ReasonCode::Replaced
+            ),
         })
     }
 }
@@ -222,6 +233,7 @@ impl From<&str> for Refusal {
         Refusal {
             reason: reason.to_owned(),
             required_accept: None,
+            includes_hint: false,
         }
     }
 }
@@ -825,6 +837,7 @@ mod tests {
             .take_refusal()
             .expect("outdated data is not promoted without --accept");
         assert_eq!(refused.required_accept, Some(Accept::Outdated));
+        assert!(!refused.includes_hint);
     }
 
     const GENERATION: Generation = Uuid::from_u128(1);

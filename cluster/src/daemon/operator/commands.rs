@@ -301,6 +301,7 @@ pub fn run_local_command(
         Ok(Err(Refusal {
             reason: cause,
             required_accept: required,
+            includes_hint,
         })) => {
             let kept =
                 required.map(|_| operator::status::local_conflict_copies(&node.config, &handle));
@@ -325,7 +326,7 @@ pub fn run_local_command(
             let advice = match required {
                 Some(accept) => accept_hint(accept),
                 // Some reasons end with their own, more specific hint.
-                None if cause.contains("; ") => String::new(),
+                None if includes_hint => String::new(),
                 None => "see `understudy status`".to_owned(),
             };
             let note = kept
