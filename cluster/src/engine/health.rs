@@ -1,11 +1,10 @@
 //! Polls an engine for the health of its disks, which also shows whether the engine itself responds
 //! (ADR 72).
 
-use super::process::Engine;
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request};
-use fsrepl_types::report::FailureKind;
+use fsrepl_types::report::{Failure, FailureKind};
 use std::time::Duration;
 
 /// The interval between two probes of a healthy disk.
@@ -17,9 +16,11 @@ const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before a request is repeated that the engine did not accept.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Reports each change in the condition of `engine` and of its disks, until the engine has exited.
+/// Reports each change in the condition of an engine and of its disks, until the engine has exited.
+/// `call` sends it a request with a timeout.
 pub(super) fn watch_health(
-    engine: &Engine,
+    call: impl Fn(&Request, Duration) -> Result<HealthResponse, Failure>,
+    has_exited: impl Fn() -> bool,
     profile: &Profile,
     report: impl Fn(Component, Condition),
 ) {
@@ -33,11 +34,11 @@ pub(super) fn watch_health(
     // Three retries take twice as long as the detection of a lost host.
     let response_timeout = MIN_RESPONSE_TIMEOUT.max(profile.promote * 2 / 3);
     let (mut delay, mut unanswered_requests) = (PROBE_INTERVAL, 0);
-    while !engine.has_exited() {
+    while !has_exited() {
         let request = Request::Health {
             delay_ms: delay.as_millis() as u64,
         };
-        match engine.call::<HealthResponse>(&request, delay + response_timeout) {
+        match call(&request, delay + response_timeout) {
             Ok(HealthResponse { problems, .. }) => {
                 unanswered_requests = 0;
                 delay = if problems.is_empty() {

@@ -275,9 +275,12 @@ impl Engine {
         std::thread::Builder::new()
             .name("engine-health".into())
             .spawn(move || {
-                super::health::watch_health(&engine, &profile, |component, condition| {
-                    on_health(ProcessEvent::Health(component, condition))
-                })
+                super::health::watch_health(
+                    |request, timeout| engine.call(request, timeout),
+                    || engine.has_exited(),
+                    &profile,
+                    |component, condition| on_health(ProcessEvent::Health(component, condition)),
+                )
             })?;
         let engine = self.clone();
         std::thread::Builder::new()
