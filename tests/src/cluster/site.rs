@@ -402,10 +402,20 @@ impl Site {
         let network = &self.networks[network_index];
         let port = interface_name(network.ports[node_index]);
         if forwarding {
-            self.hub
-                .run(["ip", "link", "set", &port, "master", &network.bridge]);
+            self.hub.run([
+                "ip",
+                "link",
+                "set",
+                &port,
+                "master",
+                &network.bridge,
+                "arp",
+                "on",
+            ]);
         } else {
-            self.hub.run(["ip", "link", "set", &port, "nomaster"]);
+            // The detached port would otherwise answer ARP requests for the hub's own address.
+            self.hub
+                .run(["ip", "link", "set", &port, "nomaster", "arp", "off"]);
         }
     }
 

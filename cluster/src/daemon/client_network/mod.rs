@@ -193,11 +193,7 @@ impl WatchedModule {
             .placements
             .iter()
             .map(to_condition)
-            .max_by_key(|condition| match condition {
-                Condition::Healthy => 0,
-                Condition::Suspect(_) => 1,
-                Condition::Failed(_) => 2,
-            })
+            .max_by_key(Condition::level)
             .unwrap_or(Condition::Healthy);
         if self.reported.as_ref() == Some(&condition) {
             return;
