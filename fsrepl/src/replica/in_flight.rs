@@ -42,7 +42,7 @@ impl Backlog {
     }
 }
 
-/// What the peer has completed and what it has yet to complete, for stall detection.
+/// The peer's completed and pending operations, for stall detection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerProgress {
     /// The highest sequence number that the peer has reported as applied.

@@ -213,7 +213,7 @@ impl Primary {
         }
     }
 
-    /// Returns what the secondary has completed and what it has yet to complete.
+    /// Returns the secondary's completed and pending operations.
     pub fn secondary_progress(&self) -> PeerProgress {
         self.acks.lock_in_flight().peer_progress()
     }
