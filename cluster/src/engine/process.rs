@@ -151,6 +151,16 @@ fn build_start_error(module: &str, err: impl std::fmt::Display) -> Failure {
 }
 
 impl Engine {
+    fn for_process(paths: &EnginePaths, module: &str, pid: u32) -> Engine {
+        Engine {
+            run: paths.run.clone(),
+            module: module.to_owned(),
+            pid,
+            exited: Arc::default(),
+            is_stop_requested: Arc::default(),
+        }
+    }
+
     /// Starts an engine. A dedicated thread passes its events to `on_event` until it exits.
     pub fn start(
         paths: &EnginePaths,
@@ -186,13 +196,7 @@ impl Engine {
         let child = command
             .spawn()
             .map_err(|err| build_start_error(&module, err))?;
-        let engine = Engine {
-            run: paths.run.clone(),
-            module,
-            pid: child.id(),
-            exited: Arc::default(),
-            is_stop_requested: Arc::default(),
-        };
+        let engine = Engine::for_process(paths, &module, child.id());
         engine
             .spawn_watchers(Some(child), spec.profile, on_event)
             .map_err(|err| build_start_error(&spec.module, err))?;
@@ -207,13 +211,7 @@ impl Engine {
         on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
     ) -> Option<(Engine, EngineView)> {
         let view = query_status(paths, module)?;
-        let engine = Engine {
-            run: paths.run.clone(),
-            module: module.to_owned(),
-            pid: view.pid,
-            exited: Arc::default(),
-            is_stop_requested: Arc::default(),
-        };
+        let engine = Engine::for_process(paths, module, view.pid);
         engine.spawn_watchers(None, profile, on_event).ok()?;
         Some((engine, view))
     }
@@ -222,13 +220,8 @@ impl Engine {
     /// it does not respond. It can only be killed and waited for.
     pub fn find_unresponsive(paths: &EnginePaths, module: &str) -> Option<Engine> {
         let text = fs::read(exit_reason_file_path(&paths.run, module)).ok()?;
-        let engine = Engine {
-            run: paths.run.clone(),
-            module: module.to_owned(),
-            pid: serde_json::from_slice::<ExitRecord>(&text).ok()?.pid,
-            exited: Arc::default(),
-            is_stop_requested: Arc::default(),
-        };
+        let record: ExitRecord = serde_json::from_slice(&text).ok()?;
+        let engine = Engine::for_process(paths, module, record.pid);
         // The PID may have been reused. A process that was already killed has no command line.
         let arguments = fs::read(format!("/proc/{}/cmdline", engine.pid)).ok()?;
         let spec = paths.spec_file(module);
