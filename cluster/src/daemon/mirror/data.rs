@@ -16,7 +16,7 @@ use cluster_core::controller::{Session, Stored};
 use cluster_core::failover::ReasonCode;
 use cluster_core::replica::{Generation, Replica};
 use fsrepl::conflict_copy::snapshot::RollbackReport;
-use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, EngineView, MergeResponses};
+use fsrepl::engine::control::api::{ConflictCopyInfo, EngineView};
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::mount;
 use fsrepl::engine::mount::guard::ReadOnlyCover;
@@ -79,11 +79,7 @@ struct OfflineState {
 
 impl OfflineState {
     fn read(directories: &[DirectoryOptions], state: &Path) -> OfflineState {
-        let listings = directories.iter().map(|directory| {
-            let listing = conflict_commands::list_copies_offline(&directory.path);
-            (directory.name.clone(), listing.unwrap_or_default())
-        });
-        let copies = ConflictCopies::merge_if_several(listings.collect()).kept;
+        let copies = conflict_commands::list_readable_copies_offline(directories).kept;
         let mut unavailable = None;
         let identity = open_write_protected(directories, state).map(|mut offline| {
             let mut identity = offline.identity().cloned();

@@ -3,9 +3,7 @@
 use super::super::node::LocalConfig;
 use super::{build_refusal_failure, build_usage_failure};
 use cluster_config::Module;
-use fsrepl::engine::control::api::{
-    AddressedRequest, ConflictCopies, MergeResponses, Request, Status,
-};
+use fsrepl::engine::control::api::{AddressedRequest, ConflictCopies, Request, Status};
 use fsrepl::engine::control::{self, conflict_commands};
 use fsrepl::engine::mount::has_engine_mount;
 use fsrepl::engine::options::{DirectoryOptions, select_directories};
@@ -111,12 +109,9 @@ pub fn read_conflict_copies(
     }
     let directories = module.directory_options();
     ensure_no_engine_mount(&directories).ok()?;
-    // A failed disk must not hide the conflict copies on the other disks.
-    let listings = directories.iter().map(|directory| {
-        let listing = conflict_commands::list_copies_offline(&directory.path);
-        (directory.name.clone(), listing.unwrap_or_default())
-    });
-    Some(ConflictCopies::merge_if_several(listings.collect()))
+    Some(conflict_commands::list_readable_copies_offline(
+        &directories,
+    ))
 }
 
 /// Returns the status of the module's engine, or `None` if it does not respond.

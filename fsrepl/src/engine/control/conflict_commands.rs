@@ -234,6 +234,16 @@ pub fn list_copies_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
     })
 }
 
+/// Lists the conflict copies in all `directories` while no engine is running. An unreadable
+/// directory counts as empty, so that a failed disk does not hide the copies on the others.
+pub fn list_readable_copies_offline(directories: &[DirectoryOptions]) -> ConflictCopies {
+    let listings = directories.iter().map(|directory| {
+        let listing = list_copies_offline(&directory.path);
+        (directory.name.clone(), listing.unwrap_or_default())
+    });
+    ConflictCopies::merge_if_several(listings.collect())
+}
+
 /// Walks the replicated directory `dir` and summarises its content. Returns `None` if it cannot be
 /// read, which must not prevent the operator from waiving the conflict copy: a failing disk is one
 /// reason to do so.
