@@ -4,6 +4,7 @@
 use super::{Machine, Pair, REACTION_TIMEOUT};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use tests::engine::poll_until_some;
 use tests::lab::Lab;
 
@@ -39,6 +40,8 @@ understudy reload"#;
 
 const DROP_IN: &str = "/etc/systemd/system/redis-server.service.d/understudy-guard-cache.conf";
 const EXPLANATION: &str = "this node is not the primary of module cache";
+/// Three times the interval at which a secondary is inspected.
+const RECONCILIATION_TIMEOUT: Duration = Duration::from_secs(180);
 const MAIN_PID: &str = "systemctl show --property=MainPID --value redis-server";
 
 pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
@@ -49,16 +52,27 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
     assert_primary_runs_without_daemon(one);
     pair.wait_in_sync(0);
 
+    // A secondary kills an instance that was started on it, and restores the drop-in.
+    start_redis_without_drop_in(two);
+    let is_reconciled = || {
+        two.try_run_shell_command(&format!("! pidof redis-server && [ -e {DROP_IN} ]"))
+            .filter(|output| output.status.success())
+    };
+    assert!(
+        poll_until_some(RECONCILIATION_TIMEOUT, is_reconciled).is_some(),
+        "redis keeps running on the secondary"
+    );
+
     // Without the systemd drop-in that blocks the start, redis starts on the secondary and loads
     // the data of this moment.
-    two.run_shell_command(&format!("rm {DROP_IN}; systemctl daemon-reload"));
-    two.run_shell_command("systemctl restart redis-server");
-    wait_until(two, "[ $(redis-cli GET key) = first ]");
+    start_redis_without_drop_in(two);
     send_redis_command(one, "SET key second");
     one.run_shell_command("understudy swap cache");
     pair.wait_in_sync(1);
     assert_eq!(send_redis_command(one, "GET key"), "second");
-    two.run_shell_command("understudy log cache | grep 'started outside understudy'");
+    two.run_shell_command(
+        "[ $(understudy log cache | grep -c 'started outside understudy') -ge 2 ]",
+    );
 
     // Reboot with redis enabled and the Understudy daemon disabled.
     one.run_shell_command("systemctl enable redis-server; systemctl disable understudy");
@@ -81,6 +95,17 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
 
     assert_systemd_drop_ins_are_removed(one, two);
     check_socket_activated_unit(&pair);
+}
+
+/// Repeats the attempt, because the daemon may restore the drop-in at any moment.
+fn start_redis_without_drop_in(node: &Machine) {
+    wait_until(
+        node,
+        &format!(
+            "rm -f {DROP_IN}; systemctl daemon-reload; systemctl reset-failed redis-server; \
+             systemctl restart redis-server && [ $(redis-cli GET key) = first ]"
+        ),
+    );
 }
 
 fn set_up_redis_module(pair: &Pair) {

@@ -292,6 +292,9 @@ impl Mirror {
         self.feed_input_to_controller(Input::Tick);
         self.reconcile_write_protection();
         self.update_systemd_drop_ins();
+        if self.controller.failover_state_machine().phase() == Phase::Second {
+            self.stale.reconcile_secondary();
+        }
     }
 
     /// Updates the systemd drop-ins that keep the application's services from starting unless this

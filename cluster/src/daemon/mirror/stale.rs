@@ -2,24 +2,29 @@
 //! serving clients (ADR 65).
 //!
 //! Searches for such instances block the module's thread for at most the bounds in
-//! `module::limits`. They run only when the role changes, while this node serves no clients.
+//! `module::limits`. They run only while this node serves no clients: when the role changes, and
+//! when the periodic inspection of a secondary, which runs in the background, has found one.
 
 use super::super::node::Node;
 use super::super::parts;
 use super::super::status_store::StatusStore;
 use crate::module::process::CommandError;
-use crate::module::stale::{InspectionError, Inspector, StaleError};
+use crate::module::stale::{Findings, InspectionError, Inspector, StaleError};
 use crate::module::unit_guard::{DropIns, uses_default_system_directories};
 use cluster_config::Module;
 use cluster_core::failover::ReasonCode;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// If application instances that predate the mount were killed less than this long ago, a promotion
 /// skips the search for them before mounting. This only shortens failovers: the search after the
 /// mount is never skipped.
 const EVICTION_VALIDITY: Duration = Duration::from_secs(1);
+
+/// The interval at which a secondary's application and drop-ins are inspected.
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Kills instances of one module's application that were started before the mount, and maintains
 /// the systemd drop-ins that prevent such starts.
@@ -38,8 +43,21 @@ pub(super) struct StaleGuard {
     /// it was spawned.
     revision: Arc<Mutex<u64>>,
     evicted_at: Option<Instant>,
+    /// The start of the last background inspection.
+    inspected_at: Instant,
+    inspection: Arc<InspectionResult>,
+
     /// True if every running application instance was started after the current mount.
     is_mount_verified: bool,
+}
+
+/// The outcome of the last background inspection.
+#[derive(Default)]
+struct InspectionResult {
+    /// The application was running. This is only a hint, because the role may have changed since.
+    found_running: AtomicBool,
+    /// The inspection or the installation of the drop-ins failed, and that has been logged.
+    failed: AtomicBool,
 }
 
 impl StaleGuard {
@@ -58,6 +76,8 @@ impl StaleGuard {
             guards_units: None,
             revision: Arc::default(),
             evicted_at: None,
+            inspected_at: Instant::now(),
+            inspection: Arc::default(),
             is_mount_verified: false,
         }
     }
@@ -71,6 +91,17 @@ impl StaleGuard {
             let result = self.kill_instances_started_before_mount();
             self.evicted_at = result.is_ok().then(Instant::now);
             result.unwrap_or_else(|err| self.log_failure(&err));
+        }
+    }
+
+    /// Periodically restores missing drop-ins on a secondary, and kills an application that was
+    /// started there.
+    pub(super) fn reconcile_secondary(&mut self) {
+        if self.inspection.found_running.swap(false, Ordering::Relaxed) {
+            self.kill_application_on_secondary();
+        }
+        if self.inspected_at.elapsed() >= INSPECTION_INTERVAL {
+            self.refresh_systemd_drop_ins();
         }
     }
 
@@ -158,7 +189,8 @@ impl StaleGuard {
 
     /// Updates the systemd drop-ins. The set of units can change, for example when a package is
     /// installed.
-    pub(super) fn refresh_systemd_drop_ins(&self) {
+    pub(super) fn refresh_systemd_drop_ins(&mut self) {
+        self.inspected_at = Instant::now();
         let (Some(drop_ins), Some(wanted)) = (&self.drop_ins, self.guards_units) else {
             return;
         };
@@ -185,9 +217,18 @@ impl StaleGuard {
         revision: u64,
     ) -> std::io::Result<()> {
         let (current, status_store) = (self.revision.clone(), self.status_store.clone());
-        let install = move || {
-            if let Err(err) = install_drop_ins(&inspector, &drop_ins, &current, revision) {
-                log_drop_in_failure(&status_store, &inspector.context.environment.module, &err);
+        let result = self.inspection.clone();
+        let install = move || match install_drop_ins(&inspector, &drop_ins, &current, revision) {
+            Ok(found) => {
+                result.failed.store(false, Ordering::Relaxed);
+                result
+                    .found_running
+                    .store(found.is_running(), Ordering::Relaxed);
+            }
+            Err(err) => {
+                if !result.failed.swap(true, Ordering::Relaxed) {
+                    log_drop_in_failure(&status_store, &inspector.context.environment.module, &err);
+                }
             }
         };
         let thread = std::thread::Builder::new().name("unit-guard".into());
@@ -214,12 +255,14 @@ enum DropInError {
     Reload(#[from] CommandError),
 }
 
+/// Installs the drop-ins for the application's current units, and returns those units and the
+/// running instances.
 fn install_drop_ins(
     inspector: &Inspector,
     drop_ins: &DropIns,
     current: &Mutex<u64>,
     revision: u64,
-) -> Result<(), DropInError> {
+) -> Result<Findings, DropInError> {
     let found = inspector.find_application_units_and_processes()?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
     let environment = &inspector.context.environment;
@@ -231,7 +274,7 @@ fn install_drop_ins(
     if changed {
         drop_ins.reload_systemd()?;
     }
-    Ok(())
+    Ok(found)
 }
 
 fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &DropInError) {
