@@ -41,7 +41,9 @@ pub use mailbox::{ModuleSnapshot, PeerStatus};
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
 use crate::health::notify::Notifier;
+use crate::module::limits::COMMAND_EXIT_GRACE;
 use crate::module::output::OutputLine;
+use crate::module::running_commands::RUNNING_COMMANDS;
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
 use cluster_config::{Cluster, Problem};
@@ -185,6 +187,7 @@ pub fn run(
     tracing::info!("daemon stopping; engines and applications keep running");
     drop((control, server, http, network_monitor));
     registry::stop_module_threads(&node.modules);
+    RUNNING_COMMANDS.terminate_all(COMMAND_EXIT_GRACE);
     Ok(after_exit)
 }
 

@@ -38,6 +38,11 @@ pub const KILL_ROUNDS: u32 = 20;
 pub const KILL_PAUSE: Duration = Duration::from_millis(10);
 /// The longest pause after a round of killing.
 pub const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The time for which an exiting daemon waits for running checks and other commands before it kills
+/// them.
+pub const COMMAND_EXIT_GRACE: Duration = Duration::from_secs(2);
+/// The time for which an exiting daemon waits for the commands that it has killed.
+pub const COMMAND_KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a module's probe script, which reports whether the application is already
 /// running.
 pub const PROBE_SCRIPT_TIMEOUT: Duration = Duration::from_secs(15);

@@ -8,6 +8,7 @@
 //! through a pidfd or after both have been checked.
 
 use super::limits;
+use super::running_commands::{RUNNING_COMMANDS, Registration};
 use fsrepl::sys::detach_child_and_reset_inherited_state;
 use procfs::FromRead;
 use procfs::process::Stat;
@@ -142,7 +143,7 @@ pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
 /// Fence agents that log in through a pseudo-terminal run their client in a session of its own. If
 /// it survived, it could power the peer off long after the attempt was reported as failed. A
 /// process that has left its session and whose parent has already exited cannot be found.
-fn kill_process_tree(leader: ProcessIdentity) {
+pub(super) fn kill_process_tree(leader: ProcessIdentity) {
     /// Bounds the search if processes are created faster than they are stopped.
     const MAX_DEPTH: usize = 16;
     let mut leaders = vec![leader];
@@ -255,8 +256,17 @@ impl CommandSpec {
     }
 
     /// Runs the command to completion. After `timeout`, it is killed together with its descendants.
-    /// `input` must fit in a pipe buffer.
+    /// `input` must fit in a pipe buffer. The command does not outlive a clean exit of the daemon.
     pub fn run(&self, input: Option<&[u8]>, timeout: Duration) -> Result<RunOutput, CommandError> {
+        RUNNING_COMMANDS.track(|registration| self.run_registered(input, timeout, registration))
+    }
+
+    fn run_registered(
+        &self,
+        input: Option<&[u8]>,
+        timeout: Duration,
+        registration: &Registration<'_>,
+    ) -> Result<RunOutput, CommandError> {
         let fail = |source| CommandError::Spawn {
             program: self.program_name(),
             source,
@@ -277,6 +287,7 @@ impl CommandSpec {
             let _ = pipe.write_all(input);
         }
         let mut process = Process::from_child(child).map_err(fail)?;
+        registration.set_process(process.identity);
         let (exit, output) = process.collect_output(&mut reader, Instant::now() + timeout);
         if exit.is_none() {
             kill_process_tree(process.identity);

@@ -133,7 +133,8 @@ pub struct Layout<'a> {
     pub hub: Ipv4Addr,
     /// The virtual address.
     pub address: Ipv4Addr,
-    /// The directory for the files `NODE.sick`. The check fails on a node while its file exists.
+    /// The directory for the files `NODE.sick` and `NODE.hang`, which make the check fail or hang on
+    /// a node.
     pub control_dir: &'a Path,
 }
 
@@ -158,7 +159,9 @@ fn write_module_config(setup: &Setup, layout: &Layout, number: usize) {
     )
     .expect("write module.toml");
     let script = format!(
-        "#!/bin/sh\n[ ! -e {}/$UNDERSTUDY_NODE.sick ]\n",
+        "#!/bin/sh\n\
+         [ ! -e {0}/$UNDERSTUDY_NODE.hang ] || sleep 600\n\
+         [ ! -e {0}/$UNDERSTUDY_NODE.sick ]\n",
         layout.control_dir.display()
     );
     write_executable(&module.join("well"), &script);

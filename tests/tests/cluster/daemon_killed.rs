@@ -3,6 +3,7 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 #[test]
@@ -42,5 +43,26 @@ fn engine_and_application_survive_daemon_restarts() {
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.wait_in_sync_with_primary(1);
         site.stop_and_assert_no_data_loss(1, clients, Some(watch));
+    });
+}
+
+/// Regression test: a check that was running when the daemon exited was left behind without a
+/// timeout, and systemd reported it as a left-over process at the next start.
+#[test]
+fn running_check_does_not_outlive_the_daemon() {
+    run_scenario("c-orphan", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            check: Some("wait"),
+            ..Setup::default()
+        };
+        let mut site = Site::start_in_sync(lab, setup);
+        let is_check_running = |site: &Site| {
+            let processes = site.nodes[1].host.processes();
+            processes.iter().any(|(_, line)| line.contains("sleep 600"))
+        };
+        std::fs::write(lab.dir.join("b.hang"), "").expect("make the check hang");
+        assert!(poll_until_some(WORK_TIMEOUT, || is_check_running(&site).then_some(())).is_some());
+        site.nodes[1].stop_daemon();
+        assert!(!is_check_running(&site));
     });
 }
