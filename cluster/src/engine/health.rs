@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Reports each change in the condition of an engine and of its disks, until the engine has exited.
 /// `call` sends it a request with a timeout.
 pub(super) fn watch_health(
-    call: impl Fn(&Request, Duration) -> Result<HealthResponse, Failure>,
+    mut call: impl FnMut(&Request, Duration) -> Result<HealthResponse, Failure>,
     has_exited: impl Fn() -> bool,
     profile: &Profile,
     report: impl Fn(Component, Condition),

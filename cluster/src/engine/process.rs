@@ -10,8 +10,8 @@ use crate::module::process::ProcessStat;
 use cluster_config::{Fence, Quorum};
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
-use fsrepl::engine::control;
 use fsrepl::engine::control::api::{Confirmed, EngineView, Request};
+use fsrepl::engine::control::{self, ControlClient};
 use fsrepl_types::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::de::DeserializeOwned;
@@ -268,8 +268,9 @@ impl Engine {
         std::thread::Builder::new()
             .name("engine-health".into())
             .spawn(move || {
+                let mut client = ControlClient::new(&engine.run, &engine.module);
                 super::health::watch_health(
-                    |request, timeout| engine.call(request, timeout),
+                    |request, timeout| client.call(request, timeout),
                     || engine.has_exited(),
                     &profile,
                     |component, condition| on_health(ProcessEvent::Health(component, condition)),
@@ -292,6 +293,7 @@ impl Engine {
         on_event: &impl Fn(ProcessEvent),
     ) -> EngineExit {
         let (mut seen_version, mut silent_since) = (0, None);
+        let mut client = ControlClient::new(&self.run, &self.module);
         loop {
             if let Some(exit) = self.poll_exit(&mut child) {
                 return exit;
@@ -300,13 +302,9 @@ impl Engine {
                 seen: seen_version,
                 wait_ms: LONG_POLL.as_millis() as u64,
             };
-            let view: Option<EngineView> = control::call_engine(
-                &self.run,
-                &self.module,
-                &request,
-                LONG_POLL + Duration::from_secs(10),
-            )
-            .ok();
+            let view: Option<EngineView> = client
+                .call(&request, LONG_POLL + Duration::from_secs(10))
+                .ok();
             match view.filter(|view| view.pid == self.pid) {
                 Some(view) => {
                     (seen_version, silent_since) = (view.version, None);

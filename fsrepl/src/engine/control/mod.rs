@@ -355,19 +355,58 @@ pub fn call_engine<A: DeserializeOwned>(
     request: &impl Serialize,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    let reply = send_and_receive(run, name, request, Instant::now() + timeout)
-        .map_err(|error| describe_call_error(run, name, timeout, &error))?;
-    if reply["ok"] == true {
-        return decode_response(name, reply["result"].clone());
+    ControlClient::new(run, name).call(request, timeout)
+}
+
+/// A client that keeps its connection between requests. Use it for periodic requests, because each
+/// new connection costs the server a thread.
+pub struct ControlClient<'a> {
+    run: &'a Path,
+    name: &'a str,
+    connection: Option<UnixStream>,
+}
+
+impl<'a> ControlClient<'a> {
+    /// Creates a client of the engine `name`. It connects on the first call.
+    pub fn new(run: &'a Path, name: &'a str) -> ControlClient<'a> {
+        ControlClient {
+            run,
+            name,
+            connection: None,
+        }
     }
-    let error = &reply["error"];
-    let text = |key: &str| error[key].as_str().unwrap_or_default().to_owned();
-    Err(Failure::new(
-        failure_kind_from_exit_code(&error["exit"]),
-        text("what"),
-        text("why"),
-        text("cure"),
-    ))
+
+    /// Sends a request and waits at most `timeout` for the response.
+    ///
+    /// # Errors
+    /// As for [`call_engine`]. The server also closes a connection that has been idle for
+    /// [`CONTROL_IDLE_TIMEOUT`]. After any error, the next call uses a new connection, so a late
+    /// response is never attributed to a later request.
+    pub fn call<A: DeserializeOwned>(
+        &mut self,
+        request: &impl Serialize,
+        timeout: Duration,
+    ) -> Result<A, Failure> {
+        let (run, name, deadline) = (self.run, self.name, Instant::now() + timeout);
+        let describe = |error| describe_call_error(run, name, timeout, &error);
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => connect(run, &EngineFiles::new(run, name)).map_err(describe)?,
+        };
+        let mut reply = send_and_receive(&connection, request, deadline).map_err(describe)?;
+        if reply["ok"] == true {
+            self.connection = Some(connection);
+            return decode_response(name, reply["result"].take());
+        }
+        let error = &reply["error"];
+        let text = |key: &str| error[key].as_str().unwrap_or_default().to_owned();
+        Err(Failure::new(
+            failure_kind_from_exit_code(&error["exit"]),
+            text("what"),
+            text("why"),
+            text("cure"),
+        ))
+    }
 }
 
 /// Decodes a response from `name`.
@@ -391,25 +430,20 @@ pub fn decode_response<A: DeserializeOwned>(
 }
 
 fn send_and_receive(
-    run: &Path,
-    name: &str,
+    client: &UnixStream,
     request: &impl Serialize,
     deadline: Instant,
 ) -> io::Result<Value> {
-    let client = connect(run, &EngineFiles::new(run, name))?;
     client.set_write_timeout(Some(time_until(deadline)?))?;
     let mut request = json!(request);
     request["schema"] = SCHEMA.into();
-    match send_json_line(&client, &request) {
+    match send_json_line(client, &request) {
         // A busy engine responds and closes before reading the request. That response can still be
         // read.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),
         _ => {}
     }
-    let mut reader = BufReader::new(DeadlineReader {
-        client: &client,
-        deadline,
-    });
+    let mut reader = BufReader::new(DeadlineReader { client, deadline });
     let line = read_line(&mut reader)?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok(serde_json::from_slice(&line)?)
 }
