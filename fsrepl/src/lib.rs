@@ -26,3 +26,4 @@ pub mod resync;
 mod sync;
 pub mod sys;
 pub mod verify;
+pub mod wakeup;
