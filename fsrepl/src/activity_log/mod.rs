@@ -11,7 +11,8 @@
 //! An operation calls [`ActivityLog::begin_op`] and `mark_*`, makes its system call, obtains its
 //! sequence number, and calls [`LoggedOp::finish`]. A region is cleared only while the peer is in
 //! sync, and only when every operation that relied on it has a sequence number at or below the
-//! stable watermark (flushed on both disks).
+//! stable watermark (flushed on both disks). The exception is in `resync_epoch`: what a completed
+//! resync has flushed on the secondary may also be cleared after that session has ended.
 //!
 //! `key`, `set` and `record` are pure. `open_ops` and `active` hold shared state without I/O.
 //! `ring` manages the file. This module combines them and implements group commit.
@@ -20,6 +21,7 @@ mod active;
 mod key;
 mod open_ops;
 mod record;
+mod resync_epoch;
 mod ring;
 mod set;
 #[cfg(test)]
@@ -27,6 +29,7 @@ mod tests;
 
 pub use key::{Aspect, Level, RegionKey};
 pub use record::LogLoadError;
+pub use resync_epoch::ResyncEpoch;
 pub use set::DirtySet;
 
 use crate::id::{ObjectId, Seq};
@@ -331,6 +334,11 @@ impl ActivityLog {
         if !core.in_sync || core.draining.is_some() || core.closed {
             return;
         }
+        self.begin_next_epoch(&mut core, highest_id);
+    }
+
+    /// Ends the current epoch. No earlier one may be draining.
+    fn begin_next_epoch(&self, core: &mut Core, highest_id: ObjectId) {
         let epoch = self.open_ops.current_epoch();
         // Do two things before the next epoch (checkpoint interval) begins: raise the object ID
         // high-water mark, and deactivate the regions that are to be cleared. Operations of the
@@ -344,7 +352,7 @@ impl ActivityLog {
             .deactivate_coarse_regions(epoch, resynced, &mut &self.index);
         self.open_ops.advance_epoch();
         core.draining = Some((epoch, ObjectId(high_water)));
-        self.record_max_seq_once_epoch_ops_finish(&mut core);
+        self.record_max_seq_once_epoch_ops_finish(core);
     }
 
     /// Returns true if every operation of the previous epoch (checkpoint interval) has its sequence

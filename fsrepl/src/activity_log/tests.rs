@@ -13,6 +13,7 @@ mod crash;
 mod disk;
 mod file;
 mod lifecycle;
+mod resync_epoch;
 mod sharing;
 
 /// The writes sent to the device, in order, so that a test can simulate a power failure at any

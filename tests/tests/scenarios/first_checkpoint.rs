@@ -4,6 +4,7 @@
 
 use crate::{LIMIT, THREADS};
 use serde_json::Value;
+use std::fs;
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some, understudy_command};
 use tests::files::create_varied_tree;
 use tests::lab::run_scenario;
@@ -47,8 +48,59 @@ fn first_checkpoint_clears_dirty_regions_of_initial_sync() {
     });
 }
 
-/// Regression test: if the secondary left before the first checkpoint had completed, the next
-/// resync compared everything while the status claimed that only the changes were compared.
+/// Regression test: the first checkpoint was discarded if the secondary left while it was waiting
+/// for a disk, so the next resync examined every file.
+#[test]
+fn resync_is_incremental_if_secondary_leaves_before_first_checkpoint() {
+    const FILES: u64 = 600;
+    const CHANGED: u64 = 5;
+    run_scenario("first-checkpoint-held", LIMIT, |lab| {
+        let mut pair = Pair::create_without_starting(lab);
+        for number in 0..FILES {
+            fs::write(pair.dir_a.join(number.to_string()), "old").expect("create a file");
+        }
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        pair.secondary().wait_ready();
+        pair.primary = Some(
+            pair.primary_engine_command()
+                .env("UNDERSTUDY_TEST_HANG", "checkpoint:1")
+                .env("UNDERSTUDY_LOG", "info")
+                .spawn(),
+        );
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+        assert!(count_objects_in_last_resync(&pair) >= FILES);
+
+        pair.kill_secondary_and_wait_degraded();
+        for number in 0..CHANGED {
+            fs::write(pair.mount_path().join(number.to_string()), "new").expect("change a file");
+        }
+        pair.restart_secondary();
+        // The log may mark some neighbours of the changed files too.
+        let examined = count_objects_in_last_resync(&pair);
+        assert!(
+            (CHANGED..FILES / 2).contains(&examined),
+            "{examined} objects were examined: {}",
+            pair.primary().stderr()
+        );
+        pair.stop_and_compare();
+    });
+}
+
+/// Returns the number of objects that the last resync examined, from the primary's log.
+fn count_objects_in_last_resync(pair: &Pair) -> u64 {
+    let log = pair.primary().stderr();
+    let parse = |line: &str| -> Option<u64> {
+        let (_, rest) = line.split_once("objects=")?;
+        rest.split(' ').next()?.parse().ok()
+    };
+    let line = log.lines().rfind(|line| line.contains("resync done"));
+    line.and_then(parse)
+        .unwrap_or_else(|| panic!("no completed resync in the log: {log}"))
+}
+
+/// Regression test: if the primary died before the first checkpoint had completed, the next resync
+/// compared everything while the status claimed that only the changes were compared.
 #[test]
 fn full_comparison_before_first_checkpoint_states_its_reason() {
     run_scenario("first-checkpoint-missed", LIMIT, |lab| {
@@ -63,12 +115,9 @@ fn full_comparison_before_first_checkpoint_states_its_reason() {
         );
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        pair.secondary
-            .take()
-            .expect("the secondary is running")
-            .kill();
-        pair.primary().wait_state("ALONE", "uptodate");
-        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        pair.primary.take().expect("the primary is running").kill();
+        pair.secondary().wait_state("WAIT", "uptodate");
+        pair.primary = Some(pair.primary_engine_command().spawn());
         let expected = "everything is compared, because the primary's activity log";
         pair.primary().wait_for_event_since(
             0,
@@ -76,6 +125,7 @@ fn full_comparison_before_first_checkpoint_states_its_reason() {
             DEFAULT_TIMEOUT,
             |event| matches!(event, OutputEvent::State { reason, .. } if reason.contains(expected)),
         );
+        pair.primary().wait_ready();
         pair.wait_in_sync();
     });
 }

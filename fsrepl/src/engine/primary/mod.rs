@@ -340,6 +340,9 @@ fn mark_out_of_band_changes_dirty(
     directory: &PrimaryDirectory,
     span: ctime_scan::Span,
 ) {
+    // The regions are repaired only after the session has been closed below. Until then, an open
+    // operation keeps every checkpoint from clearing them.
+    let _open_op = directory.activity_log.begin_op();
     let found = ctime_scan::scan_for_changes(
         directory.objects(),
         &[span],

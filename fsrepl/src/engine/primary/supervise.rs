@@ -11,6 +11,7 @@
 mod checkpoint;
 mod degraded;
 mod keepalive;
+mod resync_checkpoint;
 mod resync_failure;
 
 use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
@@ -41,8 +42,10 @@ use fsrepl_types::report::{
     DataState, EngineReason, Failure, FailureKind, OpenEnum, State, StateLine,
 };
 use parking_lot::Mutex;
+use resync_checkpoint::ResyncCheckpoint;
 use resync_failure::{LastResyncFailure, LocalFailure};
 use rustix::fd::{AsFd, OwnedFd};
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -482,6 +485,7 @@ pub(crate) fn start_supervisor(
             last_failure: None,
             stalled_resyncs: 0,
             received_data_flushed: false,
+            resync_checkpoint: Cell::new(None),
         };
         if let Err(failure) = supervisor.run() {
             supervisor.shared.fail_fatally(failure, &stop);
@@ -502,12 +506,18 @@ struct Supervisor {
     stalled_resyncs: u32,
     /// True once the data that an earlier run left in the page cache has been flushed.
     received_data_flushed: bool,
+    /// The checkpoint at the end of the last session's resync, if that resync completed.
+    resync_checkpoint: Cell<Option<ResyncCheckpoint>>,
 }
 
 impl Supervisor {
     fn run(&mut self) -> Result<(), Failure> {
         let mut delay = RECONNECT_MIN_DELAY;
         while !self.shared.is_stopping() {
+            // This must precede the handshake, which reports the dirty regions.
+            if let Some(checkpoint) = self.resync_checkpoint.take() {
+                checkpoint.complete(&self.shared);
+            }
             // Flush before connecting, and record a failure in the identity. The secondary may hold
             // the only durable copy of some writes, and it decides whether to save them as a
             // conflict copy only once, from the identity in this node's hello.
@@ -666,6 +676,10 @@ impl Supervisor {
             Ok(in_sync) => (self.wait_until_in_sync(&shared, &in_sync)?, None),
             Err(local_failure) => (false, local_failure),
         };
+        if !is_complete {
+            // The secondary has not confirmed its flush.
+            self.resync_checkpoint.set(None);
+        }
         let resync_activity = *progress.activity.lock();
         let Ok(lost) = self.losses.recv() else {
             return Ok(());
@@ -842,6 +856,7 @@ impl Supervisor {
     /// the secondary's acknowledgement, or `None` if the session has ended.
     fn finish_resync(&self) -> Option<Receiver<()>> {
         let shared = &self.shared;
+        self.resync_checkpoint.set(ResyncCheckpoint::begin(shared));
         // Record that this node is no longer alone before the secondary can record that it is up to
         // date, because from then on the secondary may be promoted.
         let (previous, boot) = (shared.identity.lock().state, boot_id().unwrap_or_default());

@@ -115,7 +115,7 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
 ///
 /// Otherwise, under continuous load, dirty regions would remain for one more checkpoint. That is
 /// costly after an initial sync, when the whole tree is dirty.
-fn wait_for_pre_checkpoint_operations(directories: &[PrimaryDirectory]) {
+pub(super) fn wait_for_pre_checkpoint_operations(directories: &[PrimaryDirectory]) {
     let deadline = Instant::now() + CHECKPOINT_SEQUENCE_TIMEOUT;
     for directory in directories {
         while !directory.activity_log.are_previous_epoch_ops_finished() && Instant::now() < deadline
