@@ -122,17 +122,7 @@ pub fn checkpoint_interval() -> Duration {
 /// With `UNDERSTUDY_TEST_FLUSH_HOLD=PREFIX`, a flush of `directory` blocks while the file
 /// `PREFIX-DIRECTORY` exists. It first writes to that file, to show that it is blocked.
 pub fn delay_flush(directory: &str) {
-    static HOLD: OnceLock<Option<String>> = OnceLock::new();
-    if let Some(prefix) = HOLD.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_FLUSH_HOLD")) {
-        let path = format!("{prefix}-{directory}");
-        if let Ok(mut file) = std::fs::File::options().write(true).open(&path) {
-            tracing::warn!(directory, "fault injection: flush held");
-            let _ = file.write_all(b"held");
-            while std::path::Path::new(&path).exists() {
-                std::thread::sleep(Duration::from_millis(5));
-            }
-        }
-    }
+    block_while_held(directory);
     static DELAY: OnceLock<(Duration, u32)> = OnceLock::new();
     static FLUSHES: AtomicU32 = AtomicU32::new(0);
     let (delay, undelayed) = *DELAY.get_or_init(|| {
@@ -146,6 +136,22 @@ pub fn delay_flush(directory: &str) {
     });
     if !delay.is_zero() && FLUSHES.fetch_add(1, Relaxed) >= undelayed {
         std::thread::sleep(delay);
+    }
+}
+
+/// With `UNDERSTUDY_TEST_FLUSH_HOLD=PREFIX`, blocks while the file `PREFIX-NAME` exists. It first
+/// writes to that file, to show that it is blocked.
+pub fn block_while_held(name: &str) {
+    static HOLD: OnceLock<Option<String>> = OnceLock::new();
+    if let Some(prefix) = HOLD.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_FLUSH_HOLD")) {
+        let path = format!("{prefix}-{name}");
+        if let Ok(mut file) = std::fs::File::options().write(true).open(&path) {
+            tracing::warn!(name, "fault injection: held");
+            let _ = file.write_all(b"held");
+            while std::path::Path::new(&path).exists() {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        }
     }
 }
 

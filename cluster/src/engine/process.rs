@@ -10,8 +10,9 @@ use crate::module::process::ProcessStat;
 use cluster_config::{Fence, Quorum};
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
-use fsrepl::engine::control::api::{Confirmed, EngineView, Request};
+use fsrepl::engine::control::api::{Confirmed, EngineView, HealthResponse, Request};
 use fsrepl::engine::control::{self, ControlClient};
+use fsrepl::engine::startup_probe;
 use fsrepl_types::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::de::DeserializeOwned;
@@ -270,7 +271,7 @@ impl Engine {
             .spawn(move || {
                 let mut client = ControlClient::new(&engine.run, &engine.module);
                 super::health::watch_health(
-                    |request, timeout| client.call(request, timeout),
+                    |request, timeout| engine.query_health(&mut client, request, timeout),
                     || engine.has_exited(),
                     &profile,
                     |component, condition| on_health(ProcessEvent::Health(component, condition)),
@@ -380,6 +381,22 @@ impl Engine {
         timeout: Duration,
     ) -> Result<R, Failure> {
         control::call_engine(&self.run, &self.module, request, timeout)
+    }
+
+    /// Sends a health request, to the engine's startup socket if its control socket is not open.
+    fn query_health(
+        &self,
+        client: &mut ControlClient<'_>,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<HealthResponse, Failure> {
+        match client.call(request, timeout) {
+            Err(failure) if failure.kind == FailureKind::Unreachable => {
+                let directory = startup_probe::socket_directory(&self.run);
+                control::call_engine(&directory, &self.module, request, timeout)
+            }
+            response => response,
+        }
     }
 
     /// Requests a clean shutdown with SIGTERM.

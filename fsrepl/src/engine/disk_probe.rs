@@ -30,6 +30,18 @@ impl DiskProbes {
         Ok(DiskProbes(Mutex::new(probes.collect::<Result<_, _>>()?)))
     }
 
+    /// Like [`DiskProbes::new`], with the root of each directory instead of `.understudy`, which
+    /// may not exist yet. These probes write unnamed files, and so leave no trace.
+    pub fn for_roots<'a>(
+        directories: impl Iterator<Item = (&'a Path, &'a OwnedFd)>,
+    ) -> io::Result<DiskProbes> {
+        let mut probes = DiskProbes::new(directories)?;
+        for probe in probes.0.get_mut() {
+            probe.write = write_unnamed_file;
+        }
+        Ok(probes)
+    }
+
     /// Sleeps for `delay`, probes all disks, and returns those that have failed or are slow.
     /// Returns within [`DISK_PROBE_WAIT`] after the delay, whatever the disks do.
     pub fn measure_after(&self, delay: Duration) -> HealthResponse {
@@ -48,7 +60,9 @@ impl DiskProbes {
 
 struct DiskProbe {
     directory: PathBuf,
+    /// The directory in which `write` writes and flushes a file.
     meta_dir: Arc<OwnedFd>,
+    write: fn(&OwnedFd) -> Result<(), Errno>,
     /// The I/O statistics of the block device. The file does not exist for a file system without a
     /// device of its own, such as Btrfs or ZFS.
     device_stats: PathBuf,
@@ -69,6 +83,7 @@ impl DiskProbe {
         Ok(DiskProbe {
             directory: directory.to_owned(),
             meta_dir: Arc::new(meta_dir.try_clone()?),
+            write: write_probe_file,
             device_stats: format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)).into(),
             pending: None,
         })
@@ -79,9 +94,9 @@ impl DiskProbe {
             return;
         }
         let (sender, result) = bounded(1);
-        let meta_dir = self.meta_dir.clone();
+        let (meta_dir, write) = (self.meta_dir.clone(), self.write);
         // A single error may be transient, so it must be confirmed.
-        let probe = move || write_probe_file(&meta_dir).or_else(|_| write_probe_file(&meta_dir));
+        let probe = move || write(&meta_dir).or_else(|_| write(&meta_dir));
         let spawned = std::thread::Builder::new()
             .name("disk-probe".into())
             .spawn(move || sender.send(probe()));
@@ -133,6 +148,13 @@ impl PendingProbe {
 fn write_probe_file(meta_dir: &OwnedFd) -> Result<(), Errno> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = openat(meta_dir, PROBE_FILE, flags, Mode::RUSR | Mode::WUSR)?;
+    pwrite(&file, &[0; 512], 0)?;
+    fdatasync(&file)
+}
+
+fn write_unnamed_file(directory: &OwnedFd) -> Result<(), Errno> {
+    let flags = OFlags::WRONLY | OFlags::TMPFILE | OFlags::CLOEXEC;
+    let file = openat(directory, ".", flags, Mode::RUSR | Mode::WUSR)?;
     pwrite(&file, &[0; 512], 0)?;
     fdatasync(&file)
 }

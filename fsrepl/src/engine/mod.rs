@@ -46,5 +46,6 @@ pub mod privilege;
 pub mod records;
 mod rollback;
 pub mod secondary;
+pub mod startup_probe;
 mod status;
 pub mod stop;

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use std::fs;
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use testbed::net::Namespace;
@@ -425,6 +425,61 @@ fn hung_disk_of_idle_secondary_is_reported() {
 
         drop(freeze);
         assert_recovers_without_failover(site, application, clients, vip_monitor);
+    });
+}
+
+/// Runs `start`, and waits until the engine that it causes to start on `node` is blocked before
+/// its first write. Removing the returned file releases the engine.
+fn hold_engine_start(node: &Node, start: impl FnOnce()) -> PathBuf {
+    let hold = node.path_of_file_that_blocks_flushes("engine-start");
+    fs::write(&hold, "").expect("hold the next start");
+    start();
+    let is_held = || fs::read(&hold).ok().filter(|text| !text.is_empty());
+    poll_until_some(WORK_TIMEOUT, is_held).expect("an engine starts");
+    hold
+}
+
+/// Regression test: disks were probed only after the start, so the node waited indefinitely.
+#[test]
+fn hung_disk_of_starting_secondary_is_detected_but_slow_start_is_not() {
+    run_scenario("c-sick-join", SCENARIO_TIMEOUT, |lab| {
+        let (site, disks) = start_on_loop_disks(lab, SHORT_DISK_TIMEOUT);
+        let b = &site.nodes[1];
+        b.send_local_module_request("stop");
+        b.wait_phase("Stopped", REACTION_TIMEOUT);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        let hold = hold_engine_start(b, || {
+            b.send_local_module_request("start");
+        });
+        let engine = b.engine_pid().expect("the engine is running");
+        // This covers the first probe and `disk_timeout`.
+        let is_killed = || (b.engine_pid() != Some(engine)).then_some(());
+        let killed = poll_until_some(Duration::from_secs(8), is_killed);
+        assert!(killed.is_none(), "the slow start was aborted");
+
+        let freeze = freeze_disk(&site, &disks, 1);
+        fs::remove_file(hold).expect("release the engine");
+        wait_until_out_of_service(&site, 1, "directory_unavailable");
+        wait_for_check_result(&site.nodes[0], &[WARNING, CRITICAL]);
+        drop(freeze);
+        site.wait_in_sync_with_primary(0);
+    });
+}
+
+/// Regression test: the new primary stayed in phase `Promoting` without reporting its disk.
+#[test]
+fn hung_disk_of_starting_primary_is_detected() {
+    run_scenario("c-sick-promote", SCENARIO_TIMEOUT, |lab| {
+        let (site, disks) = start_on_loop_disks(lab, SHORT_DISK_TIMEOUT);
+        let hold = hold_engine_start(&site.nodes[1], || {
+            site.nodes[0].send_module_request("swap", serde_json::json!({}));
+        });
+        let freeze = freeze_disk(&site, &disks, 1);
+        fs::remove_file(hold).expect("release the engine");
+        wait_until_out_of_service(&site, 1, "directory_unavailable");
+        wait_for_check_result(&site.nodes[1], &[WARNING, CRITICAL]);
+        drop(freeze);
+        site.wait_in_sync_with_primary(site.wait_for_primary());
     });
 }
 

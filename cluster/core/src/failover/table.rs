@@ -97,6 +97,9 @@ const HEALTH_ROWS: &[Row] = rows_of![
     // durable before the peer learns of the offer.
     &[Starting, Prim, Restarting, Pausing, HandStop, HandSeal], Evaluate, DISK_FAILED_PEER_HEALTHY => Some(HandOffer),
         [AbandonEngine, RemoveAddresses, KillApplication, Resign, Offer, StartTimer(Timer::Offer)], "{health}; {peer} is taking over", DiskFailed;
+    // The application has not started, so there is no service to preserve. The role is not offered,
+    // because a blocked write may still start the granted generation.
+    &[Promoting], Evaluate, DISK_FAILED => Some(Fencing), [AbandonEngine, Backoff, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)], "{health}", DiskFailed;
     SECONDARY_PHASES, Evaluate, DISK_FAILED => Some(Waiting), [AbandonEngine, Backoff], "{health}", DiskFailed;
     &[Prim, Pausing], Evaluate, NETWORK_FAILED_PEER_HEALTHY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
         "{health}; {peer} is taking over", ClientNetworkFailed;

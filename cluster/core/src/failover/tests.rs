@@ -922,6 +922,17 @@ fn primary_with_failed_disk_resigns_and_offers_its_role() {
     }
 }
 
+/// Regression test: a node whose disk hung during its promotion stayed in that phase indefinitely.
+#[test]
+fn promotion_is_abandoned_if_the_disk_fails() {
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    machine.decision_inputs_mut().phase = Phase::Promoting;
+    let actions = collect_actions(&fail_component(&mut machine, Component::Disk));
+    assert_eq!(actions.first(), Some(&Action::AbandonEngine));
+    assert_eq!(machine.phase(), Phase::Fencing);
+    assert!(!machine.advertised_state().offers);
+}
+
 #[test]
 fn primary_with_failed_client_network_stops_the_application_cleanly() {
     let mut machine = make_primary_machine(QuorumKind::Witness);

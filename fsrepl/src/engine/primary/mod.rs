@@ -21,7 +21,7 @@ use super::privilege::LowLatency;
 use super::records::registry::Registry;
 use super::status::StatusCell;
 use super::stop::{StopReason, StopSignal};
-use super::{control, privilege};
+use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::identity::{IdentityStore, boot_id};
 use fsrepl_types::identity::{Activity, Cache, Identity, Side};
@@ -98,6 +98,10 @@ fn run_replicated(
     stop: &StopSignal,
     report: Reporter,
 ) -> EngineResult {
+    let startup_health = options.clustered.as_ref().and_then(|_| {
+        let run = &options.dirs.run;
+        startup_probe::serve_health_requests(run, &options.name, &options.directories, trees)
+    });
     let registry = Registry::new(&options.dirs.state);
     let (identity_store, found) = load_replica_metadata(&options.directories, trees, &registry)?;
     let mut identity = ensure_data_is_usable_as_primary(options, &identity_store, found)?;
@@ -191,6 +195,7 @@ fn run_replicated(
         control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
             handlers::handle_primary_request(&control_shared, &probes, request)
         })?;
+    drop(startup_health);
     for (index, spans) in unscanned
         .into_iter()
         .enumerate()

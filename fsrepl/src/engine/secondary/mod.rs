@@ -17,6 +17,7 @@ use super::mount::{load_replica_metadata, open_backing_dirs};
 use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
 use super::out_of_band::ctime_scan;
 use super::records::registry::Registry;
+use super::startup_probe;
 use super::stop::{StopReason, StopSignal};
 use fsrepl_types::identity::Role;
 use fsrepl_types::report::{EngineEvent, EngineReason, Failure, FailureKind, Reporter};
@@ -43,6 +44,13 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     let trees = open_backing_dirs(&options.directories, &report)?;
     let stop = StopSignal::install_handlers()
         .map_err(|err| build_receive_failure(trees[0].path(), err))?;
+    let startup_health = match options.listen {
+        Listen::FromDaemon(_) => {
+            let run = &options.dirs.run;
+            startup_probe::serve_health_requests(run, &options.name, &options.directories, &trees)
+        }
+        Listen::Address(_) => None,
+    };
     let registry = Registry::new(&options.dirs.state);
     let (store, identity) = load_replica_metadata(&options.directories, &trees, &registry)?;
     let (mut directories, mut guards) = (Vec::new(), Vec::new());
@@ -74,6 +82,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     let control = control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
         handle_request(&control_secondary, &probes, request)
     });
+    drop(startup_health);
     let outcome = control.and_then(|control| {
         let outcome = serve_until_stopped(&options, &secondary, &stop, &report);
         drop(control);
