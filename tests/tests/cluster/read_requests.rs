@@ -29,6 +29,11 @@ fn inspecting_the_data_does_not_disturb_a_switchover() {
         // The deadline ends the polling if the switchover panics.
         let (is_done, deadline) = (AtomicBool::new(false), Instant::now() + crate::WORK_TIMEOUT);
         let node = &site.nodes[0];
+        let report = node.send_daemon_request(verb, &request["args"]);
+        let sides = &report.expect("inspect the data")["sides"];
+        let error = sides[0]["error"].as_str().unwrap_or_default();
+        assert!(error.contains("the running primary"), "{sides}");
+        assert!(sides[1]["error"].is_null(), "{sides}");
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !is_done.load(SeqCst) && Instant::now() < deadline {

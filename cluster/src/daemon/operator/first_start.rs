@@ -184,7 +184,8 @@ fn open_detached_view(directory: &Path) -> Result<Option<DetachedView>, Failure>
             ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),
             ErrorKind::ResourceBusy => Err(build_refusal_failure(
                 operation,
-                "the directory is in use as the primary's replica",
+                "this node is the running primary, whose files are not counted while they are in \
+                 use",
                 "see `understudy status`",
             )),
             _ => Err(Failure::from_io(operation, &err, "")),
