@@ -84,6 +84,7 @@ pub enum FindingCode {
     AddressDuplicate,
     AddressStray,
     CheckFails,
+    FailbackDelayed,
     ChecksOff,
     ClusterFileDiffers,
     FlushFailed,

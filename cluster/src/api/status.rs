@@ -219,6 +219,9 @@ pub struct ModuleState {
     /// The application's own output about the last unresolved failure.
     #[serde(rename = "said")]
     pub application_output: Option<String>,
+    /// When a failed module is retried, or the earliest time of a delayed failback (RFC 3339).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_attempt: Option<String>,
     /// Whether the engine is connected to the peer's engine.
     pub session: Option<bool>,
     /// The transport of the replication stream on this node, while its engine is connected.
@@ -469,6 +472,11 @@ impl ModuleOnNode {
                 self.reason_code.known(),
                 Some(ReasonCode::GaveUp | ReasonCode::Exhausted | ReasonCode::CheckStop)
             )
+    }
+
+    /// Returns true if the module has failed too often on this node and waits for its next attempt.
+    pub fn is_awaiting_retry(&self) -> bool {
+        self.reachable && self.reason_code == ReasonCode::Exhausted && self.next_attempt.is_some()
     }
 
     /// Returns true if the application is available on this node.

@@ -24,6 +24,7 @@ pub mod console;
 pub mod http;
 mod mailbox;
 mod mirror;
+mod next_attempt;
 mod node;
 mod operator;
 mod outbox;

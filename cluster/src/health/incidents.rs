@@ -10,6 +10,9 @@ use strum::IntoStaticStr;
 const DEBOUNCE: Duration = Duration::from_secs(10);
 /// The time after which a state that keeps changing is reported as it is at that moment.
 const MAX_DEBOUNCE: Duration = Duration::from_secs(60);
+/// How long after a failed attempt an improvement is not reported. A retried application appears
+/// healthy until it fails again, which a check detects only after its grace period.
+const RETRY_HOLD: Duration = Duration::from_secs(120);
 
 /// The kind of event that a notification reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
@@ -58,6 +61,8 @@ pub struct IncidentDebouncer {
     reported: Observation,
     next: Option<(Observation, Instant)>,
     changed_at: Option<Instant>,
+    /// The last time at which the module may have been waiting for a retry on some node.
+    retrying_at: Option<Instant>,
 }
 
 impl Default for IncidentDebouncer {
@@ -70,6 +75,7 @@ impl Default for IncidentDebouncer {
             },
             next: None,
             changed_at: None,
+            retrying_at: None,
         }
     }
 }
@@ -103,7 +109,16 @@ impl IncidentDebouncer {
             level: health.level,
             serving_node: serving_node.to_owned(),
         };
-        if expected || current == self.reported {
+        if matches!(
+            health.code.known(),
+            Some(HealthCode::Exhausted | HealthCode::PartlyUp)
+        ) {
+            self.retrying_at = Some(now);
+        }
+        let is_same_incident = self.reported.level != Level::Ok
+            && current.level <= self.reported.level
+            && self.retrying_at.is_some_and(|at| now - at < RETRY_HOLD);
+        if expected || is_same_incident || current == self.reported {
             (self.next, self.changed_at) = (None, None);
             return None;
         }
@@ -125,6 +140,7 @@ impl IncidentDebouncer {
             reported: current,
             next: None,
             changed_at: None,
+            retrying_at: self.retrying_at,
         };
         Some(incident)
     }
@@ -212,6 +228,17 @@ mod tests {
         assert_eq!(
             simulate_health_changes_and_list_incidents(&timeline),
             [(30, "down"), (129, "unprotected"), (179, "solved")]
+        );
+    }
+
+    #[test]
+    fn retries_are_reported_as_one_outage() {
+        let mut timeline = [(30, Critical, "exhausted", ""), (25, Ok, "in_sync", "a")].repeat(10);
+        timeline.insert(0, (20, Ok, "in_sync", "a"));
+        timeline.push((200, Ok, "in_sync", "a"));
+        assert_eq!(
+            simulate_health_changes_and_list_incidents(&timeline),
+            [(30, "down"), (674, "solved")]
         );
     }
 

@@ -11,6 +11,7 @@
 //! | `{away}` | `; the service was unavailable for 10 s`, if there was an outage |
 //! | `{before}` | `; before that it was unavailable for 10 s`, if there was an outage |
 //! | `{down}` | `no node has served it since 17:43:50 UTC`, or `no node is serving it` |
+//! | `{retry}` | ` at 17:44:30 UTC`, the time of the next attempt, if it is known |
 //! | `{why}` | the cause of the failure, with the application's last output |
 //! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`NO_DATA_LOST`], where they apply |
 //! | `{lost}` | the known data loss while a node is serving; see [`data_loss_text`] |
@@ -258,7 +259,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is running on {node}{since}{before}. {peer} is in sync but would not take \
              over, because the application failed too often there: {why}.",
             "{lost}",
-            "Fix the cause on {peer}, then run `understudy reset {module}`.",
+            "Fix the cause on {peer}, then run `understudy reset {module}`. Otherwise {peer} \
+             becomes eligible again 30 s after the failure.",
         ),
         Case::OtherConfiguration => (
             Warning,
@@ -365,8 +367,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::Exhausted,
             "{module} is down: {down}. The application failed too often on {node}: {why}.",
             "{complete}",
-            "Fix the cause, then run `understudy reset {module}`. The module then starts \
-             automatically.",
+            "Fix the cause. {module} is retried automatically{retry}; to retry at once, run \
+             `understudy reset {module}`.",
         ),
         Case::CannotStart => (
             Critical,

@@ -187,6 +187,7 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
                 Some(ReasonCode::DirectoryUnavailable) => {
                     pair(Case::DirectoryUnavailable, node_status)
                 }
+                _ if node_status.is_awaiting_retry() => pair(Case::Exhausted, node_status),
                 _ if node_status.is_in_transition() && node_status.state != State::Second => {
                     pair(Case::Moving, node_status)
                 }
@@ -229,7 +230,12 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
         Case::Waits => 6,
         _ => 5,
     };
-    match found.min_by_key(|(case, _)| rank(*case)) {
+    let is_retried = |name: &str| {
+        module
+            .state_on_node(name)
+            .is_some_and(ModuleOnNode::is_awaiting_retry)
+    };
+    match found.min_by_key(|(case, name)| (rank(*case), !is_retried(name))) {
         Some((case, name)) => (case, module.state_on_node(&name), module.other_node(&name)),
         None if module
             .nodes
@@ -271,6 +277,7 @@ fn classify_service_or_farm_health(module: &ModuleStatus) -> Classification<'_> 
         {
             (Case::Stopped, None, None)
         }
+        (false, Some(node)) if node.is_awaiting_retry() => (Case::Exhausted, idle, None),
         (false, idle) => (Case::Down, idle, None),
     }
 }
@@ -397,6 +404,7 @@ impl MessageRenderer<'_> {
                     "; before that it was unavailable for",
                 ),
             )
+            .replace("{retry}", &self.describe_next_attempt())
             .replace("{silent}", &self.describe_unreachable_peer())
             .replace("{down}", &self.describe_outage())
             .replace("{quorum}", quorum)
@@ -515,6 +523,12 @@ impl MessageRenderer<'_> {
             Some(time) => format!("{} has been unreachable since {time}", peer.node),
             None => format!("{} is unreachable", peer.node),
         }
+    }
+
+    fn describe_next_attempt(&self) -> String {
+        self.node
+            .and_then(|node_status| self.format_time(node_status.next_attempt.as_deref()?))
+            .map_or_else(String::new, |time| format!(" at {time}"))
     }
 
     fn describe_outage(&self) -> String {
@@ -641,6 +655,7 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
         return;
     }
     report_address_conflicts(module, found);
+    report_delayed_failback(module, found);
     if !module.checks_on {
         found.add_warning(
             FindingCode::ChecksOff,
@@ -753,6 +768,25 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
             format!("farm {name} reports a problem: {failure}"),
         );
     }
+}
+
+/// Explains why a module stays away from its preferred node. It is served and protected meanwhile,
+/// so this is not a warning.
+fn report_delayed_failback(module: &ModuleStatus, found: &mut Findings) {
+    let primary = module.nodes.iter().find(|node| node.is_serving());
+    let Some(time) = primary.and_then(|node| node.next_attempt.as_deref()) else {
+        return;
+    };
+    let name = &module.name;
+    found.found.push(Finding {
+        level: Level::Ok,
+        code: FindingCode::FailbackDelayed.into(),
+        module: name.clone(),
+        text: format!(
+            "{name} does not fail back before {time}, because it has failed on its preferred \
+             node. Fix the cause there; `understudy reset {name}` ends the delay"
+        ),
+    });
 }
 
 /// Reports every holder of a virtual IP other than the primary. Call this only while the module is

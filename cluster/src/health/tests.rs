@@ -556,3 +556,19 @@ fn unknown_node_state_is_not_reported_as_healthy() {
         assert_eq!(evaluate_status_json(&module).level, level);
     }
 }
+
+#[test]
+fn retried_module_is_critical_and_shows_the_cause_and_the_next_attempt() {
+    let trouble = json!({ "of": "application", "why": "exit 1" });
+    let secondary = json!({ "state": "SECOND", "readiness": "not_ready", "reason_code": "exhausted", "trouble": trouble });
+    let primary = json!({ "state": "PRIM", "readiness": "transient", "reason_code": "exhausted", "trouble": trouble,
+                          "next_attempt": "2026-11-23T18:00:30Z" });
+    let module = override_node_status_fields(make_healthy_status(), 0, &secondary);
+    let health = evaluate_status_json(&override_node_status_fields(module, 1, &primary));
+    assert_eq!(
+        (health.level, health.code.as_str()),
+        (Level::Critical, "exhausted")
+    );
+    assert!(health.situation.contains("on node2: exit 1"), "{health}");
+    assert!(health.next_step.contains("at 18:00:30 UTC"), "{health}");
+}

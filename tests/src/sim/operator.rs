@@ -11,6 +11,9 @@ use cluster_core::failover::{Command, Event, Phase, ReasonCode};
 
 /// The time after the last repair within which the cluster must be ready.
 pub(super) const RECOVERY_TIMEOUT: Ms = 12_000;
+/// The same limit if a node has used up its restarts. No operator resets it, so the cluster must
+/// recover after its own backoff.
+const RETRY_RECOVERY_TIMEOUT: Ms = 60_000;
 /// The interval between readiness checks.
 const POLL_INTERVAL: Ms = 100;
 /// The reason codes that require an operator.
@@ -73,6 +76,16 @@ impl World {
             .map(|daemon| daemon.controller.failover_state_machine().phase())
     }
 
+    fn has_exhausted_restarts(&self, node: usize) -> bool {
+        self.hosts[node].daemon.as_ref().is_some_and(|daemon| {
+            daemon
+                .controller
+                .failover_state_machine()
+                .decision_inputs()
+                .has_exhausted_restarts()
+        })
+    }
+
     /// Issues the routine operator commands, none of which accepts a data loss.
     fn issue_non_destructive_recovery_commands(&mut self) {
         for node in 0..2 {
@@ -82,16 +95,6 @@ impl World {
             self.run_controller(node, Input::Event(Event::ChecksPassed));
             if !self.hosts[node].disk.failover {
                 self.issue_command(node, Command::Failover(true));
-            }
-            let exhausted = self.hosts[node].daemon.as_ref().is_some_and(|daemon| {
-                daemon
-                    .controller
-                    .failover_state_machine()
-                    .decision_inputs()
-                    .has_exhausted_restarts()
-            });
-            if exhausted {
-                self.issue_command(node, Command::Reset);
             }
             if self.controller_phase(node) == Some(Phase::Stopped) {
                 self.issue_command(node, Command::Start);
@@ -138,7 +141,11 @@ impl World {
     pub(super) fn run_until_recovered(&mut self, allow_operator: bool) -> Option<Ms> {
         let started = self.now;
         let mut stuck_polls = 0;
-        while self.failure.is_none() && self.now < started + RECOVERY_TIMEOUT {
+        let mut timeout = RECOVERY_TIMEOUT;
+        while self.failure.is_none() && self.now < started + timeout {
+            if (0..2).any(|node| self.has_exhausted_restarts(node)) {
+                timeout = RETRY_RECOVERY_TIMEOUT;
+            }
             if (self.now - started).is_multiple_of(5 * POLL_INTERVAL) {
                 self.issue_non_destructive_recovery_commands();
             }
@@ -169,7 +176,7 @@ impl World {
             let state = self.describe_state();
             self.record_failure(
                 Rule::NotReady,
-                format!("not ready {RECOVERY_TIMEOUT} ms after the last repair: {state}"),
+                format!("not ready {timeout} ms after the last repair: {state}"),
             );
         }
         None

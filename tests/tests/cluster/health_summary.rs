@@ -48,6 +48,7 @@ fn exhausted_restarts_are_reported_as_critical() {
             Setup {
                 witness: true,
                 max_restarts: 0,
+                check: Some("restart"),
                 ..Setup::default()
             },
         );
@@ -58,18 +59,23 @@ fn exhausted_restarts_are_reported_as_critical() {
         wait_for_health_code(&site, 1, "failed_there");
         site.nodes[0].send_local_module_request("stop");
         wait_for_health_code(&site, 1, "peer_stopped");
-        site.nodes[1].kill_named_process("application");
+        let sick = lab.dir.join("b.sick");
+        fs::write(&sick, "").expect("make the check fail on b");
         for index in [1, 0] {
-            let (code, output) = wait_for_health_code(&site, index, "gave_up");
-            assert_eq!(code, Some(2), "{output}");
+            // The summary changes with every attempt, so one response is examined.
+            let status = site.nodes[index].wait_for_status("a retry", WORK_TIMEOUT, |status| {
+                status["verdict"]["code"] == "exhausted"
+            });
+            let summary = status["verdict"].to_string();
             assert!(
-                output.contains("SIGKILL")
-                    && output.contains(&format!("understudy reset {MODULE}")),
-                "{output}"
+                summary.to_lowercase().contains("\"critical\"")
+                    && summary.contains("the check `well` failed")
+                    && summary.contains(&format!("understudy reset {MODULE}")),
+                "{summary}"
             );
         }
+        fs::remove_file(&sick).expect("make the check pass on b");
         site.nodes[0].run_cli(["reset", MODULE]);
-        site.nodes[0].run_cli(["start", MODULE, "--node", "b"]);
         wait_for_health_code(&site, 0, "peer_stopped");
         site.nodes[0].run_cli(["start", MODULE, "--node", "a"]);
         site.wait_in_sync_with_primary(1);

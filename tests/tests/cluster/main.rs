@@ -6,6 +6,7 @@
 mod ack_async;
 mod address_conflict;
 mod application_killed;
+mod backoff;
 mod both_power_cut;
 mod cache_loss;
 mod check_fails;

@@ -437,8 +437,8 @@ fn assert_recovers_from_crashes(name: &'static str, steps: Vec<(&'static str, u3
                 panic!("no recovery from {fault}: {a:#}, {b:#}")
             });
             site.wait_in_sync_with_primary(primary);
-            // Reset the failure counter, because the repeated crashes would eventually stop the
-            // module.
+            // Reset the failure counter, because the repeated crashes would eventually delay the
+            // recovery.
             site.nodes[primary].run_cli(["reset", MODULE]);
         }
         clients.wait_for_acks_from(site.nodes[primary].name, 30, WORK_TIMEOUT);

@@ -240,7 +240,7 @@ fn switchover_is_reverted_when_the_application_fails() {
         .advance_time(200)
         .inject_fault(Fault::AppFails { node: 1 })
         .advance_time(5_000);
-    // The module is handed back only once. If it fails again after that, it stops.
+    // The module is handed back only once. If it fails again after that, it is retried in place.
     transcript
         .inject_fault(Fault::AppFails { node: 0 })
         .advance_time(2_000);

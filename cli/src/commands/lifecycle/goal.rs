@@ -187,6 +187,14 @@ impl Goal {
             .is_none_or(|before| before.since != node_status.since)
     }
 
+    /// Returns true if the application has used up its restarts since the command was sent. It is
+    /// retried indefinitely, so the command must not wait for a final state.
+    fn has_failed_too_often(&self, node_status: &ModuleOnNode) -> bool {
+        node_status.is_awaiting_retry()
+            && (node_status.is_primary() || !self.before.is_mirror())
+            && self.has_changed_state(node_status)
+    }
+
     fn evaluate_startup_progress(&self, node_status: &ModuleOnNode) -> Progress {
         let reason = || {
             format!(
@@ -198,6 +206,7 @@ impl Goal {
             .iter()
             .any(|code| node_status.reason_code == *code);
         match node_status.state.known() {
+            _ if self.has_failed_too_often(node_status) => Progress::Failed(reason()),
             // `trouble` is set when the node keeps retrying and failing for the same reason.
             Some(State::Wait | State::Second) if node_status.trouble.is_some() => {
                 Progress::Blocked(reason())
@@ -255,6 +264,13 @@ impl Goal {
             } else {
                 Progress::Pending
             };
+        }
+        if let Some(failed) = status
+            .nodes
+            .iter()
+            .find(|node| self.has_failed_too_often(node))
+        {
+            return Progress::Failed(format!("{}: {}", failed.node, failed.reason));
         }
         // The other node failed to start the application and handed the primary role back.
         let start_failure = events.iter().rev().find(|event| {

@@ -587,6 +587,7 @@ impl Controller {
             Action::Offer
             | Action::Refuse
             | Action::RecordFailure
+            | Action::RecordFailover
             | Action::Backoff
             | Action::ThenStop
             | Action::StartTimer(_) => return,
@@ -776,7 +777,9 @@ fn script_action_for_transition_reason(from: Phase, code: ReasonCode) -> ScriptA
         ReasonCode::Swap => ScriptAction::Swap,
         ReasonCode::Failback => ScriptAction::Failback,
         ReasonCode::StartingApplication if from == Phase::Promoting => ScriptAction::Start,
-        ReasonCode::Restart | ReasonCode::StartingApplication => ScriptAction::Restart,
+        ReasonCode::Restart | ReasonCode::Exhausted | ReasonCode::StartingApplication => {
+            ScriptAction::Restart
+        }
         ReasonCode::Fenced
         | ReasonCode::Superseded
         | ReasonCode::SplitLost
@@ -789,7 +792,6 @@ fn script_action_for_transition_reason(from: Phase, code: ReasonCode) -> ScriptA
         | ReasonCode::EngineDied => ScriptAction::Failover,
         ReasonCode::Stopping
         | ReasonCode::Stopped
-        | ReasonCode::Exhausted
         | ReasonCode::CheckStop
         | ReasonCode::CheckWaits => ScriptAction::Stop,
         _ => ScriptAction::Start,

@@ -23,6 +23,14 @@ pub struct AdvertisedState {
     /// The condition of the node's least healthy component.
     #[serde(default, skip_serializing_if = "HealthLevel::is_healthy")]
     pub health: HealthLevel,
+    /// The number of consecutive times that the node has given up the primary role because the
+    /// module failed there.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub failovers: u32,
+}
+
+fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// An input to the state machine, as reported by the I/O layer.
@@ -124,7 +132,7 @@ pub enum Command {
     Failover(bool),
     /// Restart the application on the same node.
     Restart,
-    /// Clear the recorded failures.
+    /// Clear the recorded failures, and retry at once.
     Reset,
 }
 
@@ -205,6 +213,8 @@ pub enum Trigger {
     Promote,
     /// The operator requests a restart of the application.
     Restart,
+    /// The operator clears the recorded failures.
+    Reset,
 }
 
 impl Trigger {
@@ -239,6 +249,7 @@ impl Trigger {
             Trigger::Swap => "swap",
             Trigger::Promote => "promote",
             Trigger::Restart => "restart",
+            Trigger::Reset => "reset",
         }
     }
 }
@@ -305,6 +316,8 @@ pub enum Action {
     Refuse,
     /// Record a failure of the application.
     RecordFailure,
+    /// Record that this node gives up the primary role because the module has failed here.
+    RecordFailover,
     /// Wait briefly, so that an operation that fails immediately is not retried in a tight loop.
     Backoff,
     /// Remain stopped when the current transition completes.
@@ -328,6 +341,8 @@ pub enum Timer {
     Settle,
     /// The delay before restarting an application that fails repeatedly.
     RestartDelay,
+    /// The time after which a failed application is retried if the peer has not taken it back.
+    Retry,
 }
 
 impl Action {
@@ -335,7 +350,11 @@ impl Action {
     pub fn is_internal(self) -> bool {
         matches!(
             self,
-            Action::RecordFailure | Action::Backoff | Action::ThenStop | Action::StartTimer(_)
+            Action::RecordFailure
+                | Action::RecordFailover
+                | Action::Backoff
+                | Action::ThenStop
+                | Action::StartTimer(_)
         )
     }
 
@@ -366,6 +385,7 @@ impl Action {
             Action::Offer => "offer the primary role to the peer",
             Action::Refuse => "refuse command",
             Action::RecordFailure => "count the failure",
+            Action::RecordFailover => "count the failover",
             Action::Backoff => "pause before retrying",
             Action::ThenStop => "stay stopped afterwards",
             Action::StartTimer(Timer::Start) => "wait for the start",
@@ -374,6 +394,7 @@ impl Action {
             Action::StartTimer(Timer::Offer) => "wait for the peer to take over",
             Action::StartTimer(Timer::Settle) => "start the failback delay",
             Action::StartTimer(Timer::RestartDelay) => "wait before restarting",
+            Action::StartTimer(Timer::Retry) => "wait before retrying",
         }
     }
 }

@@ -6,8 +6,8 @@ use super::event::{Action, Timer};
 use super::event::{AdvertisedState, Command, Event, OnFailure, Trigger};
 use super::table::{self, Row};
 use super::view::{FailedComponent, LastFailure, View};
+use super::{FailoverHistory, Policy, ReasonCode};
 use super::{Phase, State};
-use super::{Policy, ReasonCode};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
 use crate::replica::DataState;
@@ -141,6 +141,19 @@ impl Machine {
         (&self.reason, self.code)
     }
 
+    /// Returns the time of the next attempt to start a module that has failed or, on an in-sync
+    /// primary, the earliest time of a delayed failback. Returns `None` if neither is pending.
+    pub fn next_attempt(&self) -> Option<Moment> {
+        match self.view.phase {
+            Phase::Pausing | Phase::Returning => self.deadline,
+            Phase::Waiting if self.code == ReasonCode::Exhausted => {
+                Some(self.view.restart_budget.cooldown_end())
+            }
+            Phase::Prim => self.view.failback_delayed_until(),
+            _ => None,
+        }
+    }
+
     /// Processes an event that occurred at `now`, and returns the resulting transitions.
     pub fn handle_event(&mut self, now: Moment, event: Event) -> Vec<Step> {
         self.view.now = now;
@@ -182,6 +195,7 @@ impl Machine {
                 None
             }
             Event::Peer(advertised) => {
+                view.track_peer_failovers(advertised.failovers);
                 view.peer = Some(advertised);
                 None
             }
@@ -284,6 +298,7 @@ impl Machine {
             }
             Event::PeerReplaced => {
                 view.peer = None;
+                view.peer_failovers = FailoverHistory::default();
                 None
             }
             Event::Command(command) => self.apply_command(command),
@@ -380,7 +395,10 @@ impl Machine {
             Command::Restart => Some(Trigger::Restart),
             Command::Reset => {
                 view.restart_budget.reset();
-                None
+                view.local_failovers = FailoverHistory::default();
+                view.peer_failovers = FailoverHistory::default();
+                view.avoid_peer_until = Moment::ZERO;
+                Some(Trigger::Reset)
             }
         }
     }
@@ -467,6 +485,10 @@ impl Machine {
         for action in actions {
             match action {
                 Action::RecordFailure => self.view.restart_budget.record_failure(now),
+                Action::RecordFailover => {
+                    let settle = self.view.policy.profile.settle;
+                    self.view.local_failovers.record(now, settle, 0);
+                }
                 Action::Backoff => self.view.backoff_until = now + self.view.policy.retry_backoff(),
                 Action::ThenStop => self.view.stop_requested = true,
                 // The primary may continue alone without a record of it on this node.

@@ -7,6 +7,7 @@
 //! This file defines the states, the configured policy and the restart budget.
 
 mod event;
+mod history;
 mod machine;
 mod reason_code;
 pub mod table;
@@ -15,6 +16,7 @@ mod tests;
 mod view;
 
 pub use event::{Accept, Action, AdvertisedState, Command, Event, OnFailure, Timer, Trigger};
+pub use history::FailoverHistory;
 pub use machine::{Machine, Step};
 pub use reason_code::ReasonCode;
 pub use table::{Row, render_transition_table_markdown};
@@ -305,6 +307,7 @@ impl Policy {
             Timer::Offer => self.profile.promote * 2,
             Timer::Settle => self.profile.settle,
             Timer::RestartDelay => Duration::ZERO,
+            Timer::Retry => MAX_RESTART_DELAY,
         }
     }
 
@@ -366,6 +369,14 @@ impl RestartBudget {
                 INITIAL_RESTART_DELAY * (1 << doublings.min(10))
             });
         last + delay.min(MAX_RESTART_DELAY)
+    }
+
+    /// Returns the time until which a node that has failed too often declines the primary role.
+    /// Only another attempt can show whether the cause is gone, so this time is bounded.
+    pub fn cooldown_end(&self) -> Moment {
+        self.failures
+            .last()
+            .map_or(Moment::ZERO, |&last| last + MAX_RESTART_DELAY)
     }
 
     /// Clears the recorded failures (`understudy reset`).

@@ -12,8 +12,8 @@ use super::ReasonCode;
 use super::event::Action::{
     self, AbandonEngine, AddAddresses, Backoff, CancelPromotionRequest, CloseSession, CreateSet,
     FailRequests, FencePeer, KillApplication, Offer, OverrideQuorum, PromoteEngine, Quiesce,
-    RecordFailure, RecordOutdated, Refuse, RemoveAddresses, RequestPromotion, Resign,
-    StartApplication, StartSecondary, StartSecondaryWithConflictCopy, StartTimer,
+    RecordFailover, RecordFailure, RecordOutdated, Refuse, RemoveAddresses, RequestPromotion,
+    Resign, StartApplication, StartSecondary, StartSecondaryWithConflictCopy, StartTimer,
     StopAcknowledging, StopApplication, StopEngine, ThenStop,
 };
 use super::event::{Timer, Trigger};
@@ -140,6 +140,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
         Swap, ALWAYS => None, [Refuse], "a switchover needs a running primary and a secondary that is in sync and ready to take over", SwapNotReady;
 
     &[Returning, Pausing], Restart, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restart requested by the operator", Restart;
+    &[Returning, Pausing], Reset, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "the failure count was reset; restarting the application", Restart;
     &[Alone, Prim], Restart, ALWAYS => Some(Restarting), [StopApplication, StartTimer(Timer::Stop)], "restart requested by the operator", Restart;
 
     &[Stopped, Waiting], Promote, NO_DATA_PEER_UNREADABLE => None, [Refuse],
@@ -180,19 +181,20 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote the node whose data you want to keep, with --accept split", SplitServing;
     SERVING_PHASES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "the check `{check}` is failing; the service is suspended", CheckWaits;
-    &[Fencing], AppStopped, EXHAUSTED_HERE => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", GaveUp;
-    &[Fencing], AppStopped, STOP_DUE => Some(Stopped), [StopEngine], "stopped: {why}", Stopped;
+    &[Fencing], AppStopped, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped: {why}", Stopped;
     &[Fencing], AppStopped, ALWAYS => Some(Waiting), [StopEngine], "the application is stopped", Fenced;
     // A process that waits for a suspended FUSE request cannot be killed, so fail those requests
     // first.
     &[Fencing], Timeout, ALWAYS => None, [FailRequests, KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", Killing;
 
     &[Promoting], EngineUp, ALWAYS => Some(Starting), [AddAddresses, StartApplication, StartTimer(Timer::Start)], "starting the application", StartingApplication;
+    &[Promoting], EngineDied, HANDED_OVER => Some(Fencing), [RecordFailure, RecordFailover, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
+        "the replication engine failed to start: {why}", EngineFailed;
     &[Promoting], EngineDied, ALWAYS => Some(Fencing), [RecordFailure, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
         "the replication engine failed to start: {why}", EngineFailed;
 
     // Without an engine nothing can write, so the peer may take over immediately.
-    SERVING_PHASES, EngineDied, FAILOVER_READY => Some(HandOffer), [RecordFailure, RemoveAddresses, KillApplication, Offer, StartTimer(Timer::Offer)],
+    SERVING_PHASES, EngineDied, FAILOVER_READY => Some(HandOffer), [RecordFailure, RecordFailover, RemoveAddresses, KillApplication, Offer, StartTimer(Timer::Offer)],
         "the replication engine died ({why}); {peer} is taking over", EngineDied;
     PRIMARY_PHASES, EngineDied, ALWAYS => Some(Fencing), [RecordFailure, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
         "the replication engine died: {why}", EngineDied;
@@ -204,30 +206,35 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Starting], AppStarted, ALWAYS => Some(Alone), [], "the application is running without a secondary", Alone;
     &[Starting], Timeout, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application did not start in time; restarting it", Restart;
-    &[Starting], Timeout, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+    &[Starting], Timeout, FAILOVER_MAY_HELP => Some(HandStop), [RecordFailure, RecordFailover, StopApplication, StartTimer(Timer::Stop)],
+        "the application repeatedly did not start in time; {peer} is taking over", ApplicationFailed;
+    &[Starting], Timeout, MAY_RETURN => Some(HandStop), [RecordFailure, RecordFailover, StopApplication, StartTimer(Timer::Stop)],
         "the application repeatedly did not start in time; moving it back to {peer} once that \
          node is in sync", StartFailed;
-    &[Starting], Timeout, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the application repeatedly did not start in time; stopping", Exhausted;
+    &[Starting], Timeout, ALWAYS => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application repeatedly did not start in time; retrying on this node", Exhausted;
     &[Starting, Alone, Prim], AppFailed, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application failed ({why}); restarting it in place", Restart;
-    &[Starting, Prim], AppFailed, FAILOVER_READY => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+    &[Starting, Prim], AppFailed, FAILOVER_MAY_HELP => Some(HandStop), [RecordFailure, RecordFailover, StopApplication, StartTimer(Timer::Stop)],
         "the application failed too often ({why}); {peer} is taking over", ApplicationFailed;
-    &[Starting, Alone], AppFailed, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+    &[Starting, Alone], AppFailed, MAY_RETURN => Some(HandStop), [RecordFailure, RecordFailover, StopApplication, StartTimer(Timer::Stop)],
         "the application failed too often ({why}); moving it back to {peer} once that node is in \
          sync", StartFailed;
-    &[Starting, Alone, Prim], AppFailed, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the application failed too often ({why}); stopping", Exhausted;
-    &[Prim, Starting], CheckFailover, FAILOVER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
+    // The node stays primary, so that replication continues and a retry needs no promotion.
+    &[Starting, Alone, Prim], AppFailed, ALWAYS => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the application failed too often ({why}); retrying on this node", Exhausted;
+    &[Prim, Starting], CheckFailover, FAILOVER_MAY_HELP => Some(HandStop), [RecordFailover, StopApplication, StartTimer(Timer::Stop)],
         "the check `{check}` failed; {peer} is taking over", CheckFailover;
     &[Alone, Prim, Starting], CheckFailover, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the check `{check}` failed and no secondary is ready; restarting the application in place", Restart;
-    &[Alone, Starting], CheckFailover, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the check `{check}` failed, and {peer} is not ready or has failed too; restarting the application in place", Restart;
+    &[Alone, Starting], CheckFailover, MAY_RETURN => Some(HandStop), [RecordFailure, RecordFailover, StopApplication, StartTimer(Timer::Stop)],
         "the check `{check}` failed too often; returning the application to {peer} once that node is \
          in sync", StartFailed;
-    &[Alone, Prim, Starting], CheckFailover, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the check `{check}` failed too often; stopping", Exhausted;
+    &[Alone, Prim, Starting], CheckFailover, ALWAYS => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
+        "the check `{check}` failed too often; retrying on this node", Exhausted;
     &[Alone, Prim, Starting], CheckStop, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "the check `{check}` failed; stopping", CheckStop;
+    &[Restarting], AppStopped, EXHAUSTED_PAUSE_DUE => Some(Pausing), [StartTimer(Timer::RestartDelay)],
+        "the application failed too often ({trouble}); retrying after {pause} s", Exhausted;
     &[Restarting], AppStopped, PAUSE_DUE => Some(Pausing), [StartTimer(Timer::RestartDelay)],
         "the application failed again ({why}); restarting it in {pause} s", RestartPause;
     &[Restarting], AppStopped, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restarting the application", StartingApplication;
@@ -247,10 +254,10 @@ const PRIMARY_ROWS: &[Row] = rows_of![
 /// recorded that it takes over and this node has recorded that it yields.
 const HANDOVER_ROWS: &[Row] = rows_of![
     // After a switchover to this node, the application keeps failing. It returns to the peer as
-    // soon as the peer is in sync. This node has used up its restarts, so it will not receive the
-    // application again.
-    &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses], "waiting for {peer} to be in sync and take the application back", Returning;
+    // soon as the peer is in sync. The peer may never be, so the application is also retried here.
+    &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses, StartTimer(Timer::Retry)], "waiting for {peer} to be in sync and take the application back", Returning;
     &[Returning], Evaluate, PEER_READY => Some(HandSeal), [Quiesce, StartTimer(Timer::Quiesce)], "{peer} is in sync and is taking the application back", HandingBack;
+    &[Returning], Timeout, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "{peer} has not taken the application back; restarting it on this node", Restart;
     &[HandStop], AppStopped, HANDOVER_ABORTED => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
         "switchover aborted: {peer} is no longer ready; restarting the application on this node", HandoverAborted;
     &[HandStop], AppStopped, ALWAYS => Some(HandSeal), [RemoveAddresses, Quiesce, StartTimer(Timer::Quiesce)], "flushing the last writes to both disks", Quiescing;
@@ -262,7 +269,6 @@ const HANDOVER_ROWS: &[Row] = rows_of![
     &[HandOffer], Consented, ALWAYS => Some(Waiting), [StopEngine, Backoff], "handed over to {peer}", HandedOver;
     &[HandOffer], Evaluate, SUPERSEDED => Some(Waiting), [StopEngine], "handed over to {peer}", HandedOver;
     &[HandOffer], Timeout, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped; {peer} did not take over", Stopped;
-    &[HandOffer], Timeout, STOP_DUE => Some(Stopped), [StopEngine], "stopped after a failure ({trouble}), and {peer} did not take over", GaveUp;
     &[HandOffer], Timeout, ALWAYS => Some(Waiting), [StopEngine], "{peer} did not take over", HandoverAborted;
 
     &[StopApp], AppStopped, ALWAYS => Some(StopSeal), [RemoveAddresses, Quiesce, StartTimer(Timer::Quiesce)], "flushing the last writes to disk", Quiescing;
@@ -313,7 +319,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, CHECK_FAILS => None, [], "the check `{check}` is failing; the service is suspended", CheckWaits;
     &[Waiting], Evaluate, NO_LEADER_FIRST => None, [], "no initial data has been chosen yet", FirstStart;
     &[Waiting], Evaluate, NO_LEADER_SPLIT => None, [], "split brain: promote the node whose data you want to keep, with --accept split", Split;
-    &[Waiting], Evaluate, EXHAUSTED => None, [], "the application failed too often on this node", Exhausted;
+    &[Waiting], Evaluate, COOLING_DOWN => None, [], "the application failed too often on this node", Exhausted;
     &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; waiting for {peer} to confirm", AwaitingGrant;
     &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", PeerElected;
     &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "{peer} may have newer data, but it is stopped, has failed too often or is missing a disk", PeerUnwilling;

@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use uuid::Uuid;
 
+mod backoff;
+
 fn moment_at_ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
@@ -36,6 +38,7 @@ fn make_advertised_state(node: u16, replica: &Replica, state: State) -> Advertis
         offers: false,
         stops_all: false,
         health: Default::default(),
+        failovers: 0,
     }
 }
 
@@ -512,13 +515,13 @@ fn primary_role_returns_only_to_eligible_peer_that_handed_it_over() {
     unwilling.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (unwilling.phase(), unwilling.reason_and_code().1),
-        (Phase::StopApp, ReasonCode::Exhausted)
+        (Phase::Restarting, ReasonCode::Exhausted)
     );
 
     let mut off = make_primary_after_switchover(policy);
     off.handle_event(moment_at_ms(150), Event::Command(Command::Failover(false)));
     off.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
-    assert_eq!(off.phase(), Phase::StopApp);
+    assert_eq!(off.phase(), Phase::Restarting);
 
     let mut taken = make_secondary_machine(QuorumKind::Witness);
     taken.decision_inputs_mut().policy = policy;
@@ -530,7 +533,7 @@ fn primary_role_returns_only_to_eligible_peer_that_handed_it_over() {
     taken.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
         taken.phase(),
-        Phase::StopApp,
+        Phase::Restarting,
         "a failover is not reversed like a switchover"
     );
 }
@@ -590,7 +593,7 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
 }
 
 #[test]
-fn failures_escalate_from_restart_to_failover_to_stop() {
+fn failures_escalate_from_restart_to_failover_to_retries() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
     for round in 0..3 {
         machine.handle_event(
@@ -614,7 +617,7 @@ fn failures_escalate_from_restart_to_failover_to_stop() {
     alone.handle_event(moment_at_ms(180_020), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (alone.phase(), alone.reason_and_code().1),
-        (Phase::StopApp, ReasonCode::Exhausted)
+        (Phase::Restarting, ReasonCode::Exhausted)
     );
     let mut later = make_primary_machine(QuorumKind::Witness);
     for day in 0..10 {

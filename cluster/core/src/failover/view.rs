@@ -2,7 +2,7 @@
 //! evaluates on them.
 
 use super::event::{Accept, AdvertisedState};
-use super::{Phase, Policy, RestartBudget, State};
+use super::{FailoverHistory, Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::node_health::{HealthLevel, NodeHealth};
 use crate::quorum::QuorumKind;
@@ -70,6 +70,14 @@ pub struct View {
     pub was_in_sync: bool,
     /// The application's recent failures.
     pub restart_budget: RestartBudget,
+    /// The recent failovers away from this node.
+    pub local_failovers: FailoverHistory,
+    /// The recent failovers away from the peer. Both nodes keep the count, so that it survives a
+    /// restart of either daemon.
+    pub peer_failovers: FailoverHistory,
+    /// The time until which a failing application is not moved to the peer, because it has just
+    /// failed there.
+    pub avoid_peer_until: Moment,
     /// The name of a failing check that suspends the service, if there is one.
     pub blocking_check: Option<String>,
     /// The operator's `--accept` override, while a promotion is being evaluated.
@@ -121,6 +129,9 @@ impl View {
             in_sync: false,
             was_in_sync: false,
             restart_budget: RestartBudget::default(),
+            local_failovers: FailoverHistory::default(),
+            peer_failovers: FailoverHistory::default(),
+            avoid_peer_until: Moment::ZERO,
             blocking_check: None,
             accept: None,
             overridden_generation: None,
@@ -155,7 +166,7 @@ impl View {
                 .policy
                 .treat_async_primary_as_having_all_writes(self.replica.clone()),
             willing: !self.phase.is_stopping_or_handing_over()
-                && !self.has_exhausted_restarts()
+                && !self.is_cooling_down()
                 && self.blocking_check.is_none()
                 && self.replaced.is_none()
                 && self.unavailable.is_none(),
@@ -171,6 +182,9 @@ impl View {
             offers: self.phase == Phase::HandOffer,
             stops_all: self.stops_all && self.phase.is_stopping_or_handing_over(),
             health: self.health.worst().level(),
+            failovers: self
+                .local_failovers
+                .count(self.now, self.policy.profile.settle),
         }
     }
 
@@ -240,6 +254,39 @@ impl View {
         self.restart_budget
             .failures_within(self.now, self.policy.restart_window)
             > self.policy.max_restarts
+    }
+
+    /// Returns true if this node declines the primary role, because the module has failed too often
+    /// here and the last failure is recent.
+    pub fn is_cooling_down(&self) -> bool {
+        self.has_exhausted_restarts() && self.now < self.restart_budget.cooldown_end()
+    }
+
+    /// Returns the time until which a failback to the peer is delayed because the module has failed
+    /// there, or `None` if no failback is being delayed.
+    pub fn failback_delayed_until(&self) -> Option<Moment> {
+        let policy = &self.policy;
+        let is_peer_preferred = policy.preferred.is_some_and(|node| node != self.node);
+        self.peer_failovers
+            .earliest_failback_time(policy.profile.settle)
+            .filter(|&at| is_peer_preferred && policy.failback && self.now < at)
+    }
+
+    /// Updates the peer's failover history from the count that it now advertises. Call this before
+    /// the advertised state is stored.
+    pub(super) fn track_peer_failovers(&mut self, count: u32) {
+        let previous = self.peer.as_ref().map(|peer| peer.failovers);
+        if count > previous.unwrap_or(0) {
+            self.peer_failovers
+                .record(self.now, self.policy.profile.settle, count);
+            // After a restart of this daemon, the age of the peer's failure is unknown. It may
+            // delay a failback, but must not prolong an outage.
+            if previous.is_some() {
+                self.avoid_peer_until = self.peer_failovers.earliest_return_time();
+            }
+        } else if count == 0 {
+            self.avoid_peer_until = Moment::ZERO;
+        }
     }
 
     /// Returns true if the peer is a reachable, in-sync secondary that is willing to become
@@ -441,6 +488,10 @@ fn is_secondary_ready(view: &View) -> bool {
     view.in_sync && view.is_peer_ready_for_promotion()
 }
 
+fn has_peer_failed_recently(view: &View) -> bool {
+    view.now < view.avoid_peer_until
+}
+
 /// Returns true if a primary with a failed component may hand over. The peer must be entirely
 /// healthy, because a fault that affects both nodes is not detected on both at the same moment.
 fn may_hand_over_to_healthier_peer(view: &View) -> bool {
@@ -464,7 +515,8 @@ guards! {
     };
     BACKING_OFF "backing off" |view| view.now < view.backoff_until;
     CHECK_FAILS "a failing check suspends the service" |view| view.blocking_check.is_some();
-    EXHAUSTED "failed too often" View::has_exhausted_restarts;
+    COOLING_DOWN "failed too often, most recently within 30 s" View::is_cooling_down;
+    HANDED_OVER "the peer handed over" |view| view.was_handed_over;
     PEER_SERVES "peer is primary, its data is the same or newer" |view| view.serving_peer().is_some() && can_replicate_from_peer(view);
     PEER_SERVES_SPLIT "peer is primary after a split brain that is resolved automatically" |view| {
         view.serving_peer().is_some() && view.policy.auto_resolves_split_brain() && matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. }))
@@ -513,25 +565,28 @@ guards! {
     IN_SYNC "in sync" |view| view.in_sync;
     RESTART_LEFT "restarts left" has_restarts_left;
     PAUSE_DUE "restart backoff is active" |view| view.now < view.restart_budget.earliest_restart_time();
+    EXHAUSTED_PAUSE_DUE "failed too often, restart backoff is active" |view| view.has_exhausted_restarts() && view.now < view.restart_budget.earliest_restart_time();
     PEER_DONE "no session; peer is degraded, stopped or lost" has_peer_stopped_sending_writes;
     PEER_READY "secondary ready" is_secondary_ready;
     PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
     GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;
-    EXHAUSTED_HERE "failed too often, no stop requested" |view| view.has_exhausted_restarts() && !view.stop_requested;
-    MAY_RETURN "the peer handed over, has not been in sync since, and would take the module back" |view| {
-        view.was_handed_over && !view.stop_requested && view.can_hand_primary_role_back()
+    MAY_RETURN "the peer handed over, has not been in sync since, has not failed recently, and would take the module back" |view| {
+        view.was_handed_over && !view.stop_requested && view.can_hand_primary_role_back() && !has_peer_failed_recently(view)
     };
     RETURN_DUE "failed too often; the peer handed over, has not been in sync since, and would \
          take the module back" |view| {
         view.has_exhausted_restarts() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_hand_primary_role_back()
     };
     FAILOVER_READY "secondary ready, failover on" |view| is_secondary_ready(view) && view.policy.failover;
+    FAILOVER_MAY_HELP "secondary ready and has not failed recently, failover on" |view| {
+        is_secondary_ready(view) && view.policy.failover && !has_peer_failed_recently(view)
+    };
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
-    STOP_DUE "stop requested, or failed too often" |view| view.stop_requested || view.has_exhausted_restarts();
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
-    PREFERRED_READY "preferred node ready and stable, with the same configuration; no verify is running" |view| {
+    PREFERRED_READY "preferred node ready and stable, with the same configuration; no verify is running; the failback backoff has ended" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
+            && view.failback_delayed_until().is_none()
     };
     NO_DATA_PEER_UNREADABLE "no data on this node, the peer cannot read its replica" |view| {
         view.replica.current.is_none() && view.reachable_peer().is_some_and(|peer| peer.candidate.replica.is_unreadable)

@@ -12,7 +12,7 @@ pub struct Candidate {
     /// The state of the node's data.
     pub replica: Replica,
     /// True if the node is prepared to serve: the module is started, is not stopping, and has not
-    /// given up on its application.
+    /// just failed too often.
     pub willing: bool,
     /// True if the node is serving, or already has permission to become primary and is about to
     /// serve.

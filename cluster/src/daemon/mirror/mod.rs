@@ -29,6 +29,7 @@ mod stale;
 pub use data::LocalReplica;
 
 use super::mailbox::ModuleMessage;
+use super::next_attempt::NextAttempt;
 use super::node::{LocalConfig, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
@@ -120,6 +121,7 @@ pub struct Mirror {
     /// A dependency of this module that is not serving.
     missing_dependency: Option<String>,
     last_published: Option<(Phase, ReasonCode, String)>,
+    next_attempt: NextAttempt,
 }
 
 impl Mirror {
@@ -222,6 +224,7 @@ impl Mirror {
             protection_check: None,
             missing_dependency: None,
             last_published: None,
+            next_attempt: NextAttempt::default(),
         })
     }
 
@@ -334,7 +337,8 @@ impl Mirror {
         if !serves {
             self.status_store.mark_not_serving(&self.module.name);
         }
-        if step.reason_code == ReasonCode::Restart {
+        let is_retry = step.reason_code == ReasonCode::Exhausted && step.to == Phase::Restarting;
+        if step.reason_code == ReasonCode::Restart || is_retry {
             self.status_store.increment_restart_count(&self.module.name);
         }
         let current = (step.to, step.reason_code, step.reason.clone());
@@ -384,6 +388,9 @@ impl Mirror {
         }
         snapshot.engine_outdated = self.engine.is_some() && self.engine_outdated;
         snapshot.unreached = unreached;
+        snapshot.next_attempt = self
+            .next_attempt
+            .format(machine.next_attempt(), self.node.time_since_daemon_start());
         if let Some(cause) = self
             .node
             .quorum
@@ -563,7 +570,7 @@ fn add_last_failure_to_status(mut status: ModuleSnapshot, machine: &Machine) -> 
         return status;
     };
     match machine.phase() {
-        Phase::Second if machine.decision_inputs().has_exhausted_restarts() => {
+        Phase::Second if machine.decision_inputs().is_cooling_down() => {
             status.readiness = Readiness::NotReady;
             status.reason = format!(
                 "in sync, but the application failed too often on this node: {}",

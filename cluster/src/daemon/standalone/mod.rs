@@ -1,11 +1,12 @@
 //! Runs modules without replicated data: a service on one node, or a farm on many.
 //!
-//! The application is started, restarted within its restart budget, and stopped. The other servers
-//! of a farm keep serving meanwhile.
+//! The application is started, restarted with a backoff when it fails, and stopped. The other
+//! servers of a farm keep serving meanwhile.
 
 mod table;
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
+use super::next_attempt::NextAttempt;
 use super::node::{LocalFarm, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
@@ -41,6 +42,7 @@ pub struct Standalone {
     replaced: Option<String>,
     farm: Option<Arc<FarmMembership>>,
     last_logged: Option<(ReasonCode, String)>,
+    next_attempt: NextAttempt,
 }
 
 impl Standalone {
@@ -74,6 +76,7 @@ impl Standalone {
             replaced: None,
             farm,
             last_logged: None,
+            next_attempt: NextAttempt::default(),
         })
     }
 
@@ -314,6 +317,10 @@ impl Standalone {
             collect_check_statuses(&self.checks)
         };
         snapshot.checks_on = self.checks_on;
+        snapshot.next_attempt = self.next_attempt.format(
+            self.machine.next_attempt(),
+            self.node.time_since_daemon_start(),
+        );
         snapshot.addressed = self.farm.as_ref().is_some_and(|farm| farm.answers_arp());
         self.node
             .publish_module_status(&self.module.name, snapshot, None);

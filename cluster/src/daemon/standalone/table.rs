@@ -4,12 +4,13 @@
 //! |---|---|---|---|
 //! | Stopped | start | Starting | |
 //! | Starting | started | Up | |
-//! | Starting, Up | failure or start timeout | Stopping, then Starting | Stopped instead if the restart budget is exhausted |
+//! | Starting, Up | failure or start timeout | Stopping, then Starting | reported as `exhausted` beyond `max_restarts` |
 //! | Starting, Up | restart | Stopping, then Starting | requested by the operator |
 //! | Starting, Up | stop, or a check with the `stop` policy | Stopping, then Stopped | |
 //! | Starting, Up | a check with the `wait` policy | Stopping, then Waiting | |
 //! | Waiting | wait cleared | Starting | |
 //! | Stopping | stopped | the planned state | repeated failures back off first |
+//! | Backoff | delay over, restart or reset | Starting | Waiting instead if the service is suspended |
 //! | Stopping | timeout | Stopping | stops with force, then kills |
 
 use cluster_config::Application;
@@ -139,6 +140,14 @@ impl ServiceMachine {
         self.phase == ServicePhase::Up
     }
 
+    /// Returns the time of the next start, or `None` unless the machine is backing off.
+    pub fn next_attempt(&self) -> Option<Moment> {
+        match self.phase {
+            ServicePhase::Backoff(until) => Some(until),
+            _ => None,
+        }
+    }
+
     /// Handles `event` at time `now` and returns the resulting steps.
     pub fn handle_event(&mut self, now: Moment, event: ServiceEvent) -> Vec<ServiceStep> {
         self.now = now;
@@ -150,9 +159,21 @@ impl ServiceMachine {
         if let ServicePhase::Backoff(until) = self.phase
             && now >= until
         {
-            steps.push(self.begin_start("restarting the application", ReasonCode::Restart));
+            steps.push(self.end_backoff());
         }
         steps
+    }
+
+    fn end_backoff(&mut self) -> ServiceStep {
+        match self.wait_reason.clone() {
+            Some(reason) => self.transition(
+                ServicePhase::Waiting,
+                vec![],
+                &reason,
+                ReasonCode::CheckWaits,
+            ),
+            None => self.begin_start("restarting the application", ReasonCode::Restart),
+        }
     }
 
     fn apply_event(&mut self, event: ServiceEvent) -> Option<ServiceStep> {
@@ -182,9 +203,10 @@ impl ServiceMachine {
                 "restart requested by the operator",
                 ReasonCode::Restart,
             )),
+            ServiceEvent::Restart => self.next_attempt().map(|_| self.end_backoff()),
             ServiceEvent::Reset => {
                 self.restart_budget.reset();
-                None
+                self.next_attempt().map(|_| self.end_backoff())
             }
             ServiceEvent::AppStarted if self.phase == ServicePhase::Starting => {
                 Some(self.transition(
@@ -227,7 +249,12 @@ impl ServiceMachine {
                 "stopped by the operator",
                 ReasonCode::Stopped,
             )),
-            ServicePhase::Stopping(_, attempts) => {
+            ServicePhase::Stopping(then, attempts) => {
+                // The module would have been retried, so the command is the cause of the stop.
+                if then == AfterStop::Start {
+                    self.reason = "stopped by the operator".into();
+                    self.code = ReasonCode::Stopping;
+                }
                 self.phase = ServicePhase::Stopping(AfterStop::Stop, attempts);
                 None
             }
@@ -269,8 +296,8 @@ impl ServiceMachine {
         self.restart_budget.record_failure(self.now);
         if self.restart_budget.failures_within(self.now, self.window) > self.max_restarts {
             return self.begin_stop(
-                AfterStop::Stop,
-                &format!("the application failed too often ({reason}); stopping"),
+                AfterStop::Start,
+                &format!("the application failed too often ({reason})"),
                 ReasonCode::Exhausted,
             );
         }
@@ -376,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_restart_until_the_budget_is_exhausted() {
+    fn failures_are_retried_beyond_the_restart_budget() {
         let mut machine = create_serving_machine();
         for (round, pause) in [0, 2, 4].into_iter().enumerate() {
             let now = 10 + round as u64 * 10;
@@ -430,13 +457,22 @@ mod tests {
         machine.handle_event(moment_at_seconds(51), ServiceEvent::AppStopped);
         assert_eq!(
             (machine.state(), machine.reason_and_code().1),
-            (State::Stop, ReasonCode::Exhausted)
+            (State::Wait, ReasonCode::Exhausted)
         );
-        machine.handle_event(moment_at_seconds(52), ServiceEvent::Reset);
-        assert_eq!(
-            machine.handle_event(moment_at_seconds(53), ServiceEvent::Start)[0].actions,
-            [ServiceAction::Start]
-        );
+        assert_eq!(machine.next_attempt(), Some(moment_at_seconds(58)));
+        for (seconds, event) in [
+            (52, ServiceEvent::Reset),
+            (52, ServiceEvent::Restart),
+            (58, ServiceEvent::Tick),
+        ] {
+            let steps = machine
+                .clone()
+                .handle_event(moment_at_seconds(seconds), event);
+            assert_eq!(steps[0].actions, [ServiceAction::Start]);
+        }
+        machine.handle_event(moment_at_seconds(52), ServiceEvent::Wait("no disk".into()));
+        machine.handle_event(moment_at_seconds(58), ServiceEvent::Tick);
+        assert_eq!(machine.reason_and_code().1, ReasonCode::CheckWaits);
     }
 
     #[test]
