@@ -179,7 +179,8 @@ const PRIMARY_ROWS: &[Row] = rows_of![
         "split brain: {peer} was the last primary and continues; local changes are saved as \
          a conflict copy", SplitLost;
     &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote the node whose data you want to keep, with --accept split", SplitServing;
-    SERVING_PHASES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
+    // The check may have begun to fail in an earlier phase, such as during the promotion.
+    SERVING_PHASES, Evaluate, CHECK_FAILS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "the check `{check}` is failing; the service is suspended", CheckWaits;
     &[Fencing], AppStopped, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped: {why}", Stopped;
     &[Fencing], AppStopped, ALWAYS => Some(Waiting), [StopEngine], "the application is stopped", Fenced;

@@ -1012,3 +1012,22 @@ fn secondary_with_failed_disk_waits_until_the_disk_returns() {
     machine.handle_event(moment_at_ms(20_000), Event::DirectoryUnavailable(None));
     assert_eq!(machine.phase(), Phase::Joining);
 }
+
+/// Regression test: a node kept serving if the check had begun to fail during its promotion.
+#[test]
+fn check_that_fails_during_promotion_suspends_the_service() {
+    let mut machine = make_secondary_machine(QuorumKind::Witness);
+    for event in [
+        Event::Replication(false),
+        Event::Presence(Presence::Lost),
+        Event::Granted,
+        Event::CheckFailed("router".into(), OnFailure::Wait),
+        Event::EngineUp,
+    ] {
+        machine.handle_event(moment_at_ms(100), event);
+    }
+    assert_eq!(
+        (machine.phase(), machine.reason_and_code().1),
+        (Phase::Fencing, ReasonCode::CheckWaits)
+    );
+}
