@@ -341,6 +341,23 @@ fn imports_keepalived_instance() {
 
 /// Distributions put each instance in a separate included file. If includes were ignored, the
 /// import would not find the instance `db`.
+/// Regression test: tracked scripts ran only on the primary, so the address kept failing back to a
+/// node that keepalived would have left in the FAULT state.
+#[test]
+fn keepalived_tracking_also_applies_to_the_backup() {
+    let dir = create_temp_config_dir();
+    let path = dir.path().join("k.conf").display().to_string();
+    let text = "vrrp_script plain {\nscript /bin/true\n}\n\
+                vrrp_script weighted {\nscript /bin/true\nweight -20\n}\n\
+                vrrp_instance db {\nvirtual_ipaddress {\n10.0.0.60/24\n}\n\
+                track_script {\nplain\nweighted\n}\ntrack_interface {\neth1\n}\n}\n";
+    fs::write(&path, text).expect("written");
+    run_import(dir.path(), &["keepalived", &path, "--directory", "/srv/db"]).expect("imported");
+    let (module, _) = load_imported_module(dir.path(), "db");
+    let actions: Vec<_> = module.checks.iter().map(|check| check.on_failure).collect();
+    assert_eq!(actions, [FailurePolicy::Wait; 3]);
+}
+
 #[test]
 fn keepalived_import_follows_includes() {
     let dir = create_temp_config_dir();

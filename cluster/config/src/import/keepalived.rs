@@ -107,6 +107,10 @@ pub fn import_module(
         files: Vec::new(),
         context,
         commands: BTreeMap::new(),
+        has_notify_master: parts
+            .iter()
+            .flat_map(|part| &part.block)
+            .any(|inner| inner.keyword() == "notify_master"),
     };
     parts.iter().for_each(|part| reader.read_instance(part));
     reader.infer_preferred_node(&parts);
@@ -260,6 +264,8 @@ struct InstanceReader<'a> {
     context: &'a ImportContext,
     /// The `notify_*` statements (commands that keepalived runs on a state change), by keyword.
     commands: BTreeMap<&'a str, &'a Statement>,
+    /// True if a `notify_master` command may start the application on the master only.
+    has_notify_master: bool,
 }
 
 impl<'a> InstanceReader<'a> {
@@ -290,7 +296,7 @@ impl<'a> InstanceReader<'a> {
                         ..Check::default()
                     };
                     self.draft.add_check(Check {
-                        on_failure: "failover",
+                        on_failure: "wait",
                         ..check
                     });
                 }),
@@ -382,14 +388,28 @@ impl<'a> InstanceReader<'a> {
                 "it has no `script`, so no check was created",
             );
         };
-        let has_weight = tracked.words.iter().any(|word| word == "weight")
-            || get("weight").is_some_and(|weight| weight.first_argument() != "0");
+        let tracked_weight = tracked
+            .words
+            .iter()
+            .skip_while(|word| *word != "weight")
+            .nth(1);
+        let has_weight = tracked_weight
+            .map(String::as_str)
+            .or_else(|| get("weight").map(Statement::first_argument))
+            .is_some_and(|weight| weight != "0");
+        // `wait` corresponds to keepalived's FAULT state. A weighted script only changes the
+        // priority, so it may test an application that `notify_master` starts. It then always fails
+        // on the backup, and `wait` would keep both nodes from serving.
+        let needs_application = has_weight && self.has_notify_master;
         if has_weight {
-            self.notes.add_info(
-                tracked.line,
-                name,
-                "its weight is ignored: a failure of this check always causes a failover",
-            );
+            let text = if needs_application {
+                "its weight is ignored: the check runs only on the primary, and its failure causes \
+                 a failover. If it also passes on a healthy backup, set on_failure = \"wait\""
+            } else {
+                "its weight is ignored: a node does not hold the address while this check fails \
+                 there, even if it fails on both nodes"
+            };
+            self.notes.add_info(tracked.line, name, text);
         }
         for inner in &script.block {
             if ![
@@ -439,7 +459,11 @@ impl<'a> InstanceReader<'a> {
             timeout: Some(format_duration(timeout)),
             rise: times("rise"),
             fall: Some(times("fall").unwrap_or(1)),
-            on_failure: "failover",
+            on_failure: if needs_application {
+                "failover"
+            } else {
+                "wait"
+            },
             ..Check::default()
         });
     }
