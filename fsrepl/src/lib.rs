@@ -8,6 +8,7 @@
 pub mod activity_log;
 pub mod apply;
 pub mod arbiter;
+mod block_device;
 pub mod conflict_copy;
 pub mod durable;
 pub mod engine;

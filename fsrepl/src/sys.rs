@@ -422,6 +422,22 @@ pub fn inode_flags_ioctl(fd: BorrowedFd<'_>, request: u32, data: &mut [u8]) -> S
     .map(drop)
 }
 
+/// Returns the UUID of the Btrfs file system that contains `fd`. Fails on any other file system.
+pub fn read_btrfs_fsid(fd: BorrowedFd<'_>) -> Sys<[u8; 16]> {
+    const BTRFS_IOC_FS_INFO: u32 = 0x8400_941f;
+    // `struct btrfs_ioctl_fs_info_args`, in which `fsid` is at offset 16.
+    let mut info = [0_u8; 1024];
+    // SAFETY: the request encodes the size of `info`, and the kernel accesses no more than that.
+    int_result_or_errno(unsafe {
+        libc::ioctl(
+            fd.as_raw_fd(),
+            libc::Ioctl::from(BTRFS_IOC_FS_INFO),
+            info.as_mut_ptr(),
+        )
+    })?;
+    Ok(info[16..32].try_into().expect("sixteen bytes"))
+}
+
 /// Calls lseek(2) for `SEEK_DATA` or `SEEK_HOLE`. The descriptor may be shared, because this crate
 /// never relies on its file offset.
 pub fn seek_data_or_hole(fd: BorrowedFd<'_>, offset: i64, whence: i32) -> Sys<i64> {

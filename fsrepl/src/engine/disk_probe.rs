@@ -5,13 +5,14 @@
 //! of its own, because a hung disk blocks it indefinitely. At most one is pending per directory.
 
 use super::control::api::{DiskProblem, HealthResponse, SCHEMA};
+use crate::block_device::WriteProgress;
 use crate::limits::{DISK_PROBE_MAX_STEP, DISK_PROBE_WAIT};
 use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, fdatasync, fstat, major, minor, openat};
+use rustix::fs::{Mode, OFlags, fdatasync, openat};
 use rustix::io::{Errno, pwrite};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -63,28 +64,25 @@ struct DiskProbe {
     /// The directory in which `write` writes and flushes a file.
     meta_dir: Arc<OwnedFd>,
     write: fn(&OwnedFd) -> Result<(), Errno>,
-    /// The I/O statistics of the block device. The file does not exist for a file system without a
-    /// device of its own, such as Btrfs or ZFS.
-    device_stats: PathBuf,
+    write_progress: WriteProgress,
     pending: Option<PendingProbe>,
 }
 
 struct PendingProbe {
     result: Receiver<Result<(), Errno>>,
     checked_at: Instant,
-    /// The number of writes that the device had completed at `checked_at`, if known.
+    /// The counter of [`WriteProgress`] at `checked_at`, if known.
     completed_writes: Option<u64>,
     stalled_for: Duration,
 }
 
 impl DiskProbe {
     fn new(directory: &Path, meta_dir: &OwnedFd) -> io::Result<DiskProbe> {
-        let device = fstat(meta_dir)?.st_dev;
         Ok(DiskProbe {
             directory: directory.to_owned(),
             meta_dir: Arc::new(meta_dir.try_clone()?),
             write: write_probe_file,
-            device_stats: format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)).into(),
+            write_progress: WriteProgress::for_directory(meta_dir.as_fd())?,
             pending: None,
         })
     }
@@ -118,8 +116,7 @@ impl DiskProbe {
             }
             Ok(_) | Err(RecvTimeoutError::Disconnected) => return None,
             Err(RecvTimeoutError::Timeout) => {
-                let stats = std::fs::read_to_string(&self.device_stats).unwrap_or_default();
-                pending.update_stall(Instant::now(), parse_completed_writes(&stats));
+                pending.update_stall(Instant::now(), self.write_progress.read_counter());
                 (None, self.pending.insert(pending).stalled_for)
             }
         };
@@ -174,11 +171,6 @@ fn is_disk_failure(err: Errno) -> bool {
     )
 }
 
-/// Returns the number of completed writes from a block device's `stat` file in sysfs.
-fn parse_completed_writes(stats: &str) -> Option<u64> {
-    stats.split_whitespace().nth(4)?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -216,11 +208,5 @@ mod tests {
         assert_eq!(check(2, 7), Duration::from_secs(2));
         assert_eq!(check(3, 8), Duration::ZERO, "the device made progress");
         assert_eq!(check(60, 8), DISK_PROBE_MAX_STEP, "the machine was paused");
-    }
-
-    #[test]
-    fn completed_writes_are_the_fifth_field() {
-        assert_eq!(parse_completed_writes("  10 0 80 3   42 1 336 9"), Some(42));
-        assert_eq!(parse_completed_writes(""), None);
     }
 }

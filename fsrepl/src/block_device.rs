@@ -1,0 +1,170 @@
+//! Measures whether the block devices of a file system complete writes, which distinguishes a
+//! saturated disk from a hung one. It reads only sysfs, so a hung disk cannot block it.
+
+use crate::sys;
+use rustix::fd::{AsFd, BorrowedFd};
+use rustix::fs::{Mode, OFlags, fstat, major, minor, openat};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use uuid::Uuid;
+
+/// The write progress of one file system.
+pub(crate) struct WriteProgress {
+    devices: Devices,
+    previous: Vec<DeviceSample>,
+    counter: u64,
+}
+
+/// The location of a file system's devices in sysfs.
+enum Devices {
+    /// The directory of the only device. It does not exist for a file system without a block device
+    /// of its own, such as ZFS or tmpfs.
+    Single(PathBuf),
+    /// A directory with a link to each device. It is listed for every sample, because Btrfs can add
+    /// and remove devices while it is mounted.
+    Listed(PathBuf),
+}
+
+struct DeviceSample {
+    path: PathBuf,
+    completed_writes: u64,
+    has_writes_in_flight: bool,
+}
+
+impl WriteProgress {
+    /// Finds the devices of the file system that contains `directory`. This may block on the disk.
+    pub fn for_directory(directory: BorrowedFd<'_>) -> io::Result<WriteProgress> {
+        let device = fstat(directory)?.st_dev;
+        let (major, minor) = (major(device), minor(device));
+        // Btrfs reports an anonymous device, whose major number is 0.
+        let btrfs_id = (major == 0).then(|| read_btrfs_id(directory)).flatten();
+        Ok(WriteProgress::new(
+            Path::new("/sys"),
+            (major, minor),
+            btrfs_id,
+        ))
+    }
+
+    fn new(sysfs: &Path, (major, minor): (u32, u32), btrfs_id: Option<Uuid>) -> WriteProgress {
+        WriteProgress {
+            devices: match btrfs_id {
+                Some(id) => Devices::Listed(sysfs.join(format!("fs/btrfs/{id}/devices"))),
+                None => Devices::Single(sysfs.join(format!("dev/block/{major}:{minor}"))),
+            },
+            previous: Vec::new(),
+            counter: 0,
+        }
+    }
+
+    /// Returns a counter that differs from the previous result if the file system has made progress
+    /// since then, or `None` if its progress cannot be measured.
+    pub fn read_counter(&mut self) -> Option<u64> {
+        let current: Vec<DeviceSample> = match &self.devices {
+            Devices::Single(path) => vec![sample_device(path.clone())?],
+            Devices::Listed(list) => (fs::read_dir(list).ok()?)
+                .map(|entry| sample_device(entry.ok()?.path()))
+                .collect::<Option<_>>()?,
+        };
+        // A device whose I/O statistics are disabled would always appear to hang.
+        if current.iter().all(|device| device.completed_writes == 0) {
+            return None;
+        }
+        self.counter += u64::from(has_progressed(&self.previous, &current));
+        self.previous = current;
+        Some(self.counter)
+    }
+}
+
+/// Returns true if a device has completed a write and none is stuck. One hung device blocks the
+/// flushes of the whole file system, so the writes of the others must not hide it.
+fn has_progressed(previous: &[DeviceSample], current: &[DeviceSample]) -> bool {
+    let mut has_completed_write = false;
+    for device in current {
+        let Some(before) = previous.iter().find(|before| before.path == device.path) else {
+            continue;
+        };
+        if before.completed_writes != device.completed_writes {
+            has_completed_write = true;
+        } else if before.has_writes_in_flight && device.has_writes_in_flight {
+            return false;
+        }
+    }
+    has_completed_write
+}
+
+fn sample_device(path: PathBuf) -> Option<DeviceSample> {
+    let read_field = |file: &str, index: usize| -> Option<u64> {
+        let text = fs::read_to_string(path.join(file)).ok()?;
+        text.split_whitespace().nth(index)?.parse().ok()
+    };
+    let completed_writes = read_field("stat", 4)?;
+    let has_writes_in_flight = read_field("inflight", 1).is_some_and(|writes| writes > 0);
+    Some(DeviceSample {
+        path,
+        completed_writes,
+        has_writes_in_flight,
+    })
+}
+
+/// Returns the UUID of the file system, or `None` if it is not Btrfs.
+fn read_btrfs_id(directory: BorrowedFd<'_>) -> Option<Uuid> {
+    // `directory` may be an `O_PATH` descriptor, which does not support ioctls.
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let opened = openat(directory, ".", flags, Mode::empty()).ok()?;
+    sys::read_btrfs_fsid(opened.as_fd())
+        .ok()
+        .map(Uuid::from_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BTRFS_ID: Uuid = Uuid::from_u128(0xab);
+    const BTRFS_DEVICES: &str = "fs/btrfs/00000000-0000-0000-0000-0000000000ab/devices";
+
+    fn write_device(path: &Path, completed_writes: u64, writes_in_flight: u64) {
+        fs::create_dir_all(path).unwrap();
+        let stat = format!("  10 0 80 3   {completed_writes} 1 336 9\n");
+        fs::write(path.join("stat"), stat).unwrap();
+        fs::write(path.join("inflight"), format!("  3   {writes_in_flight}\n")).unwrap();
+    }
+
+    #[test]
+    fn single_device_progresses_with_its_completed_writes() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let mut progress = WriteProgress::new(sysfs.path(), (8, 1), None);
+        assert_eq!(progress.read_counter(), None, "no such device, as with ZFS");
+        let mut read = |completed_writes| {
+            write_device(&sysfs.path().join("dev/block/8:1"), completed_writes, 1);
+            progress.read_counter()
+        };
+        assert_eq!(read(0), None, "statistics are disabled");
+        assert_eq!([read(42), read(42), read(50)], [Some(0), Some(0), Some(1)]);
+    }
+
+    /// Regression test: Btrfs had no progress counter, so a saturated disk counted as failed.
+    #[test]
+    fn btrfs_progresses_unless_one_of_its_devices_is_stuck() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let devices = sysfs.path().join(BTRFS_DEVICES);
+        let mut progress = WriteProgress::new(sysfs.path(), (0, 35), Some(BTRFS_ID));
+        assert_eq!(progress.read_counter(), None);
+        let mut read = |sda: (u64, u64), sdb: (u64, u64)| {
+            write_device(&devices.join("sda"), sda.0, sda.1);
+            write_device(&devices.join("sdb"), sdb.0, sdb.1);
+            progress.read_counter().unwrap()
+        };
+        assert_eq!(read((10, 4), (10, 0)), 0);
+        assert_eq!(read((20, 4), (10, 0)), 1, "sdb is idle");
+        assert_eq!(read((30, 4), (10, 2)), 2, "sdb has just become busy");
+        assert_eq!(read((40, 4), (10, 2)), 2, "sdb is stuck");
+        assert_eq!(read((50, 0), (12, 0)), 3);
+        assert_eq!(read((50, 0), (12, 0)), 3, "nothing was written");
+        write_device(&devices.join("sdc"), 7, 0);
+        assert_eq!(read((50, 0), (12, 0)), 3, "a new device is not progress");
+        write_device(&devices.join("sdc"), 8, 0);
+        assert_eq!(read((50, 0), (12, 0)), 4);
+    }
+}
