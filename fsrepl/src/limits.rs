@@ -30,6 +30,9 @@ pub const APPLY_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A secondary that takes this long for one flush is disconnected, because its disk has hung. A
 /// slow disk with a full cache is still faster.
 pub const FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A secondary ends the session if a flush is pending for this long while its device completes
+/// no write. It blocks an application just as a stalled apply does, so the limit is the same.
+pub const DEVICE_STALL_TIMEOUT: Duration = APPLY_STALL_TIMEOUT;
 /// How long a health request waits for its disk probes before it reports them as pending.
 pub const DISK_PROBE_WAIT: Duration = Duration::from_millis(300);
 /// The most that the time between two health requests adds to the duration of a disk stall.

@@ -1,6 +1,7 @@
 //! The ordered replication connection. [`primary`] assigns sequence numbers, sends operations and
 //! completes requests. [`secondary`] applies and acknowledges the operations.
 
+pub(crate) mod flush_monitor;
 pub mod in_flight;
 pub mod keepalive;
 pub mod mode;

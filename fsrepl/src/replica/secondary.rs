@@ -8,6 +8,7 @@
 //! the last acknowledgement that the primary had seen, and this node acknowledges only operations
 //! that it has applied, so `after` is never ahead of this node. That is also checked at run time.
 
+use super::flush_monitor::{FlushCounters, FlushMonitor};
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
 use crate::apply::{Exclude, flush_object};
@@ -269,6 +270,8 @@ pub struct Session {
     start: Instant,
     /// The duration of the last flush, in microseconds.
     flush_us: AtomicU64,
+    /// The flushes of each directory.
+    flush_counters: Vec<Arc<FlushCounters>>,
 }
 
 impl Session {
@@ -280,6 +283,7 @@ impl Session {
         observer: Arc<dyn SessionObserver>,
     ) -> Arc<Session> {
         Arc::new(Session {
+            flush_counters: directories.iter().map(|_| Arc::default()).collect(),
             directories,
             link,
             writer: Mutex::new(FrameWriter {
@@ -332,6 +336,32 @@ impl Session {
     /// Closes the connection because of a problem with the primary, and records the reason.
     pub fn close_with_reason(&self, reason: String, code: EngineReason) {
         self.set_end_cause(reason, code);
+        self.close();
+    }
+
+    /// Creates a monitor for the flushes of each directory. This may block on the disks.
+    pub(crate) fn create_flush_monitors(&self, peer_timeout: Duration) -> Vec<FlushMonitor> {
+        (self.directories.iter().zip(&self.flush_counters))
+            .map(|(directory, counters)| {
+                FlushMonitor::new(counters.clone(), directory.objects.root(), peer_timeout)
+            })
+            .collect()
+    }
+
+    /// Closes the connection because a flush hangs, and reports `reason` to the primary if that is
+    /// possible without blocking.
+    ///
+    /// The session does not count as failed: this replica has every acknowledged write, so it must
+    /// remain eligible for promotion until the primary has recorded it as outdated.
+    pub fn close_after_flush_stall(&self, reason: String) {
+        self.set_end_cause(reason.clone(), EngineReason::PeerStalled);
+        if let Some(writer) = self.writer.try_lock()
+            && self.link.is_writable()
+        {
+            let body = op::encode(&op::Failed { reason });
+            // If this fails, the primary still notices the closed connection.
+            let _ = self.send_frame_locked(writer, Header::new(kind::FAILED), &body);
+        }
         self.close();
     }
 
@@ -638,9 +668,13 @@ impl Session {
                 return Ok(());
             }
             FlushScope::Objects(FlushSet::Objects(objects)) => {
-                return (objects.iter())
-                    .filter(|object| object.is_flushable())
-                    .try_for_each(|object| flush_object(object, job.data_only))
+                return self.flush_counters[job.directory]
+                    .count_as_pending_during(|| {
+                        inject_fault_at("flush-objects");
+                        (objects.iter())
+                            .filter(|object| object.is_flushable())
+                            .try_for_each(|object| flush_object(object, job.data_only))
+                    })
                     .map_err(|err| self.record_flush_failure(job.directory, err));
             }
             FlushScope::All(barrier, high_water) => (*barrier, high_water),
@@ -673,9 +707,10 @@ impl Session {
     }
 
     fn flush_file_systems(&self) -> Result<(), FlushError> {
-        let results = map_in_parallel(&self.directories, |directory| {
+        let directories: Vec<_> = self.directories.iter().zip(&self.flush_counters).collect();
+        let results = map_in_parallel(&directories, |(directory, counters)| {
             directory.objects.write_pending_mtimes(0);
-            sys::syncfs(directory.objects.root())
+            counters.count_as_pending_during(|| sys::syncfs(directory.objects.root()))
         });
         (results.into_iter().enumerate()).try_for_each(|(index, result)| {
             result.map_err(|err| self.record_flush_failure(index, err))

@@ -45,3 +45,43 @@ fn frozen_secondary_is_dropped_and_later_resynced() {
         pair.stop_and_compare();
     });
 }
+
+/// Regression test: if only flushes hung, the application's fsync was blocked for 30 s.
+#[test]
+fn flush_that_hangs_on_an_idle_device_ends_the_session() {
+    run_scenario("hung-secondary-flush", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        // A separate device, so that the writes of other tests do not count as progress.
+        let disk = LoopDisk::create(b.dir.join("disk"), 64);
+        disk.mount(&b);
+        let (dir_a, dir_b) = (a.dir.join("data"), disk.mount_point().join("data"));
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+        pair.secondary = Some(
+            pair.secondary_engine_command()
+                .env("UNDERSTUDY_TEST_HANG", "flush-objects:1")
+                .spawn(),
+        );
+        pair.secondary().wait_ready();
+        // No periodic checkpoint writes to the device either.
+        pair.primary = Some(
+            pair.primary_engine_command()
+                .env("UNDERSTUDY_TEST_CHECKPOINT", "1h")
+                .spawn(),
+        );
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+        let mark = pair.primary().event_count();
+
+        let file = File::create(pair.mount_path().join("file")).expect("create");
+        file.write_all_at(&[7; 8192], 0).expect("write");
+        file.sync_all().expect("fsync");
+        // The primary's own limit for a flush is reported with another reason.
+        let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { reason, .. } if reason.contains("has completed no write"));
+        pair.primary().wait_for_event_since(
+            mark,
+            "the secondary's report of the hung flush",
+            DEFAULT_TIMEOUT,
+            is_stall_report,
+        );
+    });
+}

@@ -2,6 +2,7 @@
 
 use super::Secondary;
 use crate::limits::RETRY_REPORT_DELAY;
+use crate::replica::flush_monitor::FlushMonitor;
 use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
 use crate::replica::mode::describe_mtu_black_hole;
 use crate::replica::secondary::Session;
@@ -17,12 +18,18 @@ pub(super) fn spawn_monitor(
     session: Arc<Session>,
     timeout: Duration,
 ) -> io::Result<JoinHandle<()>> {
+    let flushes = session.create_flush_monitors(timeout);
     std::thread::Builder::new()
         .name("keepalive".into())
-        .spawn(move || monitor_session(&secondary, &session, timeout))
+        .spawn(move || monitor_session(&secondary, &session, timeout, flushes))
 }
 
-fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) {
+fn monitor_session(
+    secondary: &Secondary,
+    session: &Session,
+    timeout: Duration,
+    mut flushes: Vec<FlushMonitor>,
+) {
     let mut resync_reported = false;
     let mut keepalive = Keepalive::new_responder(timeout, session.elapsed());
     let mut bulk_stall = StallDetector::new(timeout);
@@ -30,10 +37,11 @@ fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) 
     loop {
         let (last_received, last_sent) = session.last_receive_and_send_times();
         let now = session.elapsed();
-        if session.wait_for_end(bulk_stall.cap_delay_to_stall_deadline(
-            now,
+        let delay = flushes.iter().fold(
             keepalive.schedule_next_check(now, last_received, last_sent),
-        )) {
+            |delay, monitor| monitor.cap_delay_to_stall_deadline(now, delay),
+        );
+        if session.wait_for_end(bulk_stall.cap_delay_to_stall_deadline(now, delay)) {
             return;
         }
         if !resync_reported && session.elapsed() > RETRY_REPORT_DELAY {
@@ -51,6 +59,17 @@ fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) 
                     silence.as_secs_f32()
                 );
                 return session.close_with_reason(reason, EngineReason::PrimarySilent);
+            }
+        }
+        let grace_start = keepalive.last_resume_after_process_pause();
+        for (monitor, directory) in flushes.iter_mut().zip(session.directories()) {
+            if let Some(stalled_for) = monitor.check_for_stall(now, grace_start) {
+                return session.close_after_flush_stall(format!(
+                    "a flush is pending on the secondary, but its device has completed no write \
+                     for {:.0} s (directory {}): check its disk",
+                    stalled_for.as_secs_f32(),
+                    directory.name
+                ));
             }
         }
         // Skip the check if the lock is busy, because its holder may be waiting for this session to
