@@ -62,6 +62,8 @@ pub const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Hitting the write-behind limits repeatedly for this long counts as congestion rather than a
 /// burst. Congestion ends after the same time below the limits.
 pub const CONGESTED_AFTER: Duration = Duration::from_secs(5);
+/// The minimum interval between checks whether a session should leave a lossy network.
+pub const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(600);
 /// The number of lock shards that all objects share.
 pub const LOCK_SHARDS: usize = 4096;
 /// Maximum cached file descriptors. Other objects are reopened by file handle.

@@ -28,6 +28,7 @@ mod next_attempt;
 mod node;
 mod operator;
 mod outbox;
+mod packet_loss;
 mod parts;
 mod quorum_poller;
 mod registry;
@@ -170,6 +171,7 @@ pub fn run(
     )
     .map_err(build_listen_failure)?;
     let _ = node.peers.heartbeats.set(heartbeat_service);
+    packet_loss::withdraw_rankings(&node.config);
     registry::start_all_modules(&node);
     node.modules.mark_loaded();
     let network_monitor = client_network::spawn_monitor(&node).map_err(build_startup_failure)?;

@@ -217,6 +217,18 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
         HeartbeatEvent::Steady { node: peer, steady } => node
             .modules
             .dispatch_heartbeat_event(peer, PeerUpdate::Steady(steady)),
+        HeartbeatEvent::Ranking {
+            node: peer,
+            ranking,
+        } => {
+            tracing::info!(
+                peer = node.config.cluster.node_name(peer),
+                lossy = ?ranking.lossy,
+                clean = ?ranking.clean,
+                "the packet loss of the networks to the peer changed"
+            );
+            super::packet_loss::publish_ranking(&node.config, peer, &ranking);
+        }
         HeartbeatEvent::Stall(stall) => {
             tracing::warn!(
                 paused_ms = stall.late.as_millis() as u64,

@@ -11,11 +11,13 @@
 
 mod arbitration;
 mod health;
+mod link_choice;
 mod process;
 mod run;
 mod spec;
 
 pub use arbitration::EngineArbiter;
+pub use link_choice::LinkAdvice;
 
 pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,

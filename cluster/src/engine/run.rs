@@ -3,6 +3,7 @@
 //! that all modules share.
 
 use super::arbitration::EngineArbiter;
+use super::link_choice::{LinkAdvice, SwitchPolicy};
 use super::process::{record_clean_exit, record_start, spec_path, write_exit_reason_file};
 use super::spec::{EngineSpec, RoleSpec, SCHEMA};
 use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
@@ -15,10 +16,12 @@ use fsrepl::engine::options::{
 use fsrepl::engine::{primary, secondary};
 use fsrepl_net::wire::keys::{Auth, KeyError, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind, Reporter};
+use parking_lot::Mutex;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 /// Runs the engine that the file `spec` describes, until it is stopped or fails.
 pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
@@ -184,6 +187,9 @@ fn build_primary_options(
         engine: spec.module.clone(),
         peer: spec.peer_name.clone(),
         addresses: spec.replication_addresses.clone(),
+        advice_file: LinkAdvice::path(&dirs.run, spec.peer),
+        switch_policy: Mutex::default(),
+        started: Instant::now(),
     };
     Ok(MountOptions {
         directories: spec.directories.clone(),
@@ -229,7 +235,7 @@ fn build_secondary_options(
 }
 
 /// Connects to the peer's engine, trying the networks in order of preference.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct PeerDialer {
     /// The engine's name, which is the same on both nodes.
     pub engine: String,
@@ -237,11 +243,24 @@ pub struct PeerDialer {
     pub peer: String,
     /// The peer's replication addresses.
     pub addresses: Vec<SocketAddr>,
+    /// The file in which the daemon names the lossy networks.
+    advice_file: PathBuf,
+    switch_policy: Mutex<SwitchPolicy>,
+    started: Instant,
 }
 
 impl Dial for PeerDialer {
     fn dial(&self) -> io::Result<TcpStream> {
-        crate::net::connect_replication(&self.addresses, &self.engine)
+        let addresses = LinkAdvice::load(&self.advice_file).sort_by_preference(&self.addresses);
+        crate::net::connect_replication(&addresses, &self.engine)
+    }
+
+    fn select_switch_target(&self, current: &[SocketAddr]) -> Option<SocketAddr> {
+        if self.addresses.len() < 2 {
+            return None;
+        }
+        let (now, advice) = (self.started.elapsed(), LinkAdvice::load(&self.advice_file));
+        (self.switch_policy.lock()).select_switch_target(now, &advice, current, &self.addresses)
     }
 
     fn peer_label(&self) -> String {

@@ -19,6 +19,7 @@
 //!            housekeeping   write deferred mtimes and the object table; take checkpoints
 //!            acks           the only reader of the ordered connection
 //!            send           finish short sends and flush deferred writes
+//!            link-switch    test another network before leaving a lossy one
 //!            verify         run an online verification
 //! secondary  accept         accept connections
 //!            session        one per connection: apply operations or respond to queries

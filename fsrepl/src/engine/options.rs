@@ -91,6 +91,11 @@ pub trait Dial: Send + Sync + std::fmt::Debug {
     /// Opens a new connection to the secondary's engine.
     fn dial(&self) -> io::Result<TcpStream>;
 
+    /// Returns the address to which a session should move now, because one of its `current` peer
+    /// addresses is on a lossy network. [`Dial::dial`] then prefers it. This must not wait
+    /// for the network.
+    fn select_switch_target(&self, current: &[SocketAddr]) -> Option<SocketAddr>;
+
     /// Returns the secondary's name for messages.
     fn peer_label(&self) -> String;
 }

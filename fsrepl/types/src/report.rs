@@ -215,6 +215,7 @@ pub enum EngineReason {
     CannotReplicate,
     PathStalled,
     PathMtu,
+    PathLossy,
     ResyncFailed,
     ResyncStuck,
     ResyncBlocked,

@@ -376,6 +376,21 @@ impl Site {
         }
     }
 
+    /// Returns a node's address on one network.
+    pub fn address_on_network(&self, node_index: usize, network_index: usize) -> Ipv4Addr {
+        self.networks[network_index].host_address(node_index as u8 + 1)
+    }
+
+    /// Drops `percent` of the packets that a node receives from its peer on one network, until
+    /// [`Site::set_inbound_blocked`] unblocks that network.
+    pub fn drop_packets_from_peer(&self, node_index: usize, network_index: usize, percent: u8) {
+        let peer = self.address_on_network(1 - node_index, network_index);
+        self.nodes[node_index].host.drop_incoming(
+            self.networks[network_index].nics[node_index],
+            &format!("ip saddr {peer} numgen random mod 100 < {percent}"),
+        );
+    }
+
     /// Brings a node's links up or down on every network, at the hub's end.
     pub fn set_links_up(&self, node_index: usize, up: bool) {
         let interfaces: Vec<String> = self

@@ -36,6 +36,7 @@ mod host_gone;
 mod isolated;
 mod joining;
 mod link_cut;
+mod lossy_network;
 mod many_modules;
 mod mapped_writes;
 mod nfs;

@@ -9,11 +9,13 @@
 //! then on, its heartbeats must arrive in sequence. The caller performs authentication, so only
 //! heartbeats sealed with a cluster key reach this module.
 
+mod loss;
 mod peer;
 mod profile;
 #[cfg(test)]
 mod tests;
 
+pub use loss::{NetworkRanking, PacketLoss};
 pub use peer::{Damper, Link, LinkState, PeerChange, PeerMonitor, Presence, Stall};
 pub use profile::Profile;
 
@@ -47,6 +49,10 @@ pub struct Heartbeat {
     /// the heartbeat's size does not depend on the number of modules.
     #[serde(rename = "facts")]
     pub state_version: u64,
+    /// The loss of the recipient's heartbeats on this network, as measured by the sender. It is
+    /// never omitted, because fields are encoded by position.
+    #[serde(default)]
+    pub loss: PacketLoss,
     /// The serial numbers of the sender and the recipient, which increase when a node's server is
     /// replaced. `None` means that neither has been replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]

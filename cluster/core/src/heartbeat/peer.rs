@@ -1,6 +1,7 @@
 //! The reachability of one peer, overall and on each network, with exponential damping for a
 //! flapping peer.
 
+use super::loss::{LossEstimator, PacketLoss};
 use super::profile::Profile;
 use super::{Heartbeat, HeartbeatId, MAX_NETWORKS};
 use crate::{Moment, NodeId};
@@ -136,6 +137,14 @@ impl PeerMonitor {
             .map(|(at, (link, &state))| (at as u8, state, link.time_since_last_heartbeat()))
     }
 
+    /// Returns the packet loss of `network` in its worse direction.
+    pub fn packet_loss(&self, network: u8) -> PacketLoss {
+        let link = self.links.get(usize::from(network));
+        link.map_or(PacketLoss::Low, |link| {
+            link.inbound_loss.loss().max(link.outbound_loss)
+        })
+    }
+
     /// Returns true if the peer has been reachable long enough for non-urgent actions such as
     /// failback.
     pub fn is_peer_stably_reachable(&mut self, now: Moment) -> bool {
@@ -165,6 +174,7 @@ impl PeerMonitor {
             network,
             echoes,
             state_version,
+            loss: self.links[usize::from(network)].inbound_loss.loss(),
             servers: None,
         })
     }
@@ -353,6 +363,9 @@ pub struct Link {
     unechoed: Duration,
     /// The highest local sequence number that the peer has echoed.
     echoed: u64,
+    inbound_loss: LossEstimator,
+    /// The loss of this node's heartbeats, as last reported by the peer.
+    outbound_loss: PacketLoss,
 }
 
 impl Link {
@@ -369,6 +382,8 @@ impl Link {
             silence: Duration::ZERO,
             unechoed: Duration::ZERO,
             echoed: 0,
+            inbound_loss: LossEstimator::default(),
+            outbound_loss: PacketLoss::Low,
         }
     }
 
@@ -447,6 +462,9 @@ impl Link {
         {
             return false;
         }
+        let follows_gap = (self.last_received).is_some_and(|last| heartbeat.seq - last.seq > 1);
+        self.inbound_loss.record_heartbeat(follows_gap);
+        self.outbound_loss = heartbeat.loss;
         self.last_received = Some(HeartbeatId {
             network: self.network,
             epoch: heartbeat.epoch,

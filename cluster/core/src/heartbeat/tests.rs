@@ -387,3 +387,27 @@ fn heartbeats_round_trip_and_malformed_input_is_rejected() {
     };
     assert_eq!(Heartbeat::decode(&wide.encode()), Err(Malformed));
 }
+
+#[test]
+fn both_nodes_detect_loss_in_one_direction() {
+    let losses =
+        |pair: &Pair, network| [pair.one.packet_loss(network), pair.two.packet_loss(network)];
+    let mut pair = Pair::new();
+    pair.exchange_heartbeats(10, |_, _| true);
+    for _ in 0..8 {
+        pair.exchange_heartbeats(1, |network, to_one| network == 1 || to_one);
+        pair.exchange_heartbeats(4, |_, _| true);
+    }
+    assert_eq!(losses(&pair, 0), [PacketLoss::High; 2]);
+    assert_eq!(losses(&pair, 1), [PacketLoss::Low; 2]);
+    pair.exchange_heartbeats(130, |_, _| true);
+    assert_eq!(losses(&pair, 0), [PacketLoss::Low; 2]);
+
+    pair.exchange_heartbeats(50, |network, _| network == 1);
+    pair.exchange_heartbeats(5, |_, _| true);
+    assert_eq!(
+        losses(&pair, 0),
+        [PacketLoss::Low; 2],
+        "an outage is not loss"
+    );
+}

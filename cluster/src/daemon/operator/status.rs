@@ -8,7 +8,7 @@ use crate::api::codes::FailoverReason;
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, TextFile, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::daemon::warnings;
+use crate::daemon::{packet_loss, warnings};
 use crate::health::incidents::IncidentDebouncer;
 use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
@@ -74,7 +74,7 @@ pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
         changes: node.status_store.change_count(),
         nodes,
         farms: farms.iter().map(|farm| farm.status()).collect(),
-        warnings: collect_local_warnings(&node.config),
+        warnings: collect_local_warnings(node),
         minute: node.time_since_daemon_start().as_secs() / 60,
     }
 }
@@ -89,8 +89,10 @@ pub fn reset_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
     up.for_each(|network| network.silence_seconds = 0.0);
 }
 
-fn collect_local_warnings(config: &LocalConfig) -> Vec<api::Warning> {
+fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
+    let config = &node.config;
     [
+        packet_loss::collect_warnings(node),
         warnings::collect_outdated_daemon_warnings(&config.paths.program),
         warnings::collect_free_space_warnings(&config.paths.state, &config.paths.run),
     ]
@@ -211,7 +213,7 @@ fn build_status(
             .collect(),
         nodes: build_node_statuses(node),
         quorum: build_quorum_status(node),
-        warnings: collect_local_warnings(&node.config),
+        warnings: collect_local_warnings(node),
         findings: None,
     };
     status.findings = Some(health::collect_cluster_issues(&status));

@@ -11,7 +11,8 @@ mod tests;
 use super::{Serials, SharedKeys, limits};
 use cluster_config::Cluster;
 use cluster_core::heartbeat::{
-    Heartbeat, LinkState, PeerChange, PeerMonitor, Presence, Profile, Stall,
+    Heartbeat, LinkState, NetworkRanking, PacketLoss, PeerChange, PeerMonitor, Presence, Profile,
+    Stall,
 };
 use cluster_core::{Moment, NodeId};
 use crossbeam::channel::{Sender, TrySendError};
@@ -56,6 +57,11 @@ pub enum HeartbeatEvent {
         /// Whether the peer is steady now.
         steady: bool,
     },
+    /// The networks that replication to a peer should avoid or prefer have changed.
+    Ranking {
+        node: NodeId,
+        ranking: NetworkRanking,
+    },
     /// This process was paused for a while, so its view of the peers is stale.
     Stall(Stall),
     /// This server has been replaced, and its peers expect a higher serial number.
@@ -89,6 +95,8 @@ pub struct LinkView {
     /// The time without a heartbeat on this path, counting only time in which this node was
     /// listening.
     pub silence: Duration,
+    /// The packet loss in the worse direction.
+    pub loss: PacketLoss,
 }
 
 /// A snapshot of a peer's state.
@@ -426,6 +434,7 @@ const BUFFER_LEN: usize = 2048;
 struct TrackedPeer {
     peer: PeerMonitor,
     steady: bool,
+    ranking: NetworkRanking,
     window: ReplayWindow,
 }
 
@@ -468,6 +477,7 @@ impl HeartbeatThread {
                 TrackedPeer {
                     peer,
                     steady: false,
+                    ranking: NetworkRanking::default(),
                     window: ReplayWindow::default(),
                 },
             )
@@ -668,15 +678,26 @@ impl HeartbeatThread {
                 self.pending_events
                     .push_back(HeartbeatEvent::Steady { node, steady });
             }
-            let links = other
+            let links: Vec<LinkView> = other
                 .peer
                 .link_statuses()
                 .map(|(network, state, silence)| LinkView {
                     network,
                     state,
                     silence,
+                    loss: other.peer.packet_loss(network),
                 })
                 .collect();
+            let ranking = NetworkRanking::new(
+                links
+                    .iter()
+                    .map(|link| (link.network, link.state, link.loss)),
+            );
+            if other.ranking != ranking {
+                other.ranking = ranking.clone();
+                self.pending_events
+                    .push_back(HeartbeatEvent::Ranking { node, ranking });
+            }
             views.insert(
                 node,
                 PeerView {

@@ -261,6 +261,7 @@ impl FakePeer {
             network,
             echoes,
             state_version,
+            loss: PacketLoss::Low,
             servers: None,
         };
         self.sealer.seal(KIND_HEARTBEAT, 0, &beat.encode()).unwrap()
@@ -302,6 +303,7 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
         network: 0,
         echoes,
         state_version: 66,
+        loss: PacketLoss::Low,
         servers: None,
     };
     peer.send(

@@ -27,7 +27,7 @@ use rustix::io::retry_on_intr;
 use rustix::net::{RecvFlags, SendFlags};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use std::net::{Shutdown, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -244,6 +244,11 @@ impl Link {
     pub fn is_writable(&self) -> bool {
         self.poll(PollFlags::OUT, Duration::ZERO)
             .is_ok_and(|ready| ready == PollFlags::OUT)
+    }
+
+    /// Returns the address of the peer, or `None` if the connection has been reset.
+    pub fn peer_address(&self) -> Option<SocketAddr> {
+        self.stream.peer_addr().ok()
     }
 
     /// Returns TCP's send statistics, or `None` if the kernel does not provide them.

@@ -12,6 +12,7 @@ mod checkpoint;
 mod degraded;
 mod keepalive;
 mod resync_checkpoint;
+mod link_switch;
 mod resync_failure;
 
 use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};

@@ -2,8 +2,9 @@
 //! that another thread holds while waiting for the secondary, and it does not send when the queue
 //! is full.
 
+use super::link_switch::switch_network_if_lossy;
 use super::{PrimaryShared, spawn_named_thread};
-use crate::limits::{RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY};
+use crate::limits::{LINK_CHECK_INTERVAL, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY};
 use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
 use crate::replica::mode::{self, Reason};
 use crate::replica::stall::DiskStallDetector;
@@ -38,7 +39,7 @@ pub(super) fn spawn_session_monitor(
 }
 
 fn monitor_session(
-    shared: &PrimaryShared,
+    shared: &Arc<PrimaryShared>,
     epoch: u32,
     links: &[Arc<Link>; 2],
     resync_reason: String,
@@ -54,6 +55,7 @@ fn monitor_session(
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
     let mut disk_stall = DiskStallDetector::new(timeout);
     let mut congested = false;
+    let mut link_checked_at = primary.time_since_start();
     let mut passed_failure_at = None;
     while primary.is_session_connected_or_lock_busy(epoch) {
         let (last_received, last_sent) = primary.last_receive_and_send_times();
@@ -93,6 +95,10 @@ fn monitor_session(
                 );
                 primary.disconnect_peer(reason, EngineReason::PeerSilent);
             }
+        }
+        if now >= link_checked_at + LINK_CHECK_INTERVAL {
+            link_checked_at = now;
+            switch_network_if_lossy(shared, epoch, links);
         }
         if congested != primary.is_congested() {
             congested = !congested;
