@@ -992,8 +992,9 @@ impl Supervisor {
             // Resolve the path here rather than in the keepalive thread, because it may block on
             // the disk.
             let directory = &shared.directories[shared.resync_directory.load(SeqCst)];
-            let location = resync_activity
-                .describe(|id| crate::verify::place_of(&directory.replicated_dir, id));
+            let location = resync_failure::describe_stall_location(resync_activity, |id| {
+                crate::verify::place_of(&directory.replicated_dir, id)
+            });
             let next = if self.stalled_resyncs > 1 {
                 format!("retrying every {} s", RESYNC_STALL_BACKOFF.as_secs())
             } else {

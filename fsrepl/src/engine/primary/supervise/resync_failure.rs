@@ -74,6 +74,15 @@ fn classify_session_end(
     Some((failure(&lost.reason, on_primary), object))
 }
 
+/// Describes where a resync stalled. Any user can choose file names, so the path from `path_of` is
+/// made safe for logs and terminals.
+pub(super) fn describe_stall_location(
+    activity: ResyncActivity,
+    path_of: impl FnOnce(ObjectId) -> String,
+) -> String {
+    activity.describe(|id| sanitize_path(Path::new(&path_of(id))))
+}
+
 impl PrimaryShared {
     /// Records why a session ended before its resync completed. An ordinary loss of the secondary
     /// neither sets nor clears the failure. May block on the disk.
@@ -167,6 +176,16 @@ mod tests {
         };
         let local = LocalFailure::from_step_error(&ResyncStepError::Transfer(err));
         classify_session_end(&lost, remote, local, 0, ResyncActivity::default())
+    }
+
+    /// Regression test: a file name could add lines and terminal escapes to the status.
+    #[test]
+    fn stall_location_contains_no_control_characters() {
+        let activity = ResyncActivity::Names(ObjectId(20));
+        assert_eq!(
+            describe_stall_location(activity, |_| "/a\nb\x1b[2J\u{202e}".into()),
+            "comparing the entries of /a?b?[2J?"
+        );
     }
 
     #[test]
