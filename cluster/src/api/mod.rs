@@ -327,6 +327,21 @@ pub struct DataSummary {
     /// Directories that do not exist.
     #[serde(default)]
     pub missing: Vec<PathBuf>,
+    /// The disk usage of each directory that exists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub usage: Vec<DirectoryUsage>,
+}
+
+/// The disk usage of one replicated directory on one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DirectoryUsage {
+    pub directory: PathBuf,
+    /// The device number, which is equal for directories on the same file system.
+    pub device: u64,
+    /// The disk space that the counted files use, in bytes.
+    pub used_bytes: u64,
+    /// The free space in bytes on the file system.
+    pub free_bytes: u64,
 }
 
 /// The data on each node before the first start of a module.

@@ -8,7 +8,9 @@
 use super::super::node::{ModuleHandle, Node};
 use super::{build_refusal_failure, build_usage_failure};
 use crate::api::codes::SourceProblem;
-use crate::api::{DataSummary, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning};
+use crate::api::{
+    DataSummary, DirectoryUsage, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning,
+};
 use crate::daemon::operator;
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
@@ -106,7 +108,23 @@ fn check_initial_sync_source_for_likely_mistake(
         (false, true) => None,
         _ => older.then_some(SourceProblem::Older),
     }
-    .or_else(|| (other.free_bytes < target.used_bytes).then_some(SourceProblem::NoSpace))
+    .or_else(|| lacks_space_for_copy(target, other).then_some(SourceProblem::NoSpace))
+}
+
+/// Returns true if a file system of `other` has less free space than the directories that it must
+/// receive use on `source`.
+fn lacks_space_for_copy(source: &DataSummary, other: &DataSummary) -> bool {
+    other.usage.iter().any(|file_system| {
+        let is_stored_there = |copied: &&DirectoryUsage| {
+            other.usage.iter().any(|destination| {
+                destination.directory == copied.directory
+                    && destination.device == file_system.device
+            })
+        };
+        let needed = (source.usage.iter().filter(is_stored_there))
+            .fold(0_u64, |sum, copied| sum.saturating_add(copied.used_bytes));
+        file_system.free_bytes < needed
+    })
 }
 
 /// Summarises the files in these directories, omitting the excluded ones. If there are several
@@ -130,10 +148,12 @@ fn summarize_directories<'a>(
             side.missing.push(root.to_owned());
             continue;
         };
-        if side.free_bytes == 0 {
-            side.free_bytes =
-                rustix::fs::statvfs(&source).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        let free_bytes =
+            rustix::fs::statvfs(&source).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        if side.usage.is_empty() {
+            side.free_bytes = free_bytes;
         }
+        let used_before = side.used_bytes;
         let exclude = Exclude::new(exclude).unwrap_or_default();
         let mut open = vec![PathBuf::new()];
         while let Some(dir) = open.pop() {
@@ -168,6 +188,12 @@ fn summarize_directories<'a>(
                 break;
             }
         }
+        side.usage.push(DirectoryUsage {
+            directory: root.to_owned(),
+            device: top.dev(),
+            used_bytes: side.used_bytes - used_before,
+            free_bytes,
+        });
     }
     side.newest_files = newest.into_files();
     side.newest = side.newest_files.first().map(|file| file.time.clone());
@@ -491,19 +517,39 @@ mod tests {
         );
     }
 
+    /// Regression test: the usage of all directories was compared with the free space of the first.
     #[test]
-    fn insufficient_free_space_is_reported() {
-        let (good, full) = (
-            sample_summary(1000, 1 << 30, 100),
-            DataSummary {
-                free_bytes: 1 << 20,
-                ..sample_summary(10, 1000, 1)
-            },
-        );
-        assert_eq!(
-            check_initial_sync_source_for_likely_mistake(&good, &full),
-            Some(SourceProblem::NoSpace)
-        );
+    fn insufficient_free_space_is_reported_per_file_system() {
+        let usage = |directory: &str, device, used_bytes, free_bytes| DirectoryUsage {
+            directory: directory.into(),
+            device,
+            used_bytes,
+            free_bytes,
+        };
+        let source = DataSummary {
+            usage: vec![usage("/wal", 1, 100, 0), usage("/data", 1, 900, 0)],
+            ..sample_summary(1000, 1000, 100)
+        };
+        for (wal, data, expected) in [
+            ((1, 100), (2, 900), None),
+            ((1, 5000), (2, 899), Some(SourceProblem::NoSpace)),
+            ((1, 999), (1, 999), Some(SourceProblem::NoSpace)),
+            ((1, 1000), (1, 1000), None),
+        ] {
+            let other = DataSummary {
+                free_bytes: wal.1,
+                usage: vec![
+                    usage("/wal", wal.0, 5, wal.1),
+                    usage("/data", data.0, 5, data.1),
+                ],
+                ..sample_summary(10, 10, 1)
+            };
+            assert_eq!(
+                check_initial_sync_source_for_likely_mistake(&source, &other),
+                expected,
+                "{other:?}"
+            );
+        }
     }
 
     #[test]
@@ -531,6 +577,8 @@ mod tests {
         assert_eq!((found.files, found.bytes, found.complete), (3, 12, true));
         assert_eq!(found.missing, [PathBuf::from("/nonexistent/x")]);
         assert!(found.newest.is_some() && found.free_bytes > 0);
+        assert_eq!(found.usage.len(), 1);
+        assert_eq!(found.usage[0].used_bytes, found.used_bytes);
         let root = temp.path().to_str().unwrap();
         assert!(found.newest_files[0].name.starts_with(root));
     }
