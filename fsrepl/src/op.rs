@@ -46,6 +46,9 @@ pub mod kind {
     pub const SYNC_GONE: u8 = 36;
     /// Ends the resync of one directory. All changes to it are replicated from this point on.
     pub const SYNC_END: u8 = 37;
+    /// Releases the space that a file no longer occupies on the primary. The offset is the file's
+    /// size, and the body lists holes as start and exclusive end.
+    pub const SYNC_TRIM: u8 = 38;
     /// A keepalive. It is not an operation and has no sequence number.
     pub const PING: u8 = 60;
     /// From the secondary: reports which operations are applied and which are on stable storage.

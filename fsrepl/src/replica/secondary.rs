@@ -964,6 +964,7 @@ impl Applier<'_> {
             | kind::PLACE
             | kind::SYNC_PURGE
             | kind::SYNC_META
+            | kind::SYNC_TRIM
             | kind::SYNC_GONE => {
                 target
                     .as_mut()

@@ -157,7 +157,7 @@ impl ResyncSource<'_> {
 
     /// Opens an object that is not in sync yet. Returns `None` if it is in sync or no longer
     /// exists; in the latter case the secondary is notified.
-    fn open_if_dirty(
+    pub(super) fn open_if_dirty(
         &mut self,
         id: ObjectId,
     ) -> Result<Option<(Arc<OpenObject>, Stat)>, ResyncError> {

@@ -21,6 +21,7 @@ mod source;
 pub mod target;
 #[cfg(test)]
 pub(crate) mod tests;
+mod trim;
 
 pub use crate::apply::{Plan, Scope};
 pub use progress::{Progress, ResyncActivity, ResyncWatchdog};

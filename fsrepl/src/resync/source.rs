@@ -122,6 +122,9 @@ pub struct ResyncSource<'a> {
     /// A test hook that is called at points where no lock is held.
     #[cfg(test)]
     pub(super) unlocked_hook: Option<&'a dyn Fn()>,
+    /// Whether the secondary must release the space of truncated files and new holes before it
+    /// receives content (`trim.rs`).
+    needs_trim: bool,
     /// A reusable buffer for reading content.
     pub(super) buffer: Vec<u8>,
     /// The failure count of the object table when the resync began.
@@ -234,6 +237,7 @@ impl<'a> ResyncSource<'a> {
             query_after: 0,
             #[cfg(test)]
             unlocked_hook: None,
+            needs_trim: false,
             buffer: Vec::new(),
             initial_table_failures: volume.objects.table.read_failure_count(),
             query_count: 0,
@@ -246,6 +250,11 @@ impl<'a> ResyncSource<'a> {
                 max_rate,
             },
         }
+    }
+
+    /// Makes the secondary release all the space that it can before it receives any content.
+    pub fn release_space_first(&mut self) {
+        self.needs_trim = true;
     }
 
     /// Runs until the copies differ only by writes in flight, and then calls `finish`. That
@@ -277,6 +286,12 @@ impl<'a> ResyncSource<'a> {
             self.query_objects_created_on_secondary(bulk)?;
             self.queue_objects_moved_into_synced_dirs();
             if !self.directories.is_empty() {
+                continue;
+            }
+            // This precedes SYNC_PURGE, which ends the session if the secondary has run out of
+            // space. The next iteration makes content queries wait for these operations.
+            if std::mem::take(&mut self.needs_trim) {
+                self.trim_queued_files()?;
                 continue;
             }
             if !purged {

@@ -2,6 +2,7 @@
 //! reason, the application continues, and the resync completes once there is space.
 
 use crate::LIMIT;
+use rustix::fs::{FallocateFlags, fallocate};
 use std::fs;
 use std::path::Path;
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
@@ -146,6 +147,39 @@ fn resync_deletes_extra_files_despite_failed_mkdir() {
             .for_each(|number| fs::create_dir(root.join(format!("new{number}"))).expect("create"));
         fs::rename(root.join("far/moved"), root.join("new0/moved")).expect("rename");
         fill_secondary_disk(&pair, &disk);
+        pair.restart_secondary();
+        pair.stop_and_compare();
+    });
+}
+
+/// Regression test: every resync filled the disk with a file that had grown, and never reached the
+/// files that had been truncated or had holes punched.
+#[test]
+fn resync_releases_space_of_truncated_and_punched_files() {
+    run_scenario("resync-trims", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
+        pair.start();
+        let root = pair.mount_path();
+        // Both an incremental and a full resync reach this file first.
+        fs::write(root.join("grown"), "").expect("write");
+        fs::create_dir(root.join("later")).expect("create");
+        let [truncated, punched] = ["later/truncated", "later/punched"].map(|name| root.join(name));
+        for path in [&truncated, &punched] {
+            fs::write(path, vec![7; 28 << 20]).expect("write");
+        }
+        pair.flush_both_nodes();
+        pair.kill_secondary_and_wait_degraded();
+
+        fs::write(&truncated, "short").expect("truncate");
+        let file = fs::File::options()
+            .write(true)
+            .open(&punched)
+            .expect("open");
+        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        fallocate(file, mode, 4096, 27 << 20).expect("punch a hole");
+        fs::write(root.join("grown"), vec![8; 56 << 20]).expect("write");
         pair.restart_secondary();
         pair.stop_and_compare();
     });

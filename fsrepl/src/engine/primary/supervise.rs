@@ -813,16 +813,21 @@ impl Supervisor {
         let replicated_dir = &directory.replicated_dir;
         let max_rate = self.shared.options.resync_max_rate;
         let is_queue_empty = || replicated_dir.resync_queue.lock().is_empty();
-        ResyncSource::new(
+        let mut source = ResyncSource::new(
             replicated_dir,
             &*directory.stream,
             progress,
             self.epoch,
             plan,
             max_rate,
-        )
-        .run(bulk, || directory.stream.end_resync(is_queue_empty))
-        .map_err(ResyncStepError::Transfer)
+        );
+        let last_failure = self.shared.resync_failure.lock().current();
+        if last_failure.is_some_and(|failure| !failure.on_primary) {
+            source.release_space_first();
+        }
+        source
+            .run(bulk, || directory.stream.end_resync(is_queue_empty))
+            .map_err(ResyncStepError::Transfer)
     }
 
     /// Logs why all of `directory` is compared, and corrects the status, which claims that only the

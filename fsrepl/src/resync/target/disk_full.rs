@@ -3,13 +3,14 @@
 //! The files that fill the disk may have been deleted on the primary, in a directory whose entries
 //! have not arrived yet. A session that closed at the first `ENOSPC` would never get that far. The
 //! error is therefore deferred until all directory listings have arrived. Until then, the secondary
-//! applies nothing and only sets aside (parks) the entries that the primary does not have. The
-//! primary keeps its dirty regions, as after any interrupted resync.
+//! only sets aside (parks) the entries that the primary does not have, and trims files (`trim.rs`).
+//! The primary keeps its dirty regions, as after any interrupted resync.
 
-use super::{ResyncTarget, decode_body, is_tree_mismatch};
-use crate::apply::remote::{ApplyError, Incoming, with_context};
+use super::{ResyncTarget, decode_body, id_of_entry, is_tree_mismatch};
+use crate::apply::remote::{ApplyError, Incoming, validate_name_in, with_context};
 use crate::objects::{Objects, credentials};
 use crate::op::{self, SyncNames, kind};
+use rustix::fd::AsFd;
 use rustix::io::Errno;
 
 impl ResyncTarget {
@@ -67,8 +68,14 @@ impl ResyncTarget {
         if op.flags & op::FIRST != 0 {
             self.begin_directory_comparison(objects, op.object, &dir)?;
         }
-        for (_, create) in &part.entries {
-            self.unlisted.remove(&create.name[..]);
+        for (id, create) in &part.entries {
+            // A file that was replaced under the same name is absent on the primary too.
+            let path = validate_name_in(dir.id, &create.name)?;
+            let present = (self.unlisted.get(&create.name[..]))
+                .and_then(|inode| id_of_entry(objects, dir.as_fd(), &path, *inode));
+            if present.is_none_or(|present| present == *id) {
+                self.unlisted.remove(&create.name[..]);
+            }
         }
         if op.flags & op::MORE == 0 {
             self.move_aside_entries_not_listed_by_primary(objects, &dir)?;

@@ -10,6 +10,7 @@ mod attrs;
 mod disk_full;
 mod live;
 mod pending;
+mod trim;
 
 pub(crate) use live::is_tree_mismatch;
 pub use pending::PendingObjects;
@@ -238,6 +239,10 @@ impl ResyncTarget {
         op: &Incoming<'_>,
     ) -> Result<(), ApplyError> {
         crate::objects::credentials::switch_to_root();
+        // This only releases space, so it also applies after another operation has run out of it.
+        if op.kind == kind::SYNC_TRIM {
+            return self.apply_trim(objects, op);
+        }
         self.names_complete |= op.kind == kind::SYNC_PURGE;
         self.apply_deferring_no_space_error(objects, op, |target| {
             target.dispatch_resync_op(objects, op)

@@ -119,7 +119,7 @@ impl Pipe {
                 );
             }
             let outcome = match (op.kind, &mut state.target) {
-                (30..=34 | 36, Some(target)) => target.apply_resync_op(objects, &op),
+                (30..=34 | 36 | 38, Some(target)) => target.apply_resync_op(objects, &op),
                 (_, Some(target)) => target.apply_application_op(objects, &op).map(drop),
                 (_, None) => apply_incoming_op(objects, &op).map(drop),
             };
@@ -309,6 +309,8 @@ pub struct Pair {
     epoch: u32,
     /// The ID high-water mark when both replicas were last in sync.
     pub id_high_water: ObjectId,
+    /// Whether sessions trim files before they send content.
+    pub releases_space_first: bool,
 }
 
 fn create_replica(
@@ -408,6 +410,7 @@ impl Pair {
             exclude,
             epoch: 0,
             id_high_water: ObjectId(0),
+            releases_space_first: false,
         }
     }
 
@@ -478,6 +481,9 @@ impl Pair {
         };
         let mut sync = ResyncSource::new(&self.primary, &self.pipe, &progress, self.epoch, plan, 0);
         sync.unlocked_hook = Some(between);
+        if self.releases_space_first {
+            sync.release_space_first();
+        }
         let finish = || {
             if !self.primary.resync_queue.lock().is_empty() {
                 return false;

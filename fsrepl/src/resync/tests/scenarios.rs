@@ -643,3 +643,44 @@ fn file_truncated_and_extended_during_resync_converges() {
     assert_eq!(step.get(), 2);
     pair.assert_equal("after the session");
 }
+
+/// Regression test: a file that had grown was sent before others released their space.
+#[test]
+fn space_is_released_before_any_content_is_sent() {
+    for is_full_comparison in [false, true] {
+        let mut pair = create_disconnected_pair(|pair| {
+            create_file(&pair.primary, "grown").unwrap();
+            for name in ["truncated", "punched"] {
+                create_file_with_content(&pair.primary, name, &vec![7; 2 << 20]).unwrap();
+            }
+        });
+        write(&pair.primary, "grown", 0, &vec![8; 1 << 20]).unwrap();
+        write(&pair.primary, "truncated", 0, b"new").unwrap();
+        let shrink = SetAttrRequest {
+            size: Some(10),
+            ..NO_CHANGES
+        };
+        setattr(&pair.primary, "truncated", shrink).unwrap();
+        let punch = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        fallocate(&pair.primary, "punched", punch, 4096, (2 << 20) - 8192).unwrap();
+
+        let mut plan = pair.build_resync_plan();
+        if is_full_comparison {
+            plan = Plan::compare_everything();
+            plan.hash = false;
+        }
+        let root = pair.secondary_root.clone();
+        let stat = |name: &str| fs::metadata(root.join(name)).unwrap();
+        let check = || {
+            if stat("grown").len() > 0 {
+                assert_eq!(stat("truncated").len(), 10);
+                assert!(stat("punched").blocks() * 512 < 1 << 20);
+            }
+        };
+        pair.releases_space_first = true;
+        let stats = pair.run_session(plan, &check, None).unwrap();
+        assert_eq!(stats.kinds[&kind::SYNC_TRIM], 3);
+        pair.disconnect_replicas();
+        pair.assert_equal("after trimming");
+    }
+}
