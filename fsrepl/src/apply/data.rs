@@ -163,6 +163,7 @@ impl ReplicatedDir {
             return Err(Errno::PERM);
         }
         let had_set_id = caller.uid != 0 && file.has_set_id_bits();
+        let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
         tracked.mark_extent_dirty(id, offset, data.len() as u64)?;
         let written = credentials::with_caller_credentials(
             caller.uid,
@@ -322,6 +323,11 @@ impl ReplicatedDir {
             } else {
                 0
             };
+            self.peer_limits
+                .check_file_size(offset.saturating_add(length))?;
+            if mode & libc::FALLOC_FL_INSERT_RANGE != 0 {
+                self.peer_limits.check_file_size(touched)?;
+            }
             tracked.mark_extent_dirty(id, offset, length.max(touched.saturating_sub(offset)))?;
             let had_set_id = caller.uid != 0 && file.has_set_id_bits();
             credentials::with_caller_credentials(
@@ -506,6 +512,7 @@ impl ReplicatedDir {
             self.objects.get_or_open(to.id)?,
         );
         let length = (length as usize).min(COPY_CHUNK);
+        let length = self.peer_limits.limit_write(to.offset, length)?;
         let fd = target.writable_fd()?;
         tracked.mark_extent_dirty(to.id, to.offset, length as u64)?;
         let (mut off_in, mut off_out) = (from.offset, to.offset);

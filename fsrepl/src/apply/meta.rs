@@ -169,6 +169,9 @@ impl ReplicatedDir {
         if let Some(size) = request.size {
             let fd = object.writable_fd()?;
             let old = rustix::fs::fstat(fd)?.st_size as u64;
+            if size > old {
+                self.peer_limits.check_file_size(size)?;
+            }
             tracked.mark_extent_dirty(id, old.min(size), old.abs_diff(size).max(1))?;
             credentials::with_caller_credentials(
                 caller.uid,
@@ -202,8 +205,8 @@ impl ReplicatedDir {
                 &*object,
                 c"",
                 &Timestamps {
-                    last_access,
-                    last_modification,
+                    last_access: self.peer_limits.clamp_time(last_access),
+                    last_modification: self.peer_limits.clamp_time(last_modification),
                 },
                 AtFlags::EMPTY_PATH,
             )?;
@@ -307,6 +310,14 @@ impl ReplicatedDir {
             None => sys::remove_xattr(object.as_fd(), &path),
         };
         credentials::switch_to_root();
+        if let Some(value) = value {
+            let list_names = || list_xattr_names(object.as_fd());
+            self.peer_limits.check_xattr(
+                object.as_fd(),
+                (path.as_c_str(), value.len()),
+                list_names,
+            )?;
+        }
         // Setting an ACL clears the set-GID bit unless the caller is in the file's group. The
         // backing file system makes that decision.
         let acl = path.as_bytes().starts_with(b"system.posix_acl_");

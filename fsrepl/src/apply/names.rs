@@ -193,6 +193,7 @@ impl ReplicatedDir {
     ) -> Sys<(Arc<OpenObject>, ObjectId, Stat, bool)> {
         let dir = self.objects.get_or_open(new.parent)?;
         let path = to_cstring(new.name)?;
+        self.peer_limits.check_name(new.name, new.target)?;
         tracked.mark_entries_dirty(new.parent)?;
         let fd = self.objects.retry_on_no_space(|| {
             create_as_caller(caller, &dir, new, || create_inode(&dir, &path, new))
@@ -235,6 +236,9 @@ impl ReplicatedDir {
     ) {
         if Self::is_meta_dir(parent, name) {
             return done(Err(Errno::PERM));
+        }
+        if let Err(err) = self.peer_limits.check_name(name, None) {
+            return done(Err(err));
         }
         if self.objects.is_orphan(id) {
             return self.link_tmpfile(id, (parent, name), done);
@@ -290,6 +294,7 @@ impl ReplicatedDir {
             self.objects.get_or_open(parent)?,
         );
         let is_excluded = self.is_excluded_entry((parent, name))?;
+        self.peer_limits.check_new_link(object.as_fd())?;
         self.objects.check_ctime(&*object)?;
         tracked.mark_entries_dirty(parent)?;
         if !is_excluded && self.objects.table.is_excluded(id) {
@@ -415,6 +420,9 @@ impl ReplicatedDir {
     ) {
         if Self::is_meta_dir(to.0, to.1) {
             return done(Err(Errno::PERM));
+        }
+        if let Err(err) = self.peer_limits.check_name(to.1, None) {
+            return done(Err(err));
         }
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE | libc::RENAME_WHITEOUT) != 0 {
             return done(Err(Errno::INVAL));

@@ -1,6 +1,7 @@
 //! The primary's side of a replicated directory. Each change is applied locally under the object's
 //! lock, and its outcome is submitted for replication in the same order.
 
+use super::peer_limits::PeerLimits;
 use super::scope::{Cursors, ResyncState};
 use super::{Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
@@ -73,6 +74,8 @@ pub struct ReplicatedDir {
     pub objects: Objects,
     /// The patterns of names that are not replicated.
     pub exclude: Exclude,
+    /// The limits of the secondary's file system.
+    pub peer_limits: PeerLimits,
     /// The activity log, or `None` without replication.
     pub activity_log: Option<Arc<ActivityLog>>,
     /// The replication stream, or `None` without replication.
@@ -165,6 +168,7 @@ impl ReplicatedDir {
         ReplicatedDir {
             objects,
             exclude,
+            peer_limits: PeerLimits::default(),
             activity_log: None,
             sink: None,
             resync_queue,

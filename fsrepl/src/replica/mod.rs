@@ -11,6 +11,7 @@ pub mod stall;
 
 pub use mode::Ack;
 
+use crate::fs_limits::FsLimits;
 use crate::id::ObjectId;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineReason, OpenEnum};
@@ -54,6 +55,9 @@ pub struct DirectoryHello {
     pub exclude: Vec<String>,
     /// A summary of the primary's activity log: the objects that the resync may overwrite.
     pub dirty: Vec<(u64, u64)>,
+    /// The limits of the sender's file system, or `None` if it could not determine them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<FsLimits>,
 }
 
 /// The accepting node's response when it admits the primary.
@@ -79,6 +83,9 @@ pub struct DirectoryWelcome {
     pub compare: Compare,
     /// The secondary's next free object ID. All lower IDs are in use there.
     pub next: ObjectId,
+    /// The limits of the sender's file system, or `None` if it could not determine them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<FsLimits>,
 }
 
 /// The extent of the comparison in a resync, in increasing order of cost.
@@ -132,6 +139,7 @@ mod tests {
             directories: vec![DirectoryWelcome {
                 compare: Compare::Changed,
                 next: ObjectId(next),
+                limits: None,
             }],
             ..Welcome::default()
         };

@@ -279,11 +279,12 @@ fn reload_picks_up_changed_script() {
 }
 
 /// Regression test: a symlink that is too long for the secondary's XFS made every resync fail, and
-/// the summary stated that no action was needed.
+/// the summary stated that no action was needed. The mount rejects such a symlink, so it must exist
+/// before the first start.
 #[test]
 fn failing_resync_is_reported_with_node_path_and_error() {
     run_scenario("c-health-resync", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::start_in_sync(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 small_disk: Some((1, 320)),
@@ -291,11 +292,17 @@ fn failing_resync_is_reported_with_node_path_and_error() {
                 ..Setup::default()
             },
         );
+        let name = "private/link\x1b[2J";
+        let backing = site.nodes[0].backing_dir();
+        fs::create_dir_all(backing.join("private")).expect("create the directory");
+        std::os::unix::fs::symlink("x".repeat(2000), backing.join(name))
+            .expect("create the symlink");
+        site.nodes.iter_mut().for_each(|node| node.start_daemon());
+        for node in &site.nodes {
+            node.send_local_module_request("start");
+        }
         let primary = &site.nodes[0];
-        let dir = primary.mounted_dir().join("private");
-        fs::create_dir(&dir).expect("create the directory");
-        let link = dir.join("link\x1b[2J");
-        std::os::unix::fs::symlink("x".repeat(2000), &link).expect("create the symlink");
+        primary.send_module_request("promote", json!({ "node": "a", "accept": "first" }));
         for index in [0, 1] {
             let (code, check) = wait_for_health_code(&site, index, "resync_failed");
             assert_eq!(code, Some(1), "{check}");
@@ -318,7 +325,7 @@ fn failing_resync_is_reported_with_node_path_and_error() {
             session() >= first + 2
         });
 
-        fs::remove_file(&link).expect("remove the symlink");
+        fs::remove_file(primary.mounted_dir().join(name)).expect("remove the symlink");
         site.wait_in_sync_with_primary(0);
         primary.wait_for_status("the failure to be cleared", WORK_TIMEOUT, |status| {
             status["resync_failure"].is_null()

@@ -20,6 +20,7 @@ mod excluded_names;
 mod file_handles;
 mod first_checkpoint;
 mod frozen_secondary_disk;
+mod fs_limits;
 mod histories;
 mod idmap;
 mod initial_copy;

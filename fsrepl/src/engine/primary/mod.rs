@@ -29,6 +29,7 @@ use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, flush_directory};
 
 use crate::arbiter::AlwaysConsents;
 use crate::event_flag::EventFlag;
+use crate::fs_limits::{FsLimits, load_peer_limits};
 use crate::fuse::{self, FuseMount};
 use crate::id::ObjectId;
 use crate::limits::{IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL};
@@ -307,7 +308,12 @@ fn open_directory(
     .map_err(failed)?;
     replicated_dir.activity_log = Some(activity_log.clone());
     replicated_dir.sink = Some(stream.clone());
+    let limits = FsLimits::measure(&meta_dir);
+    if let Some(peer) = load_peer_limits(&meta_dir).or(limits) {
+        replicated_dir.peer_limits.set(limits, peer);
+    }
     let opened = PrimaryDirectory {
+        limits,
         options: directory.clone(),
         replicated_dir: Arc::new(replicated_dir),
         stream,

@@ -26,6 +26,7 @@ use crate::engine::status::StatusCell;
 use crate::engine::stop::StopReason;
 use crate::event_flag::EventFlag;
 use crate::faults;
+use crate::fs_limits::{FsLimits, record_peer_limits};
 use crate::id::ObjectId;
 use crate::identity::{IdentityStore, boot_id};
 use crate::limits::{
@@ -122,6 +123,8 @@ pub(crate) struct PrimaryDirectory {
     pub stream: Arc<DirectoryStream>,
     pub activity_log: Arc<ActivityLog>,
     pub meta_dir: OwnedFd,
+    /// The limits of the backing file system, or `None` if they could not be determined.
+    pub limits: Option<FsLimits>,
     /// Writes back the dirty pages of shared mappings while the directory is mounted.
     pub writeback: Writeback,
     /// Modifications to the tree that did not go through the mount.
@@ -156,6 +159,16 @@ impl PrimaryDirectory {
                 .min(self.objects().table.id_high_water()),
             exclude: self.options.exclude.clone(),
             dirty: dirty.coarsened(max_regions).to_wire(),
+            limits: self.limits,
+        }
+    }
+
+    /// Enforces and records the limits of the secondary's file system. If the secondary could not
+    /// determine them, the last known ones remain.
+    fn adopt_peer_limits(&self, welcome: &DirectoryWelcome) {
+        if let Some(peer) = welcome.limits {
+            self.replicated_dir.peer_limits.set(self.limits, peer);
+            record_peer_limits(&self.meta_dir, self.limits, peer);
         }
     }
 
@@ -531,11 +544,19 @@ impl Supervisor {
             }
             let identity = self.shared.identity.lock().clone();
             let record_session = |welcome: &Welcome| {
-                self.shared.store_identity(|identity| {
-                    identity.session = welcome.session;
-                    identity.peer = welcome.node;
-                    identity.state = identity.state.begin_sending();
-                })
+                self.shared
+                    .store_identity(|identity| {
+                        identity.session = welcome.session;
+                        identity.peer = welcome.node;
+                        identity.state = identity.state.begin_sending();
+                    })
+                    .inspect(|_| {
+                        for (directory, remote) in
+                            self.shared.directories.iter().zip(&welcome.directories)
+                        {
+                            directory.adopt_peer_limits(remote);
+                        }
+                    })
             };
             match connect_to_secondary(
                 &self.shared.options,

@@ -65,6 +65,17 @@ impl ResyncTarget {
         objects.times.take_pending_mtime(op.object);
         if was_truncated || mtime(&stat) != op.mtime {
             with_context("utimens", set_mtime(object.as_fd(), op.mtime))?;
+            // The kernel silently clamps a time that the file system cannot store, which would
+            // leave the replicas different. Every file system stores 32-bit times.
+            if i32::try_from(op.mtime.sec).is_err() {
+                let stored = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH);
+                if with_context("reading file attributes", stored)?.st_mtime != op.mtime.sec {
+                    return Err(ApplyError::System {
+                        operation: "setting the modification time",
+                        err: rustix::io::Errno::OVERFLOW,
+                    });
+                }
+            }
         }
         if let Some(expected) = meta
             .flags

@@ -7,6 +7,7 @@ pub(crate) mod compare;
 mod exclusions;
 mod file;
 pub(crate) mod pair;
+mod peer_limits;
 mod random;
 mod scenarios;
 mod tmpfile;

@@ -335,6 +335,7 @@ fn create_replica(
     }
     Arc::new(ReplicatedDir {
         writeback_error: Default::default(),
+        peer_limits: Default::default(),
         objects,
         exclude: exclude.clone(),
         activity_log: Some(Arc::new(activity_log.unwrap())),
@@ -584,6 +585,7 @@ impl Pair {
             .store(!self.exclude.is_empty(), SeqCst);
         let secondary = Arc::new(ReplicatedDir {
             writeback_error: Default::default(),
+            peer_limits: Default::default(),
             objects,
             exclude: Exclude::default(),
             activity_log: Some(activity_log),

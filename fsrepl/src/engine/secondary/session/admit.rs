@@ -10,6 +10,7 @@ use crate::engine::admission::{
 };
 use crate::engine::options::Listen;
 use crate::engine::rollback;
+use crate::fs_limits::record_peer_limits;
 use crate::identity::boot_id;
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, Welcome};
 use crate::{conflict_copy, op};
@@ -76,6 +77,12 @@ impl Secondary {
                         )
                     })?;
                 let welcome = self.admit_primary(&sender, incarnation, lost_power)?;
+                // After a failover, this node must enforce the limits without the other node.
+                for (directory, hello) in self.directories.iter().zip(&directories) {
+                    if let Some(limits) = hello.limits {
+                        record_peer_limits(&directory.meta_dir, directory.limits, limits);
+                    }
+                }
                 crate::faults::hold("UNDERSTUDY_TEST_ADMISSION_HOLD", || {
                     self.stopping.load(SeqCst)
                 });
@@ -430,10 +437,11 @@ impl Secondary {
             code: widest.reason_code.into(),
             session,
             node,
-            directories: (accepted.iter().zip(next_ids))
-                .map(|(accepted, next)| DirectoryWelcome {
+            directories: (accepted.iter().zip(next_ids).zip(self.directories.iter()))
+                .map(|((accepted, next), directory)| DirectoryWelcome {
                     compare: accepted.compare,
                     next,
+                    limits: directory.limits,
                 })
                 .collect(),
         })

@@ -11,6 +11,7 @@ use crate::engine::options::DirectoryOptions;
 use crate::engine::out_of_band::ctime_scan::{self, StartupScan};
 use crate::engine::out_of_band::markers::Marker;
 use crate::engine::{out_of_band, rollback};
+use crate::fs_limits::FsLimits;
 use crate::id::{ObjectId, Timestamp};
 use crate::identity::create_meta_dir;
 use crate::limits::RESYNC_MARKS;
@@ -52,6 +53,8 @@ pub(crate) struct SecondaryDirectory {
     pub path: PathBuf,
     pub meta_dir: OwnedFd,
     pub(super) root: OwnedFd,
+    /// The limits of the backing file system, or `None` if they could not be determined.
+    pub(super) limits: Option<FsLimits>,
     /// The number of directories in this process.
     count: usize,
     /// The regions that this node changed as primary, or that an unfinished resync left incomplete.
@@ -94,6 +97,7 @@ impl SecondaryDirectory {
             index,
             options: all[index].clone(),
             path: tree.path().to_owned(),
+            limits: FsLimits::measure(&meta_dir),
             meta_dir,
             root,
             count: all.len(),

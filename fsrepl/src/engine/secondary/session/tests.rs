@@ -122,6 +122,7 @@ fn encode_hello(secondary: &Secondary, session: Uuid) -> Vec<u8> {
         id_high_water: ObjectId::ROOT,
         exclude: Vec::new(),
         dirty: Vec::new(),
+        limits: None,
     };
     op::encode(&Hello::Ordered {
         session,
