@@ -213,6 +213,16 @@ impl Node {
         (output.status.code(), text)
     }
 
+    /// Runs an `understudy` command on this node and returns its exit code. After `timeout`, the
+    /// command is killed and the code is not 0.
+    pub fn run_cli_with_timeout(&self, arguments: &[&str], timeout: Duration) -> Option<i32> {
+        let seconds = timeout.as_secs_f64().to_string();
+        let limit = ["timeout", "--foreground", "--signal=KILL", seconds.as_str()];
+        let mut line = Vec::from(limit.map(str::to_owned));
+        line.extend(self.build_command_line(arguments));
+        self.host.try_run(line).status.code()
+    }
+
     /// Runs `invite` with these arguments and waits until it has printed the invitation.
     pub fn create_invitation(&self, arguments: &[&str]) -> Invitation {
         let arguments = ["invite", "--json"].iter().chain(arguments);

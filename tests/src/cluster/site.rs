@@ -22,6 +22,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use testbed::net::Namespace;
 
 /// The timeout for the cluster's automatic reactions (detection, a vote, a resync) on a busy
 /// machine.
@@ -432,6 +433,51 @@ impl Site {
             self.hub
                 .run(["ip", "link", "set", &port, "nomaster", "arp", "off"]);
         }
+    }
+
+    /// Returns the address of a node on one network.
+    pub fn node_address(&self, node_index: usize, network_index: usize) -> Ipv4Addr {
+        self.networks[network_index].host_address(node_index as u8 + 1)
+    }
+
+    /// Returns the name of a node's interface on one network.
+    pub fn node_interface(&self, node_index: usize, network_index: usize) -> String {
+        interface_name(self.networks[network_index].nics[node_index])
+    }
+
+    /// Opens the hub's network namespace, in which clients run.
+    pub fn open_hub_network(&self) -> Namespace {
+        Namespace::open(&format!("/proc/{}/ns/net", self.hub.init_pid()))
+            .expect("open the hub's network namespace")
+    }
+
+    /// Drops `percent` of the packets between the nodes on one network. Zero ends the loss.
+    pub fn set_packet_loss(&self, network_index: usize, percent: u8) {
+        self.open_hub_network()
+            .set_bridge_packet_loss(self.networks[network_index].host_address(0), percent)
+            .expect("set the packet loss");
+    }
+
+    /// Makes the check of [`Setup::check`] fail on a node, or pass again.
+    pub fn set_check_failing(&self, node_index: usize, is_failing: bool) {
+        let marker = self.lab.dir.join(format!("{}.sick", NAMES[node_index]));
+        if is_failing {
+            fs::write(marker, "").expect("make the check fail");
+        } else {
+            fs::remove_file(marker).expect("make the check pass");
+        }
+    }
+
+    /// Starts a host that is not part of the cluster, and connects it to the first network without
+    /// an address. Returns the host and the name of its interface.
+    pub fn start_unrelated_host(&self) -> (Host, String) {
+        let host = self.lab.start_host("unrelated");
+        let [port, nic] = self.lab.create_veth_pair(&self.hub, &host);
+        let (port, bridge) = (interface_name(port), self.networks[0].bridge.as_str());
+        self.hub
+            .run(["ip", "link", "set", port.as_str(), "master", bridge, "up"]);
+        host.set_link_up(nic, true);
+        (host, interface_name(nic))
     }
 
     /// Returns true if the node reaches its peer over every network.

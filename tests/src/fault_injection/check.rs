@@ -1,5 +1,6 @@
 //! Checks whether a round met the guarantees of its `ack` mode. This module performs no I/O.
 
+use super::availability::StatusSample;
 use super::record::{Contents, Instance, Record, Storage};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -129,6 +130,14 @@ pub enum Violation {
     TreesDiffer(Vec<String>),
     /// The pair did not return to service after all faults were healed.
     NotRecovered(String),
+    /// `status --check` returned OK although the client had been unable to commit since `since`.
+    UntruthfulStatus {
+        sample: StatusSample,
+        since: Duration,
+    },
+    /// `status --check` is not OK long after all faults were healed, and no operator decision is
+    /// pending that would explain it.
+    NotOkAfterHealing(StatusSample),
 }
 
 /// The records found on the disks after a round.

@@ -4,6 +4,7 @@
 //! longer has the virtual address. It never repeats a record: one without an acknowledgement may or
 //! may not be stored, and nothing is concluded from it.
 
+use super::availability::CommitAttempt;
 use super::check::Ack;
 use super::record::{Instance, LOGS, Record, Request, Response, Storage};
 use crate::rng::Rng;
@@ -15,8 +16,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 
-/// Pause between the requests of one writer. It keeps the load light.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
+/// The interval at which commit attempts through the virtual address start.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which such an attempt has failed.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a writer waits for a response. It is longer than most faults last, so that late
 /// acknowledgements are received too.
@@ -32,6 +35,8 @@ pub struct Client {
 
 struct Shared {
     network: Namespace,
+    request_interval: Duration,
+    attempts: Mutex<Vec<CommitAttempt>>,
     started: Instant,
     next_id: AtomicU64,
     is_stopping: AtomicBool,
@@ -39,11 +44,14 @@ struct Shared {
 }
 
 impl Client {
-    /// Creates an idle client in `network`.
-    pub fn new(network: Namespace) -> Client {
+    /// Creates an idle client in `network`. Each writer pauses for `request_interval` between
+    /// its requests.
+    pub fn new(network: Namespace, request_interval: Duration) -> Client {
         Client {
             shared: Arc::new(Shared {
                 network,
+                request_interval,
+                attempts: Mutex::default(),
                 started: Instant::now(),
                 next_id: AtomicU64::new(1),
                 is_stopping: AtomicBool::new(false),
@@ -68,6 +76,27 @@ impl Client {
                 }));
             }
         }
+    }
+
+    /// Starts a writer that commits records through the virtual address `service`, and logs every
+    /// attempt.
+    pub fn start_commit_attempts(&mut self, service: SocketAddr, round: u64) {
+        let shared = self.shared.clone();
+        self.writers.push(std::thread::spawn(move || {
+            shared.run_commit_attempts(service, round)
+        }));
+    }
+
+    /// Returns the time of the latest commit since [`Client::take_commit_attempts`].
+    pub fn latest_commit(&self) -> Option<Duration> {
+        let attempts = self.shared.lock_attempts();
+        let commits = attempts.iter().filter(|attempt| attempt.is_committed);
+        commits.map(|attempt| attempt.finished).max()
+    }
+
+    /// Removes and returns the commit attempts that have finished so far.
+    pub fn take_commit_attempts(&self) -> Vec<CommitAttempt> {
+        std::mem::take(&mut self.shared.lock_attempts())
     }
 
     /// Stops the writers and waits for them.
@@ -101,7 +130,8 @@ impl Client {
             storage: Storage::File,
             flush: true,
         };
-        self.shared.write_record(&self.connect(server)?, record)
+        self.shared
+            .write_record(&self.connect(server)?, record, RESPONSE_TIMEOUT)
     }
 
     /// Creates the files of `round` and removes the rounds before `keep_from`.
@@ -113,7 +143,7 @@ impl Client {
     ) -> io::Result<()> {
         let request = Request::Prepare { round, keep_from };
         self.shared
-            .send_request(&self.connect(server)?, request)
+            .send_request(&self.connect(server)?, request, RESPONSE_TIMEOUT)
             .map(drop)
     }
 
@@ -133,11 +163,49 @@ impl Shared {
         self.acks.lock().expect("no panic under this lock")
     }
 
+    fn lock_attempts(&self) -> MutexGuard<'_, Vec<CommitAttempt>> {
+        self.attempts.lock().expect("no panic under this lock")
+    }
+
+    /// Gives each attempt its own thread and connection, so that one that waits for a failed node
+    /// cannot make the outage appear longer than it is.
+    fn run_commit_attempts(&self, service: SocketAddr, round: u64) {
+        self.network.enter().expect("enter the client's network");
+        std::thread::scope(|scope| {
+            while !self.is_stopping.load(Relaxed) {
+                scope.spawn(move || self.attempt_commit(service, round));
+                std::thread::sleep(COMMIT_INTERVAL);
+            }
+        });
+    }
+
+    fn attempt_commit(&self, service: SocketAddr, round: u64) {
+        let record = Record {
+            id: self.next_id.fetch_add(1, Relaxed),
+            round,
+            directory: 0,
+            storage: Storage::Log(0),
+            flush: true,
+        };
+        let started = self.started.elapsed();
+        let result =
+            connect(service).and_then(|stream| self.write_record(&stream, record, COMMIT_TIMEOUT));
+        // An attempt that the client abandoned says nothing about the service.
+        if result.is_ok() || !self.is_stopping.load(Relaxed) {
+            let finished = self.started.elapsed();
+            self.lock_attempts().push(CommitAttempt {
+                started,
+                finished,
+                is_committed: result.is_ok(),
+            });
+        }
+    }
+
     fn run_writer(&self, server: SocketAddr, round: u64, directories: usize, log: usize) {
         self.network.enter().expect("enter the client's network");
         let mut connection = None;
         while !self.is_stopping.load(Relaxed) {
-            std::thread::sleep(REQUEST_INTERVAL);
+            std::thread::sleep(self.request_interval);
             let Some(stream) = connection.take().or_else(|| connect(server).ok()) else {
                 continue;
             };
@@ -156,13 +224,21 @@ impl Shared {
                 // and continue while a flush waits for an unreachable peer.
                 flush: log == 0 && rng.one_in(2),
             };
-            connection = self.write_record(&stream, record).is_ok().then_some(stream);
+            connection = self
+                .write_record(&stream, record, RESPONSE_TIMEOUT)
+                .is_ok()
+                .then_some(stream);
         }
     }
 
-    fn write_record(&self, stream: &TcpStream, record: Record) -> io::Result<()> {
+    fn write_record(
+        &self,
+        stream: &TcpStream,
+        record: Record,
+        timeout: Duration,
+    ) -> io::Result<()> {
         let sent = self.started.elapsed();
-        let instance = self.send_request(stream, Request::Write(record))?;
+        let instance = self.send_request(stream, Request::Write(record), timeout)?;
         let received = self.started.elapsed();
         self.lock_acks().push(Ack {
             record,
@@ -173,9 +249,14 @@ impl Shared {
         Ok(())
     }
 
-    fn send_request(&self, mut stream: &TcpStream, request: Request) -> io::Result<Instance> {
+    fn send_request(
+        &self,
+        mut stream: &TcpStream,
+        request: Request,
+        timeout: Duration,
+    ) -> io::Result<Instance> {
         stream.write_all((serde_json::to_string(&request)? + "\n").as_bytes())?;
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let deadline = Instant::now() + timeout;
         let (mut reader, mut line) = (BufReader::new(stream), Vec::new());
         while let Err(err) = reader.read_until(b'\n', &mut line) {
             if err.kind() != ErrorKind::WouldBlock

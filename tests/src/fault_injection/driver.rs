@@ -1,5 +1,8 @@
 //! Runs rounds against a [`Rig`] and checks each of them.
 
+mod availability;
+
+use super::availability::StatusSample;
 use super::check::{
     Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
     check_previously_verified_records_remain, check_single_primary,
@@ -8,7 +11,9 @@ use super::client::Client;
 use super::fault::Fault;
 use super::record::Contents;
 use super::rig::{Rig, poll_slowly};
-use super::schedule::{Event, Step, Transition, generate_fault_round_steps};
+use super::schedule::{
+    Event, Step, Transition, generate_fault_round_steps, generate_partial_failure_steps,
+};
 use crate::cluster::{MODULE, PORT};
 use crate::engine::poll_until_some;
 use crate::lab::Lab;
@@ -16,9 +21,9 @@ use crate::tree::{Ignore, list_tree_differences};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use testbed::net::Namespace;
 
 /// The number of rounds whose records stay on disk and are checked again. Older ones are removed,
 /// so that the cost of a round is constant.
@@ -28,6 +33,10 @@ const WARM_UP_RECORDS: usize = 10;
 /// How long the trees may differ after a flush. A request that the client has abandoned may still
 /// be in progress, whereas a real difference persists.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between the requests of one writer. It keeps the load light.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
+/// The same for partial failures, of which many runs must be able to share two cores.
+const PARTIAL_FAILURE_REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_REPORTED_VIOLATIONS: usize = 8;
 
 /// The parameters of a run.
@@ -48,6 +57,8 @@ pub struct Options {
     pub excluded_kinds: Vec<String>,
     /// How long the pair may take to return to service after the last fault was healed.
     pub recovery_timeout: Duration,
+    /// Whether the run injects partial failures, and checks truthful status and liveness.
+    pub has_partial_failures: bool,
 }
 
 impl Options {
@@ -63,6 +74,7 @@ impl Options {
             first_round: 1,
             excluded_kinds: Vec::new(),
             recovery_timeout: Duration::from_secs(150),
+            has_partial_failures: false,
         }
     }
 }
@@ -83,6 +95,15 @@ pub struct Statistics {
     /// Acknowledged records that are missing, whether or not the mode permits that.
     pub missing: usize,
     pub conflict_copies: usize,
+    /// For each kind, the longest time without a commit that overlapped such a fault. Like the
+    /// following fields, it is recorded only with partial failures.
+    pub longest_outages: BTreeMap<&'static str, Duration>,
+    /// The number of status samples that were taken after 10 s or more without a commit.
+    pub samples_in_outages: usize,
+    /// The longest time from the end of a round's faults until the status was settled.
+    pub longest_recovery: Duration,
+    /// The number of rounds that ended with a pending operator decision instead of OK.
+    pub operator_decisions: u64,
 }
 
 impl Statistics {
@@ -103,7 +124,18 @@ impl fmt::Display for Statistics {
             self.during
         )?;
         for (kind, count) in &self.faults {
-            writeln!(f, "    {count:5} {kind}")?;
+            match self.longest_outages.get(kind) {
+                Some(outage) => writeln!(f, "    {count:5} {kind:28} longest outage {outage:.1?}")?,
+                None => writeln!(f, "    {count:5} {kind}")?,
+            }
+        }
+        if !self.longest_outages.is_empty() {
+            writeln!(
+                f,
+                "    {} status samples in long outages; longest recovery {:.1?}; {} rounds needed \
+                 an operator",
+                self.samples_in_outages, self.longest_recovery, self.operator_decisions
+            )?;
         }
         write!(
             f,
@@ -119,13 +151,15 @@ impl fmt::Display for Statistics {
 /// At the first round that violates a promise, with the variables that replay it.
 pub fn run_fault_rounds(lab: &Arc<Lab>, options: Options) {
     let mut driver = Driver::start(lab, options.clone());
+    let generate_steps: fn(u64, u64, usize) -> Vec<Step> = if options.has_partial_failures {
+        generate_partial_failure_steps
+    } else {
+        generate_fault_round_steps
+    };
     while driver.statistics.total_faults() < options.faults {
         let round = driver.round;
-        let violations = driver.run_fault_round(&generate_fault_round_steps(
-            options.seed,
-            round,
-            options.directories,
-        ));
+        let violations =
+            driver.run_fault_round(&generate_steps(options.seed, round, options.directories));
         if !violations.is_empty() {
             driver.log(format_args!("failed after {}", driver.statistics));
             let reported = violations.iter().take(MAX_REPORTED_VIOLATIONS);
@@ -156,20 +190,42 @@ pub struct Driver {
     round: u64,
     /// The records of the retained rounds that were present at the end of their round.
     settled: Vec<Ack>,
+    /// The time at which the current round began.
+    round_started_at: Duration,
+    /// The results of `status --check` in the current round.
+    samples: Vec<StatusSample>,
+    /// The faults of the current round that have been healed, and when they were active.
+    fault_periods: Vec<(Fault, Range<Duration>)>,
 }
 
 impl Driver {
     /// Starts the cluster and waits until it is in sync.
     pub fn start(lab: &Arc<Lab>, options: Options) -> Driver {
-        let rig = Rig::start(lab, options.ack, options.directories, options.has_witness);
-        let network = format!("/proc/{}/ns/net", rig.site.hub.init_pid());
+        let Options {
+            ack,
+            directories,
+            has_witness,
+            ..
+        } = options;
+        let (rig, request_interval) = if options.has_partial_failures {
+            let rig = Rig::start_for_partial_failures(lab, ack, directories, has_witness);
+            (rig, PARTIAL_FAILURE_REQUEST_INTERVAL)
+        } else {
+            (
+                Rig::start(lab, ack, directories, has_witness),
+                REQUEST_INTERVAL,
+            )
+        };
         let mut driver = Driver {
             round: options.first_round,
             options,
             statistics: Statistics::default(),
-            client: Client::new(Namespace::open(&network).expect("open the hub's network")),
+            client: Client::new(rig.site.open_hub_network(), request_interval),
             rig,
             settled: Vec::new(),
+            round_started_at: Duration::ZERO,
+            samples: Vec::new(),
+            fault_periods: Vec::new(),
         };
         if let Err(reason) = driver.flush_and_prepare_next_fault_round(None, driver.round) {
             panic!("the first start failed: {reason}");
@@ -186,6 +242,11 @@ impl Driver {
         let started_at = self.client.now();
         self.client
             .start_writers(servers, self.round, self.options.directories);
+        self.round_started_at = started_at;
+        if self.options.has_partial_failures {
+            let service = SocketAddr::from((self.rig.site.virtual_address(), PORT));
+            self.client.start_commit_attempts(service, self.round);
+        }
         self.await_acks(
             self.rig.primary,
             started_at,
@@ -194,16 +255,24 @@ impl Driver {
         );
 
         let exposure = self.perform_steps(steps);
+        let healed_at = self
+            .options
+            .has_partial_failures
+            .then(|| self.wait_for_settled_status());
         // The client keeps writing during the recovery, so that the resync runs under load.
         let recovered = self.wait_for_recovery();
         self.client.stop_writers();
         let result = recovered.and_then(|()| {
             self.flush_and_prepare_next_fault_round(Some(self.round), self.round + 1)
         });
-        let violations = match result {
+        let mut violations = match result {
             Ok(()) => self.check_invariants_after_fault_round(&exposure),
             Err(reason) => vec![Violation::NotRecovered(reason)],
         };
+        if let Some(healed_at) = healed_at {
+            violations.extend(self.check_availability(healed_at));
+        }
+        self.fault_periods.clear();
         self.statistics.rounds += 1;
         self.round += 1;
         violations
@@ -211,20 +280,23 @@ impl Driver {
 
     fn perform_steps(&mut self, steps: &[Step]) -> Exposure {
         let mut exposure = Exposure::default();
-        let mut active: Vec<Fault> = Vec::new();
+        let mut active: Vec<(Fault, Duration)> = Vec::new();
         for &step in steps {
             match step {
                 Step::Inject(fault) => {
                     if self.inject_fault(fault, &mut exposure) {
-                        let overlaps = active.iter().any(|other| other.lasts_until_healed());
+                        let overlaps = active.iter().any(|(other, _)| other.lasts_until_healed());
                         self.statistics.overlapping += u64::from(overlaps);
-                        active.push(fault);
+                        active.push((fault, self.client.now()));
                     }
                 }
                 Step::Heal(fault) => {
-                    if let Some(index) = active.iter().position(|&other| other == fault) {
+                    if let Some(index) = active.iter().position(|&(other, _)| other == fault) {
                         self.log(format_args!("heal {fault:?}"));
-                        active.remove(index).heal(&mut self.rig);
+                        let (_, injected_at) = active.remove(index);
+                        fault.heal(&mut self.rig);
+                        self.fault_periods
+                            .push((fault, injected_at..self.client.now()));
                     }
                 }
                 Step::Swap => {
@@ -232,6 +304,9 @@ impl Driver {
                     self.rig
                         .run_operator_command(self.rig.primary, &["swap", MODULE, "--no-wait"]);
                     exposure.record_fault(Impact::Orderly, self.client.now(), false);
+                }
+                Step::Delay(duration) if self.options.has_partial_failures => {
+                    self.monitor_status_for(duration)
                 }
                 Step::Delay(duration) => std::thread::sleep(duration),
                 Step::Await(Event::Ack(role), timeout) => {

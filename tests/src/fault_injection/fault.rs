@@ -1,6 +1,7 @@
 //! The faults, and how each is injected and healed.
 
 use super::check::Impact;
+use super::partial::PartialFault;
 use super::rig::{Rig, Traffic};
 use crate::hosts::send_signal;
 use rustix::process::Signal;
@@ -88,6 +89,7 @@ pub enum Fault {
     DiskShutdown(DataDisk, StopScope),
     /// Like `DiskShutdown`, but reads still succeed.
     DiskReadOnly(DataDisk, StopScope),
+    Partial(PartialFault),
 }
 
 impl Fault {
@@ -116,6 +118,7 @@ impl Fault {
             Fault::DiskFull(_) => "disk-full",
             Fault::DiskShutdown(..) => "disk-shutdown",
             Fault::DiskReadOnly(..) => "disk-read-only",
+            Fault::Partial(fault) => fault.kind(),
         }
     }
 
@@ -131,6 +134,7 @@ impl Fault {
                 Some(disk.node)
             }
             Fault::Blackout { .. } | Fault::Partition(_) => None,
+            Fault::Partial(fault) => fault.target_node(),
         }
     }
 
@@ -183,6 +187,7 @@ impl Fault {
             Fault::DiskReadOnly(disk, _) => {
                 rig.make_disk_read_only(disk).map(|()| Impact::CacheLoss)
             }
+            Fault::Partial(fault) => fault.inject(rig),
         }
     }
 
@@ -205,6 +210,7 @@ impl Fault {
             Fault::DiskShutdown(disk, scope) | Fault::DiskReadOnly(disk, scope) => {
                 rig.remount_failed_disks(rig.node_with_role(disk.node), scope)
             }
+            Fault::Partial(fault) => fault.heal(rig),
         }
     }
 }

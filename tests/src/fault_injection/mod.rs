@@ -3,6 +3,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`fault`] | the faults, and how each is injected and healed |
+//! | [`partial`] | the faults that leave a node running |
 //! | [`schedule`] | generates the steps of a round from the seed; no I/O |
 //! | [`rig`] | the hosts, disks and network, and the operator's commands |
 //! | `loop_disk` | a file system that can fail and lose its page cache |
@@ -10,15 +11,18 @@
 //! | [`server`] | the module's application, which stores records |
 //! | [`client`] | writes records to both nodes and logs the acknowledgements |
 //! | [`check`] | compares acknowledgements with what survived; no I/O |
+//! | [`availability`] | compares `status --check` with the client's commits; no I/O |
 //! | [`driver`] | runs rounds and reports the result |
 //!
 //! None of these modules uses code of the product.
 
+pub mod availability;
 pub mod check;
 pub mod client;
 pub mod driver;
 pub mod fault;
 pub mod loop_disk;
+pub mod partial;
 pub mod record;
 pub mod rig;
 pub mod schedule;

@@ -4,9 +4,11 @@
 //! `None` if they do not apply in the current state. As an operator, the rig uses only documented
 //! commands, and never `--accept` after the first start.
 
+mod partial;
+
 use super::check::{AckMode, Impact};
 use super::fault::{DataDisk, Process, Role, StopScope};
-use super::loop_disk::LoopDisk;
+use super::loop_disk::{Freeze, LoopDisk};
 use super::record::list_entries_with_prefix;
 use super::schedule::Transition;
 use crate::cluster::{MODULE, Setup, Site};
@@ -99,6 +101,11 @@ enum WitnessState {
 }
 
 pub struct Rig {
+    /// The frozen disk of each node. This field precedes `site` so that it is dropped first: a
+    /// power-off waits for the processes that are blocked on a frozen disk.
+    freezes: [Option<Freeze>; 2],
+    /// A host outside the cluster and the name of its interface, once a fault has needed it.
+    unrelated_host: Option<(Host, String)>,
     pub site: Site,
     /// The node that [`Role::Primary`] refers to.
     pub primary: usize,
@@ -111,6 +118,17 @@ pub struct Rig {
 impl Rig {
     /// Creates the cluster and promotes node 0. It does not wait for the initial sync.
     pub fn start(lab: &Arc<Lab>, ack: AckMode, directories: usize, has_witness: bool) -> Rig {
+        Rig::start_with_setup(lab, ack, directories, has_witness, Setup::default())
+    }
+
+    /// Like [`Rig::start`], but takes the remaining settings from `base`.
+    fn start_with_setup(
+        lab: &Arc<Lab>,
+        ack: AckMode,
+        directories: usize,
+        has_witness: bool,
+        base: Setup,
+    ) -> Rig {
         let setup = Setup {
             witness: has_witness,
             ack: ack.as_str(),
@@ -118,7 +136,7 @@ impl Rig {
             directories,
             // Without a limit, a resync would end before a fault could be injected into it.
             resync_max_rate: Some("512KiB/s"),
-            ..Setup::default()
+            ..base
         };
         let site = Site::create_without_starting(lab, setup);
         let machines = site.nodes.each_ref().map(|node| {
@@ -135,6 +153,8 @@ impl Rig {
             }
         });
         let mut rig = Rig {
+            freezes: [None, None],
+            unrelated_host: None,
             site,
             primary: 0,
             partitions: 0,
@@ -322,6 +342,7 @@ impl Rig {
         for &node in nodes {
             self.site.set_links_up(node, false);
         }
+        self.thaw_disks(nodes);
         for &node in nodes {
             let (machine, host) = (&self.machines[node], &self.site.nodes[node].host);
             for (index, disk) in machine.data_disks.iter().enumerate() {
@@ -504,7 +525,10 @@ impl Rig {
         for &traffic in traffic {
             match traffic {
                 Traffic::ToPeer { from } => {
-                    forward += &format!("ip saddr {} drop; ", address(from));
+                    for network in 0..self.site.setup.networks {
+                        let source = self.site.node_address(from, network);
+                        forward += &format!("ip saddr {source} drop; ");
+                    }
                 }
                 Traffic::PeerProtocol(protocol) => {
                     forward += &format!("ip protocol {protocol} drop; ");

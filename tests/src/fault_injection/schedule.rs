@@ -1,6 +1,10 @@
 //! Generates the steps of a round. A round depends only on the seed, its number and the number of
 //! directories, so it can be replayed without the rounds before it. This module performs no I/O.
 
+mod partial;
+
+pub use partial::{LONG_HOLD, generate_partial_failure_steps, list_partial_failure_classes};
+
 use super::fault::{DataDisk, Fault, Partition, Process, Role, StopScope};
 use crate::rng::Rng;
 use std::time::Duration;

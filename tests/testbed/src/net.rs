@@ -4,6 +4,7 @@
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::io;
+use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, AsRawFd};
 use std::process::Command;
 use std::sync::Arc;
@@ -67,6 +68,21 @@ impl Namespace {
     /// Runs `ip` once for each line of arguments, in batch mode.
     pub fn run_ip_commands(&self, lines: &str) -> io::Result<String> {
         self.run_command_line("ip -batch -", &format!("{lines}\n"))
+    }
+
+    /// Makes the bridges in this namespace drop `percent` of the packets that they forward from the
+    /// /24 network at `subnet`. Zero ends the loss. The namespace's own traffic is not affected.
+    pub fn set_bridge_packet_loss(&self, subnet: Ipv4Addr, percent: u8) -> io::Result<()> {
+        let table = format!("table bridge loss{}", subnet.to_bits());
+        // Adding the table first lets the deletion succeed if it does not exist.
+        let mut rules = format!("add {table}\ndelete {table}\n");
+        if percent > 0 {
+            rules += &format!(
+                "{table} {{ chain lossy {{ type filter hook forward priority 0; \
+                 ip saddr {subnet}/24 numgen random mod 100 < {percent} drop; }}\n}}\n"
+            );
+        }
+        self.run_command_line("nft -f -", &rules).map(drop)
     }
 
     /// Creates a veth pair from the new interface `port` to `eth0` in `other`. Both ends are down.
