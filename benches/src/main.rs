@@ -159,7 +159,7 @@ fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load
 
 fn list_benchmarks() -> Result<()> {
     loads::all_benchmarks().iter().try_for_each(|(name, load)| {
-        report::write_stdout(&format!("{name:<12} {}\n", load.description()))
+        report::write_stdout(&format!("{name:<16} {}\n", load.description()))
     })
 }
 

@@ -88,6 +88,27 @@ impl BenchConfig {
     }
 }
 
+/// A case of the `partial-failures` benchmark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum FailureCase {
+    /// The primary's disk hangs under PostgreSQL.
+    PrimaryDiskHangs,
+    /// The primary's disk returns EIO.
+    DiskErrors,
+    /// The primary's engine receives SIGSTOP.
+    EngineStopped,
+    /// The primary loses the client network and its carrier.
+    NoCarrier,
+    /// The primary loses the client network but keeps its carrier.
+    WithCarrier,
+    /// The secondary's disk hangs.
+    SecondaryDiskHangs,
+    /// One of two replication links loses 20 % of its packets.
+    PacketLoss,
+    /// A check fails on both nodes for 40 s.
+    CheckFails,
+}
+
 /// Benchmark understudy against a plain directory, a computed lower bound and comparable products,
 /// in one interleaved run.
 #[derive(Clone, Debug, Parser)]
@@ -97,7 +118,7 @@ pub struct Options {
     #[arg(required = true)]
     pub names: Vec<String>,
     /// Number of rounds. Each round measures every configuration once, in rotating order. Default:
-    /// 5; for `failover`, 50, or 3 with --quick.
+    /// 5; for `failover`, 50, or 3 with --quick; for `partial-failures`, 3, or 1 with --quick.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: Option<u32>,
     /// Write the results of every round to this file as JSON.
@@ -116,6 +137,9 @@ pub struct Options {
     /// Measure only these configurations.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub columns: Vec<BenchConfig>,
+    /// Measure only these cases of the `partial-failures` benchmark.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub cases: Vec<FailureCase>,
     /// Directory on the disk to measure. Its content is removed at the end. Default: `bench-data`
     /// in the target directory.
     #[arg(long)]

@@ -157,6 +157,12 @@ impl Rig {
         )
     }
 
+    /// Returns true if the command line selects this case of the `partial-failures` benchmark.
+    pub fn includes_case(&self, case: crate::options::FailureCase) -> bool {
+        let cases = &self.settings.options.cases;
+        cases.is_empty() || cases.contains(&case)
+    }
+
     /// Returns true if `--quick` was given.
     pub fn is_quick(&self) -> bool {
         self.settings.options.quick

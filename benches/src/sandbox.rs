@@ -17,6 +17,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The first argument with which this program re-executes itself inside the sandbox's namespaces.
 pub const INNER: &str = "__inner";
@@ -24,6 +25,16 @@ const LOCK_FILE: &str = "lock";
 /// Candidate mount points for the data directory. Other users (PostgreSQL has its own) can access
 /// them even if they cannot access the build directory.
 const MOUNT_POINTS: [&str; 3] = ["/mnt", "/media", "/srv"];
+
+static EXIT_LOCK: Mutex<()> = Mutex::new(());
+
+/// Defers the exit of an interrupted run until the result is dropped.
+///
+/// Hold it while a file system is frozen. The exit kills every process in the sandbox, including
+/// the guard process that would thaw the file system.
+pub fn defer_exit() -> MutexGuard<'static, ()> {
+    EXIT_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The data directory of one run. It is removed on drop.
 struct RunDir {
@@ -129,6 +140,7 @@ pub fn init_sandboxed_process(data: &Path, needed: &[&Path]) -> Result<PathBuf> 
         // Nothing is ever written to the pipe. The read returns when the outer process closes it or
         // dies.
         let _ = std::io::stdin().read(&mut [0]);
+        let _exit_lock = defer_exit();
         std::process::exit(130);
     });
     let mount_point = MOUNT_POINTS

@@ -4,6 +4,7 @@ mod failover;
 mod farm;
 mod files;
 mod io;
+mod partial_failures;
 mod pgbench;
 mod resources;
 mod resync;
@@ -91,6 +92,10 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("verify", Box::new(verify::Verify)),
         ("farm", Box::new(farm::FarmLoad::default())),
         ("failover", Box::new(failover::Failover::default())),
+        (
+            "partial-failures",
+            Box::new(partial_failures::PartialFailures),
+        ),
         ("idle", Box::new(resources::Idle::default())),
         ("together", Box::new(failover::Together::default())),
     ]
