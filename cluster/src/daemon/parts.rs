@@ -39,12 +39,12 @@ pub fn build_script_environment(config: &LocalConfig, module: &Module) -> Enviro
     }
 }
 
-/// Returns the application's definition on this node. `engines` lists the processes that may
+/// Returns the application's definition on this node. `engine_pid` is the process that may
 /// legitimately hold the directories.
 pub fn build_application_spec(
     node: &Arc<Node>,
     module: &Arc<Module>,
-    engines: Arc<Mutex<Vec<u32>>>,
+    engine_pid: Arc<Mutex<Option<u32>>>,
 ) -> ApplicationSpec {
     let (status_store, name) = (node.status_store.clone(), module.name.clone());
     ApplicationSpec {
@@ -54,12 +54,8 @@ pub fn build_application_spec(
         run: node.config.paths.run.clone(),
         systemd: Systemd::detect(),
         spared: Arc::new(move || {
-            engines
-                .lock()
-                .iter()
-                .copied()
-                .chain([std::process::id()])
-                .collect()
+            let engine_pid = *engine_pid.lock();
+            engine_pid.into_iter().chain([std::process::id()]).collect()
         }),
         log: Arc::new(move |line| status_store.log_output_line(&name, &line)),
     }

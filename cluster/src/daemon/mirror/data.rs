@@ -528,7 +528,7 @@ struct UnmountWorker {
     engine: Engine,
     /// The mounted directories and their device numbers.
     mounted: Vec<(PathBuf, String)>,
-    spared: Arc<Mutex<Vec<u32>>>,
+    engine_pid: Arc<Mutex<Option<u32>>>,
     status_store: Arc<StatusStore>,
     module: String,
 }
@@ -551,7 +551,7 @@ impl Mirror {
         let worker = UnmountWorker {
             engine: engine.clone(),
             mounted,
-            spared: self.engine_pids.clone(),
+            engine_pid: self.engine_pid.clone(),
             status_store: self.status_store.clone(),
             module: self.module.name.clone(),
         };
@@ -616,12 +616,12 @@ impl UnmountWorker {
     }
 
     fn find_blocking_processes(&self) -> Vec<Holder> {
-        let spared = self.spared.lock().clone();
+        let engine_pid = *self.engine_pid.lock();
         let all = self
             .mounted
             .iter()
             .flat_map(|(directory, device)| find_processes_using_device(device, directory));
-        all.filter(|user| may_be_killed(user.pid, &spared))
+        all.filter(|user| may_be_killed(user.pid, engine_pid))
             .collect()
     }
 
@@ -652,7 +652,7 @@ impl UnmountWorker {
     }
 }
 
-/// Returns true unless `pid` is init, this daemon or an engine.
-fn may_be_killed(pid: u32, engines: &[u32]) -> bool {
-    pid != 1 && pid != std::process::id() && !engines.contains(&pid)
+/// Returns true unless `pid` is init, this daemon or the engine.
+fn may_be_killed(pid: u32, engine_pid: Option<u32>) -> bool {
+    pid != 1 && pid != std::process::id() && Some(pid) != engine_pid
 }

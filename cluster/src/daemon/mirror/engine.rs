@@ -70,7 +70,7 @@ impl Mirror {
     /// Records the engine's PID and moves it to its own systemd scope, so that it survives a stop or
     /// restart of the daemon's unit.
     fn register_engine_pid(&self, pid: u32) {
-        *self.engine_pids.lock() = vec![pid];
+        *self.engine_pid.lock() = Some(pid);
         let (Some(systemd), name) = (Systemd::detect(), self.module.name.clone()) else {
             return;
         };

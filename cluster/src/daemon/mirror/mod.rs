@@ -90,7 +90,7 @@ pub struct Mirror {
     engine: Option<(u64, Engine)>,
     /// The engine's PID, so that it is not killed along with the processes that use the
     /// directories.
-    engine_pids: Arc<Mutex<Vec<u32>>>,
+    engine_pid: Arc<Mutex<Option<u32>>>,
     /// True if the engine runs a different executable than this daemon.
     engine_outdated: bool,
     view: Option<EngineView>,
@@ -143,9 +143,9 @@ impl Mirror {
             build_failover_policy(&node.config, module),
             node.time_since_daemon_start(),
         );
-        let engine_pids: Arc<Mutex<Vec<u32>>> = Arc::default();
+        let engine_pid: Arc<Mutex<Option<u32>>> = Arc::default();
         let app = ApplicationRunner::new(
-            parts::build_application_spec(node, module, engine_pids.clone()),
+            parts::build_application_spec(node, module, engine_pid.clone()),
             parts::create_application_event_forwarder(&mailbox),
         )?;
         let checks = Checks::start(
@@ -189,7 +189,7 @@ impl Mirror {
             ),
             disk: LocalReplica::new(&node.config, module),
             engine: None,
-            engine_pids,
+            engine_pid,
             engine_outdated: false,
             view: None,
             last_id: 0,

@@ -612,19 +612,19 @@ fn query_peer_resync_snapshot(
         facts: None,
         snapshot: node.status_store.local_module_status(&handle.module.name)?,
     };
-    let module = build_module_status(node, handle, &stored);
-    let peer = module.other_node(node.name())?;
+    let id = handle.peer_of(node.config.local_id)?;
+    let [local, peer] = [node.config.local_id, id]
+        .map(|id| build_module_state_on_node(node, id, &handle.module.name, &stored));
     let is_inconsistent = peer.data_state() == Some(DataState::Inconsistent);
-    if !(peer.reachable && is_inconsistent && module.state_on_node(node.name())?.is_serving()) {
+    if !(peer.reachable && is_inconsistent && local.is_serving()) {
         return None;
     }
     let request = crate::api::Request::Engine(EngineRequest {
-        module: module.name.clone(),
-        node: Some(peer.node.clone()),
+        module: handle.module.name.clone(),
+        node: Some(peer.node),
         directory: None,
         request: Request::ListConflictCopies {},
     });
-    let id = node.config.cluster.node(&peer.node)?.id;
     let timeout = deadline.checked_duration_since(Instant::now())?;
     let response: EngineResponse<ConflictCopies> =
         super::call_node_with_timeout(node, id, &request, timeout).ok()?;
