@@ -27,11 +27,13 @@ fn main() -> ExitCode {
         }
         Err(error) => output::print_help_or_return_usage_error(&error).map(|()| ExitCode::SUCCESS),
     };
-    match result {
+    let code = match result {
         Ok(code) => code,
         Err(failure) => {
             output::print_failure(&failure);
             ExitCode::from(failure.kind.exit_code())
         }
-    }
+    };
+    stream::flush_log();
+    code
 }

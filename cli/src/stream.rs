@@ -3,13 +3,15 @@
 //! A full disk, a closed pipe or a stalled reader only causes lines to be dropped. An engine that
 //! waited for the reader of its log would block the application.
 
+use cluster::io_queue::IoQueue;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd};
+use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
 use std::io::{self, Write};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 
@@ -128,6 +130,12 @@ fn is_writable(out: BorrowedFd, timeout: Duration) -> bool {
 static LOG: LossyWriter = LossyWriter::new(true);
 /// Whether the log is a file that this process must rotate.
 static ROTATES: AtomicBool = AtomicBool::new(false);
+/// The messages that wait to be written, if the log is written in the background.
+static QUEUE: OnceLock<IoQueue<Vec<u8>>> = OnceLock::new();
+/// The capacity of [`QUEUE`], in messages.
+const QUEUE_CAPACITY: usize = 4096;
+/// The time allowed for writing the queued messages before the process exits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The default log filter.
 ///
@@ -156,12 +164,44 @@ pub fn enable_log_rotation() {
     ROTATES.store(true, Relaxed);
 }
 
+/// Writes the log in the background from now on, if it is a regular file. Such a file is always
+/// reported as writable, even while its disk hangs. Call [`flush_log`] before the process exits.
+pub fn queue_log_if_file() {
+    let is_file = fstat(io::stderr())
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);
+    if is_file {
+        QUEUE.get_or_init(|| IoQueue::new(QUEUE_CAPACITY, write_queued_message));
+    }
+}
+
+fn write_queued_message(lines: Vec<u8>, dropped: u64) {
+    if dropped > 0 {
+        let note = format!("({dropped} lines were dropped here: the disk was too slow)\n");
+        write_to_stderr_now(note.as_bytes());
+    }
+    write_to_stderr_now(&lines);
+}
+
+/// Waits a limited time until the queued messages are written.
+pub fn flush_log() {
+    if let Some(queue) = QUEUE.get() {
+        queue.flush(FLUSH_TIMEOUT);
+    }
+}
+
 /// Writes a line to the log without a timestamp or level.
 pub fn write_log_line(text: &str) {
     write_to_stderr_log(format!("{text}\n").as_bytes());
 }
 
 fn write_to_stderr_log(lines: &[u8]) {
+    match QUEUE.get() {
+        Some(queue) => queue.push(lines.to_vec()),
+        None => write_to_stderr_now(lines),
+    }
+}
+
+fn write_to_stderr_now(lines: &[u8]) {
     LOG.write_or_drop_lines(io::stderr(), lines, || {
         if ROTATES.load(Relaxed) {
             cluster::engine::rotate_stderr_log();

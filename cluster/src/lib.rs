@@ -9,6 +9,7 @@
 //! - [`health`]: the health summary of a module, and notifications;
 //! - [`engine`]: the data plane's processes;
 //! - [`module`]: a module's application, checks and log;
+//! - [`io_queue`]: file I/O that must not block its caller;
 //! - [`support`]: the files of a support bundle;
 //! - [`daemon`]: the I/O shell around all of these.
 
@@ -19,6 +20,7 @@ pub mod engine;
 pub mod fencer;
 pub mod health;
 pub mod invite;
+pub mod io_queue;
 pub mod module;
 pub mod net;
 pub mod support;

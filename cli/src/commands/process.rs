@@ -99,6 +99,7 @@ pub fn run_daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
         program,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
+    stream::queue_log_if_file();
     let json = global.json;
     let after_exit = daemon::run(&options, Arc::new(WebConsole::default()), move || {
         // Has an effect only if systemd is waiting for the notification.
@@ -118,6 +119,7 @@ pub fn run_daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
 /// Re-executes the daemon in the same process with the same arguments, so that its service manager
 /// is not involved. Returns only on failure.
 fn reexec_daemon(program: &Path) -> Failure {
+    stream::flush_log();
     let err = Command::new(program)
         .args(std::env::args_os().skip(1))
         .exec();

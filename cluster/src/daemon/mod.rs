@@ -191,6 +191,7 @@ pub fn run(
     drop((control, server, http, network_monitor));
     registry::stop_module_threads(&node.modules);
     RUNNING_COMMANDS.terminate_all(COMMAND_EXIT_GRACE);
+    node.status_store.flush_event_logs();
     Ok(after_exit)
 }
 

@@ -5,6 +5,8 @@ use super::mirror::{self, Mirror};
 use super::node::{LocalConfig, ModuleHandle, Modules, Node};
 use super::standalone;
 use crate::engine::{Engine, EnginePaths};
+use crate::io_queue::BoundedReader;
+use crate::module::limits::DIGEST_READ_TIMEOUT;
 use crate::module::unit_guard::DropIns;
 use cluster_config::{Boot, Module, ModuleKind};
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
@@ -36,6 +38,16 @@ pub fn create_module_digest_cache(
     config: &Path,
 ) -> Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync> {
     let config = config.to_owned();
+    let reader: BoundedReader<BTreeMap<String, String>> = BoundedReader::new(move || {
+        let names = cluster_config::load::list_module_names(&config).unwrap_or_default();
+        let digest = |name: String| {
+            let digest =
+                cluster_config::load::compute_module_digest(&config.join("modules").join(&name))
+                    .ok()?;
+            Some((name, digest))
+        };
+        names.into_iter().filter_map(digest).collect()
+    });
     let cache: Mutex<Option<(Instant, BTreeMap<String, String>)>> = Mutex::default();
     Arc::new(move || {
         let mut cache = cache.lock();
@@ -44,14 +56,7 @@ pub fn create_module_digest_cache(
         {
             return digests.clone();
         }
-        let names = cluster_config::load::list_module_names(&config).unwrap_or_default();
-        let digest = |name: String| {
-            let digest =
-                cluster_config::load::compute_module_digest(&config.join("modules").join(&name))
-                    .ok()?;
-            Some((name, digest))
-        };
-        let digests: BTreeMap<String, String> = names.into_iter().filter_map(digest).collect();
+        let digests = reader.read(DIGEST_READ_TIMEOUT);
         *cache = Some((Instant::now(), digests.clone()));
         digests
     })

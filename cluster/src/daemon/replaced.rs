@@ -4,6 +4,7 @@
 //! and applies until the local configuration names this server again (`understudy node replace` on
 //! another node).
 
+use crate::io_queue::IoQueue;
 use crate::net;
 use cluster_config::Cluster;
 use cluster_core::NodeId;
@@ -11,6 +12,10 @@ use fsrepl::durable;
 use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The time allowed for writing the record of a replacement.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The file in the state directory that holds the serial number of the server that replaced this
 /// one.
@@ -58,14 +63,22 @@ impl ReplacedNotice {
 
     /// Records a replacement that another node has reported.
     pub fn record(&self, serial: u32, message: &str) {
-        if let Err(err) =
-            durable::replace_file_using_spare_file(&self.file, format!("{serial}\n").as_bytes())
-        {
+        let log_failure = |err: std::io::Error| {
             tracing::error!(
                 %err,
                 "failed to record that this server was replaced; if the daemon restarts, it will \
                  not know this until it reaches another node"
             );
+        };
+        let file = self.file.clone();
+        let writer = IoQueue::new(1, move |text: String, _| {
+            durable::replace_file_using_spare_file(&file, text.as_bytes())
+                .unwrap_or_else(log_failure)
+        });
+        writer.push(format!("{serial}\n"));
+        // The modules must stop serving even if the disk hangs.
+        if !writer.flush(RECORD_TIMEOUT) {
+            log_failure(std::io::ErrorKind::TimedOut.into());
         }
         *self.message.lock() = Some(message.to_owned());
     }

@@ -3,6 +3,7 @@
 
 use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::api::status::Service;
+use crate::io_queue::IoQueue;
 use crate::module::events::{EventKind, EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
 use cluster_config::Module;
@@ -26,6 +27,8 @@ const SCHEMA: u64 = 1;
 const LOG_BYTES: u64 = 4 << 20;
 /// The number of rotated logs that are kept.
 const ROTATED_LOGS: u32 = 4;
+/// The time for which a command waits until the desired state is on disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The operator's settings for a module on this node. They persist across reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +82,8 @@ impl DesiredState {
 struct ModuleEntry {
     status: PeerStatus,
     desired: DesiredState,
+    /// Writes the newest desired state to disk.
+    desired_writer: Arc<IoQueue<DesiredState>>,
     log: Option<Arc<EventLog>>,
     /// The number of application restarts since the daemon started.
     restarts: u64,
@@ -170,6 +175,15 @@ fn looks_like_error(line: &str) -> bool {
     .any(|word| line.contains(word))
 }
 
+fn log_unsaved_desired_state(module: &str, err: &io::Error) {
+    tracing::error!(
+        module,
+        %err,
+        "failed to save the module's desired state (such as started or stopped) to disk; the \
+         change may be lost when the daemon restarts"
+    );
+}
+
 pub struct StatusStore {
     inner: Mutex<Inner>,
     changed: Condvar,
@@ -220,20 +234,26 @@ impl StatusStore {
         module: &str,
         mut snapshot: ModuleSnapshot,
     ) -> DesiredState {
-        let desired: DesiredState = fs::read(self.desired_state_path(module))
+        // A reloaded module keeps its writers, because their files may not be current yet.
+        let previous = self
+            .inner
+            .lock()
+            .local
+            .get(module)
+            .map(|entry| (entry.desired.clone(), entry.desired_writer.clone()));
+        let (desired, desired_writer) = previous.unwrap_or_else(|| self.open_desired_state(module));
+        let log = self.event_log(module).or_else(|| {
+            EventLog::open(
+                &self.log_file(module),
+                node,
+                module,
+                LOG_BYTES,
+                ROTATED_LOGS,
+            )
+            .map_err(|err| tracing::warn!(module, %err, "failed to open the module's event log"))
             .ok()
-            .and_then(|text| serde_json::from_slice(&text).ok())
-            .unwrap_or_default();
-        let log = EventLog::open(
-            &self.log_file(module),
-            node,
-            module,
-            LOG_BYTES,
-            ROTATED_LOGS,
-        )
-        .map_err(|err| tracing::warn!(module, %err, "failed to open the module's event log"))
-        .ok()
-        .map(Arc::new);
+            .map(Arc::new)
+        });
         snapshot.since = Some(format_rfc3339(SystemTime::now()));
         let status = PeerStatus {
             facts: None,
@@ -244,6 +264,7 @@ impl StatusStore {
             ModuleEntry {
                 status,
                 desired: desired.clone(),
+                desired_writer,
                 log,
                 restarts: 0,
                 served_until: None,
@@ -253,11 +274,47 @@ impl StatusStore {
         desired
     }
 
+    /// Reads the stored desired state of a module, and creates the writer for its changes.
+    fn open_desired_state(&self, module: &str) -> (DesiredState, Arc<IoQueue<DesiredState>>) {
+        let (module, path) = (module.to_owned(), self.desired_state_path(module));
+        let stored: DesiredState = fs::read(&path)
+            .ok()
+            .and_then(|text| serde_json::from_slice(&text).ok())
+            .unwrap_or_default();
+        let writer = IoQueue::new(1, move |desired: DesiredState, _| {
+            let written = serde_json::to_vec(&desired)
+                .map_err(io::Error::other)
+                .and_then(|text| durable::replace_file_using_spare_file(&path, &text));
+            if let Err(err) = written {
+                log_unsaved_desired_state(&module, &err);
+            }
+        });
+        (stored, Arc::new(writer))
+    }
+
     /// Removes a module that no longer runs on this node.
     pub fn remove_module(&self, module: &str) {
-        self.lock_and_increment_change_counter()
+        let removed = self
+            .lock_and_increment_change_counter()
             .local
             .remove(module);
+        // Closing the log waits for the disk, so the lock must have been released.
+        drop(removed);
+    }
+
+    /// Waits a limited time until the events of all modules are in their log files.
+    pub fn flush_event_logs(&self) {
+        let inner = self.inner.lock();
+        let logs: Vec<Arc<EventLog>> = inner
+            .local
+            .values()
+            .filter_map(|entry| entry.log.clone())
+            .collect();
+        drop(inner);
+        // All logs are on the same disk, so one timeout is enough.
+        if !logs.iter().all(|log| log.flush()) {
+            tracing::warn!("timed out writing the last events to the logs of the modules");
+        }
     }
 
     /// Stores the current snapshot of a module's status. Returns the new version number of this
@@ -391,11 +448,8 @@ impl StatusStore {
 
     /// Appends an event to a module's log.
     pub fn append_event(&self, module: &str, event: LogEvent) {
-        let Some(log) = self.event_log(module) else {
-            return;
-        };
-        if let Err(err) = log.append(event) {
-            tracing::warn!(module, %err, "failed to write an event to the module's log");
+        if let Some(log) = self.event_log(module) {
+            log.append(event);
         }
     }
 
@@ -446,7 +500,7 @@ impl StatusStore {
         });
     }
 
-    /// Changes the desired state and writes it durably. A write failure is only logged.
+    /// Changes the desired state and writes it durably. A failure or a timeout is only logged.
     pub fn update_desired_state(&self, module: &str, change: impl FnOnce(&mut DesiredState)) {
         let mut inner = self.inner.lock();
         let Some(entry) = inner.local.get_mut(module) else {
@@ -458,19 +512,12 @@ impl StatusStore {
             return;
         }
         entry.desired = desired.clone();
+        // Queue the write under the lock, so that concurrent changes reach the disk in order.
+        let writer = entry.desired_writer.clone();
+        writer.push(desired);
         drop(inner);
-        let stored = serde_json::to_vec(&desired)
-            .map_err(io::Error::other)
-            .and_then(|text| {
-                durable::replace_file_using_spare_file(&self.desired_state_path(module), &text)
-            });
-        if let Err(err) = stored {
-            tracing::error!(
-                module,
-                %err,
-                "failed to save the module's desired state (such as started or stopped) to \
-                 disk; the change will be lost when the daemon restarts"
-            );
+        if !writer.flush(SAVE_TIMEOUT) {
+            log_unsaved_desired_state(module, &io::ErrorKind::TimedOut.into());
         }
     }
 

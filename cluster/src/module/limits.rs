@@ -76,8 +76,16 @@ pub const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout for one run of the script that prints the unreplicated settings.
 pub const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The time after which the previous digests of the module directories are used. The offer of a
+/// handover is sent with them, and must not depend on the disk.
+pub const DIGEST_READ_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The number of events buffered in memory for readers that follow the log.
 pub const RECENT_EVENTS: usize = 1000;
+/// The number of events that may wait for the disk. Older ones are then not written.
+pub const MAX_UNWRITTEN_EVENTS: usize = 4096;
+/// The timeout for writing the pending events before the log file is read or closed.
+pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of one event in the log, in bytes. Longer texts are truncated.
 pub const MAX_EVENT_BYTES: usize = 16 * 1024;
 /// The smallest size at which a log is rotated, in bytes.

@@ -320,7 +320,8 @@ fn fuzz_event_log(input: &[u8]) -> bool {
         reason_code: ReasonCode::InSync.into(),
         consequence: String::new(),
     };
-    let seq = log.append(event).expect("append an event");
+    let seq = log.append(event);
+    assert!(log.flush(), "timed out writing the event");
     let entries = events::read_log_tail(&path, 2).expect("read the log");
     let last = entries.last().expect("the appended event");
     assert_eq!((last.seq, last.reason.as_str()), (seq, "appended"));

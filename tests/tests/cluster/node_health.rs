@@ -12,6 +12,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use testbed::SlowSuite;
 use testbed::net::Namespace;
 use tests::cluster::client::send_request_once;
 use tests::cluster::ledger_server::UpdateRequest;
@@ -31,6 +32,10 @@ const DEFAULT_DISK_TIMEOUT: Setup = Setup {
 const SHORT_DISK_TIMEOUT: Setup = Setup {
     times: "disk_timeout = \"4s\"",
     ..DEFAULT_DISK_TIMEOUT
+};
+const SINGLE_DISK_OUTAGE: SlowSuite = SlowSuite {
+    name: "a hang of a server's only disk that prevents a handover",
+    files: &[],
 };
 const DISK_MEGABYTES: u64 = 128;
 /// The interval at which the daemon has the disks probed.
@@ -292,6 +297,90 @@ fn daemon_restarts_while_its_disk_hangs() {
         clients.wait_for_acks_from("b", ACKS, WORK_TIMEOUT);
         drop(freeze);
         assert_old_primary_rejoins(site, clients, vip_monitor);
+    });
+}
+
+/// Like [`start_on_loop_disks`], with the state directory of each node on its replica's disk.
+fn start_on_single_disks(lab: &Arc<Lab>, setup: Setup) -> (Site, [LoopDisk; 2]) {
+    let mut site = Site::create_without_starting(lab, setup);
+    let disks = site.nodes.each_mut().map(|node| {
+        let disk = LoopDisk::create(node.host.dir.join("disk"), DISK_MEGABYTES);
+        mount_replica(node, &disk);
+        let (source, target) = (
+            disk.mount_point().join("state"),
+            node.host.dir.join("state"),
+        );
+        fs::create_dir_all(node.host.path_from_test_process(&source))
+            .expect("create the directory");
+        node.host
+            .run([Path::new("mount"), Path::new("--bind"), &source, &target]);
+        disk
+    });
+    site.perform_first_start();
+    (site, disks)
+}
+
+/// Regression test: the daemon blocked on its log, so nothing was handed over.
+#[test]
+fn primary_whose_only_disk_hangs_hands_over_through_witness() {
+    run_scenario("c-sick-single", SCENARIO_TIMEOUT, |lab| {
+        let (site, disks) = start_on_single_disks(lab, SHORT_DISK_TIMEOUT);
+        let (clients, vip_monitor) = start_load(&site, "c-sick-single");
+        site.nodes[0].wait_lease_holder("quorum", REACTION_TIMEOUT);
+        wait_for_check_result(&site.nodes[0], &[OK]);
+        let freeze = freeze_primary_until_handover(&site, &disks, &clients);
+        let codes = site.nodes[0].logged_reason_codes();
+        assert!(codes.iter().any(|code| code == "disk_failed"), "{codes:?}");
+        drop(freeze);
+        assert_old_primary_rejoins(site, clients, vip_monitor);
+    });
+}
+
+/// Freezes the only disk of `a`, and checks that neither node serves until it is thawed.
+fn assert_outage_until_thaw(site: Site, disks: &[LoopDisk; 2], name: &str) {
+    let (clients, vip_monitor) = start_load(&site, name);
+    let freeze = freeze_disk(&site, disks, 0);
+    wait_until_out_of_service(&site, 0, "directory_unavailable");
+    assert_no_takeover_for(&site, PROBE_INTERVAL);
+    for node in &site.nodes {
+        wait_for_check_result(node, &[CRITICAL]);
+    }
+    assert_eq!(query_health_url(&site, 1), 404);
+    assert!(!clients.stats().by_node.contains_key("b"));
+
+    drop(freeze);
+    let primary = site.wait_for_primary();
+    site.wait_in_sync_with_primary(primary);
+    clients.wait_for_acks_from(site.nodes[primary].name, ACKS, WORK_TIMEOUT);
+    site.stop_and_assert_no_data_loss(primary, clients, Some(vip_monitor));
+}
+
+#[test]
+fn hang_of_only_disk_is_critical_without_quorum() {
+    if !SINGLE_DISK_OUTAGE.should_run() {
+        return;
+    }
+    let setup = Setup {
+        witness: false,
+        ..SHORT_DISK_TIMEOUT
+    };
+    run_scenario("c-sick-single-nq", SCENARIO_TIMEOUT, move |lab| {
+        let (site, disks) = start_on_single_disks(lab, setup);
+        assert_outage_until_thaw(site, &disks, "c-sick-single-nq");
+    });
+}
+
+#[test]
+fn hang_of_only_disk_is_critical_while_primary_holds_the_lease() {
+    if !SINGLE_DISK_OUTAGE.should_run() {
+        return;
+    }
+    run_scenario("c-sick-single-lease", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, disks) = start_on_single_disks(lab, SHORT_DISK_TIMEOUT);
+        site.nodes[0].wait_lease_holder("quorum", REACTION_TIMEOUT);
+        site.kill_witness();
+        site.nodes[0].wait_lease_holder("here", REACTION_TIMEOUT);
+        assert_outage_until_thaw(site, &disks, "c-sick-single-lease");
     });
 }
 

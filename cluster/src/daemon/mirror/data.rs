@@ -4,6 +4,7 @@
 use super::super::node::LocalConfig;
 use super::deferred::{DeferredOutdate, apply_deferred_outdate};
 use super::disk_worker::DiskWorker;
+use super::state_probe::StateProbe;
 use super::{
     AVAILABILITY_POLL_INTERVAL, FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL,
     Mirror,
@@ -66,6 +67,7 @@ pub struct LocalReplica {
     worker: DiskWorker,
     /// Writes the deferred record to the state directory, which may be on the hung disk too.
     state_worker: DiskWorker,
+    state_probe: StateProbe,
 }
 
 /// The result of reading a replica while no engine is running.
@@ -142,6 +144,7 @@ impl LocalReplica {
             blocked_engine: None,
             worker: DiskWorker::new(paths.join(", "), disk_timeout),
             state_worker: DiskWorker::new(config.paths.state.display().to_string(), disk_timeout),
+            state_probe: StateProbe::default(),
         }
     }
 
@@ -164,6 +167,11 @@ impl LocalReplica {
         }
         let (directories, state) = (self.directories.clone(), self.state.clone());
         self.worker.run(move || operation(&directories, &state))
+    }
+
+    /// Starts to measure whether the state directory responds, without waiting.
+    pub fn probe_state_directory(&mut self) {
+        self.state_probe.start(&self.state);
     }
 
     /// Notes that the cached metadata may lag from now on.
@@ -276,7 +284,7 @@ impl LocalReplica {
         self.is_unreadable |= self.may_be_stale && self.identity.is_some();
         self.is_unreadable |= self.identity.is_none()
             && failure.is_some()
-            && (self.is_blocked() || OfflineReplica::may_exist(&self.directories, &self.state));
+            && self.access_disks(OfflineReplica::may_exist).unwrap_or(true);
         self.set_unavailable(failure.as_ref().map(Failure::to_string));
     }
 
@@ -496,7 +504,11 @@ impl LocalReplica {
             return true;
         }
         let (state, recorded) = (self.state.clone(), identity.clone());
-        let stored = (self.state_worker).run(move || DeferredOutdate::store(&state, &recorded));
+        let timeout = self
+            .state_probe
+            .remaining_timeout(self.state_worker.timeout());
+        let stored = (self.state_worker)
+            .run_with_timeout(timeout, move || DeferredOutdate::store(&state, &recorded));
         match stored.and_then(|result| result) {
             Ok(()) => {
                 self.identity = Some(identity);

@@ -41,6 +41,20 @@ impl DiskWorker {
         &self,
         operation: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
+        self.run_with_timeout(self.timeout, operation)
+    }
+
+    /// Returns the time for which [`DiskWorker::run`] waits.
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Like [`DiskWorker::run`], with another timeout.
+    pub fn run_with_timeout<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        operation: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
         if self.is_blocked() {
             return Err(self.not_responding());
         }
@@ -54,14 +68,10 @@ impl DiskWorker {
         };
         let spawned = std::thread::Builder::new().name("disk".into()).spawn(work);
         spawned.map_err(|err| self.failure(FailureKind::Failed, &err.to_string()))?;
-        receiver
-            .recv_timeout(self.timeout)
-            .map_err(|err| match err {
-                RecvTimeoutError::Timeout => self.not_responding(),
-                RecvTimeoutError::Disconnected => {
-                    self.failure(FailureKind::Failed, "internal error")
-                }
-            })
+        receiver.recv_timeout(timeout).map_err(|err| match err {
+            RecvTimeoutError::Timeout => self.not_responding(),
+            RecvTimeoutError::Disconnected => self.failure(FailureKind::Failed, "internal error"),
+        })
     }
 
     /// Returns the error for a disk that is hung.

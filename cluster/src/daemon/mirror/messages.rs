@@ -142,6 +142,9 @@ impl Mirror {
         if *health.get(component) == condition {
             return;
         }
+        if component == Component::Disk && !condition.is_healthy() {
+            self.disk.probe_state_directory();
+        }
         let text = match (&condition, component) {
             (Condition::Healthy, Component::Disk) => "the disks are responding again",
             (Condition::Healthy, Component::Engine) => "the replication engine is responding again",

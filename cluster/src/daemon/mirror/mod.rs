@@ -14,6 +14,7 @@
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `scripted` handles addresses that are moved by scripts.
 //! - `stale` handles application instances that predate the mount.
+//! - `state_probe` detects that the state directory hangs together with a replicated disk.
 
 mod data;
 mod deferred;
@@ -25,6 +26,7 @@ mod messages;
 mod protection;
 mod scripted;
 mod stale;
+mod state_probe;
 
 pub use data::LocalReplica;
 
@@ -39,8 +41,10 @@ use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
 use crate::engine::Engine;
 use crate::fencer::Fencer;
+use crate::io_queue::BoundedReader;
 use crate::module::application::ApplicationRunner;
 use crate::module::checks::{Checks, DriftCheck, DriftValues};
+use crate::module::limits::DIGEST_READ_TIMEOUT;
 use crate::net::heartbeats::HeartbeatService;
 use cluster_config::load::compute_module_digest;
 use cluster_config::{Module, ModuleKind};
@@ -647,6 +651,8 @@ const CONFIG_REREAD_INTERVAL: Duration = Duration::from_secs(2);
 struct ConfigComparison {
     /// The time at which the local files were last read, and their digest.
     files: Option<(Instant, Option<String>)>,
+    /// Computes the digest of the local files. It is created when first needed.
+    reader: Option<BoundedReader<Option<String>>>,
     stale: bool,
 }
 
@@ -683,7 +689,12 @@ impl Mirror {
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() >= CONFIG_REREAD_INTERVAL)
         {
-            comparison.files = Some((Instant::now(), compute_module_digest(&self.module.dir).ok()));
+            let dir = self.module.dir.clone();
+            let digest = comparison
+                .reader
+                .get_or_insert_with(|| BoundedReader::new(move || compute_module_digest(&dir).ok()))
+                .read(DIGEST_READ_TIMEOUT);
+            comparison.files = Some((Instant::now(), digest));
         }
         let files = comparison
             .files

@@ -6,6 +6,8 @@
 //!   does not affect other lines.
 //! - Sequence numbers keep increasing across restarts and rotations, so a reader that follows the
 //!   log misses no retained event and can detect the events that were discarded.
+//! - Appending never waits for the disk. Recent events are served from memory, and a background
+//!   thread writes the file.
 //!
 //! The current file is `NAME`; rotated files are `NAME.1` (the newest), `NAME.2`, and so on.
 
@@ -13,6 +15,7 @@
 mod tests;
 
 use super::limits;
+use crate::io_queue::IoQueue;
 use cluster_core::failover::{ReasonCode, State};
 use fsrepl_types::report::OpenEnum;
 use parking_lot::{Condvar, Mutex};
@@ -23,6 +26,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 /// The kind of an event.
@@ -113,10 +117,12 @@ pub struct EventLog {
     module: String,
     state: Mutex<LogState>,
     appended: Condvar,
+    unwritten: IoQueue<Entry>,
+    /// Held during file I/O, so it must not be locked together with `state`.
+    writer: Arc<Mutex<LogWriter>>,
 }
 
 struct LogState {
-    writer: LogWriter,
     /// The sequence number of the last event.
     last_seq: u64,
     /// The most recent events, oldest first.
@@ -143,25 +149,25 @@ impl EventLog {
         )?;
         let recent: VecDeque<Entry> = read_last_entries(path, limits::RECENT_EVENTS)?.into();
         let last_seq = recent.back().map_or(0, |entry| entry.seq);
-        let state = Mutex::new(LogState {
-            writer,
-            last_seq,
-            recent,
-        });
+        let writer = Arc::new(Mutex::new(writer));
+        let queue_writer = writer.clone();
+        let unwritten = IoQueue::new(
+            limits::MAX_UNWRITTEN_EVENTS,
+            move |entry: Entry, dropped| write_entry(&queue_writer, &entry, dropped),
+        );
         Ok(EventLog {
             node: node.to_owned(),
             module: module.to_owned(),
-            state,
+            state: Mutex::new(LogState { last_seq, recent }),
             appended: Condvar::new(),
+            unwritten,
+            writer,
         })
     }
 
-    /// Appends an event and returns its sequence number. Readers that follow the log receive it
-    /// even if writing to disk fails.
-    ///
-    /// # Errors
-    /// The event could not be written to the file.
-    pub fn append(&self, event: LogEvent) -> io::Result<u64> {
+    /// Appends an event and returns its sequence number. Readers receive it at once, even if
+    /// writing to disk fails or blocks.
+    pub fn append(&self, event: LogEvent) -> u64 {
         let mut state = self.state.lock();
         // The initial sequence number came from the file, which may be corrupt, so avoid an
         // overflow.
@@ -178,16 +184,34 @@ impl EventLog {
             reason_code: event.reason_code,
             consequence: truncate_text(event.consequence),
         };
-        let line = serde_json::to_vec(&entry).map_err(io::Error::other);
         if state.recent.len() == limits::RECENT_EVENTS {
             state.recent.pop_front();
         }
         let seq = entry.seq;
+        self.unwritten.push(entry.clone());
         state.recent.push_back(entry);
-        let written = line.and_then(|line| state.writer.append(line));
         drop(state);
         self.appended.notify_all();
-        written.map(|()| seq)
+        seq
+    }
+
+    /// Waits a limited time until all events are in the file. Returns false if they are not.
+    pub fn flush(&self) -> bool {
+        self.unwritten.flush(limits::LOG_FLUSH_TIMEOUT)
+    }
+
+    /// Calls `read` with the path of the log, once the file has all events so far. The writer is
+    /// paused meanwhile, because a concurrent rotation could cause a file to be missed.
+    fn read_files(
+        &self,
+        read: impl FnOnce(&Path) -> io::Result<Vec<Entry>>,
+    ) -> io::Result<Vec<Entry>> {
+        if self.flush()
+            && let Some(writer) = self.writer.try_lock_for(limits::LOG_FLUSH_TIMEOUT)
+        {
+            return read(writer.path());
+        }
+        Err(io::ErrorKind::TimedOut.into())
     }
 
     /// Returns the last `count` events, oldest first. They are served from memory if possible.
@@ -200,7 +224,8 @@ impl EventLog {
             let skip = state.recent.len().saturating_sub(count);
             return Ok(state.recent.iter().skip(skip).cloned().collect());
         }
-        read_last_entries(state.writer.path(), count)
+        drop(state);
+        self.read_files(|path| read_last_entries(path, count))
     }
 
     /// Returns up to `max_entries` events after sequence number `after`, oldest first, waiting up
@@ -229,10 +254,13 @@ impl EventLog {
                 .cloned()
                 .collect();
         }
-        // The reader is too far behind for the in-memory buffer, so read from disk. The lock
-        // remains held, because a concurrent rotation could cause a file to be missed.
-        let found = read_entries_after(state.writer.path(), after, max_entries).unwrap_or_default();
+        // The reader is too far behind for the in-memory buffer, so read from disk.
+        drop(state);
+        let found = self
+            .read_files(|path| read_entries_after(path, after, max_entries))
+            .unwrap_or_default();
         if found.is_empty() {
+            let state = self.state.lock();
             state.recent.iter().take(max_entries).cloned().collect()
         } else {
             found
@@ -243,6 +271,27 @@ impl EventLog {
     /// log.
     pub fn last_seq(&self) -> u64 {
         self.state.lock().last_seq
+    }
+}
+
+impl Drop for EventLog {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+/// Writes an event to the file. `dropped` is the number of preceding events that were not written.
+fn write_entry(writer: &Mutex<LogWriter>, entry: &Entry, dropped: u64) {
+    let module = entry.module.as_str();
+    if dropped > 0 {
+        tracing::warn!(
+            module,
+            "{dropped} events are missing from the module's log file because its disk was too slow"
+        );
+    }
+    let line = serde_json::to_vec(entry).map_err(io::Error::other);
+    if let Err(err) = line.and_then(|line| writer.lock().append(line)) {
+        tracing::warn!(module, %err, "failed to write an event to the module's log");
     }
 }
 

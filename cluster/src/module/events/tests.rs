@@ -26,9 +26,7 @@ fn open_log(path: &Path) -> EventLog {
 fn entry_records_time_node_cause_and_consequence() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
-    open_log(&path)
-        .append(build_state_event("node2 is lost"))
-        .unwrap();
+    open_log(&path).append(build_state_event("node2 is lost"));
     let line: serde_json::Value =
         serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
     assert_eq!(
@@ -59,7 +57,7 @@ fn entry_records_time_node_cause_and_consequence() {
 fn sequence_numbers_continue_after_partially_written_line() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
-    open_log(&path).append(build_state_event("one")).unwrap();
+    open_log(&path).append(build_state_event("one"));
     OpenOptions::new()
         .append(true)
         .open(&path)
@@ -68,7 +66,8 @@ fn sequence_numbers_continue_after_partially_written_line() {
         .unwrap();
     let log = open_log(&path);
     assert_eq!(collect_reasons(&log.tail(10).unwrap()), ["one"]);
-    assert_eq!(log.append(build_state_event("two")).unwrap(), 2);
+    assert_eq!(log.append(build_state_event("two")), 2);
+    assert!(log.flush());
     assert_eq!(
         collect_reasons(&read_log_tail(&path, 10).unwrap()),
         ["one", "two"]
@@ -81,14 +80,16 @@ fn log_opens_after_truncation_at_any_byte() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     let log = open_log(&path);
-    log.append(build_state_event("one")).unwrap();
-    log.append(build_state_event("two")).unwrap();
+    log.append(build_state_event("one"));
+    log.append(build_state_event("two"));
+    assert!(log.flush());
     let content = fs::read(&path).unwrap();
     for length in 0..=content.len() {
         fs::write(&path, &content[..length]).unwrap();
         let log = open_log(&path);
         let before = log.tail(10).unwrap().len();
-        log.append(build_state_event("next")).unwrap();
+        log.append(build_state_event("next"));
+        assert!(log.flush());
         let entries = read_log_tail(&path, 10).unwrap();
         assert_eq!(
             (entries.len(), entries.last().unwrap().seq),
@@ -105,8 +106,9 @@ fn rotation_retains_limited_number_of_files() {
     let log = open_log(&path);
     let text = "x".repeat(1000);
     for _ in 0..300 {
-        log.append(build_state_event(&text)).unwrap();
+        log.append(build_state_event(&text));
     }
+    assert!(log.flush());
     let mut names: Vec<String> = fs::read_dir(temp.path())
         .unwrap()
         .map(|file| file.unwrap().file_name().into_string().unwrap())
@@ -144,9 +146,7 @@ fn log_reader_misses_no_events_across_rotations() {
     let writer = log.clone();
     let writer_thread = std::thread::spawn(move || {
         for number in 0..3000 {
-            writer
-                .append(build_state_event(&number.to_string()))
-                .unwrap();
+            writer.append(build_state_event(&number.to_string()));
         }
     });
     let (mut position, mut seen) = (0, Vec::new());
@@ -164,13 +164,33 @@ fn log_reader_misses_no_events_across_rotations() {
     );
 }
 
+/// Regression test: a hung disk blocked the module's thread, which prevented the handover.
+#[test]
+fn events_are_appended_and_read_while_the_file_is_blocked() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("db.log");
+    let log = open_log(&path);
+    let blocked = log.writer.lock();
+    log.append(build_state_event("one"));
+    log.append(build_state_event("two"));
+    assert_eq!(collect_reasons(&log.tail(10).unwrap()), ["one", "two"]);
+    assert_eq!(
+        collect_reasons(&log.wait_for_entries_after(1, 10, Duration::ZERO)),
+        ["two"]
+    );
+    assert!(read_log_tail(&path, 10).unwrap().is_empty());
+    drop(blocked);
+    drop(log);
+    assert_eq!(read_log_tail(&path, 10).unwrap().len(), 2);
+}
+
 #[test]
 fn long_texts_are_truncated() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     let log = open_log(&path);
-    log.append(build_state_event(&"\u{1}ä".repeat(limits::MAX_EVENT_BYTES)))
-        .unwrap();
+    log.append(build_state_event(&"\u{1}ä".repeat(limits::MAX_EVENT_BYTES)));
+    assert!(log.flush());
     assert!(fs::metadata(&path).unwrap().len() < limits::MAX_EVENT_BYTES as u64 * 4);
     assert_eq!(read_log_tail(&path, 1).unwrap().len(), 1);
 }
