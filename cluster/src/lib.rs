@@ -24,6 +24,7 @@ pub mod io_queue;
 pub mod module;
 pub mod net;
 pub mod support;
+mod watchdog;
 pub mod witness;
 
 /// Notifies systemd that this process is ready to serve commands. Does nothing if systemd did not

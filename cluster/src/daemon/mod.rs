@@ -125,6 +125,8 @@ pub fn run(
     console: Arc<dyn ConsoleService>,
     ready: impl FnOnce(),
 ) -> Result<AfterExit, Failure> {
+    // The watchdog stays armed when the daemon re-executes itself, and starting can take long.
+    crate::watchdog::start_notifier().map_err(build_startup_failure)?;
     let cluster = load_config(&options.config)?;
     let local_id = find_local_node(&cluster, options.node.as_deref())?;
     // Load the certificate first, so that an unusable one does not leave the daemon half started.

@@ -191,6 +191,9 @@ impl Engine {
             .stdout(Stdio::null())
             .stderr(log)
             .current_dir("/");
+        for name in crate::watchdog::SYSTEMD_VARIABLES {
+            command.env_remove(name);
+        }
         // Use a separate process group, so that signals for the daemon's terminal or group do not
         // reach the engine.
         command.process_group(0);

@@ -32,6 +32,8 @@ pub struct Node {
     pub boots: u32,
     /// If set, the daemon's standard error goes here instead of to the lab's log file.
     pub log: Option<fn() -> Stdio>,
+    /// Additional environment variables for the daemon.
+    pub daemon_env: Vec<(&'static str, String)>,
     daemon: Option<Child>,
 }
 
@@ -56,6 +58,7 @@ impl Node {
             has_small_disk: false,
             boots,
             log: None,
+            daemon_env: Vec::new(),
             daemon: None,
         }
     }
@@ -110,6 +113,7 @@ impl Node {
             "UNDERSTUDY_TEST_BOOT_ID",
             format!("{}-{}", self.name, self.boots),
         );
+        command.envs(self.daemon_env.iter().cloned());
         // Engines inherit these variables. They have no effect until a test creates the files.
         command
             .env("UNDERSTUDY_TEST_STEP_FILE", self.disk_fault_trigger_file())

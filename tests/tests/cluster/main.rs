@@ -57,6 +57,7 @@ mod snapshot_after_reboot;
 mod snapshot_restore;
 mod stale_instance;
 mod state_directory_full;
+mod stuck_daemon;
 mod swap;
 mod swap_fails;
 mod tiebreaker;

@@ -325,6 +325,7 @@ impl LocalReplica {
         if self.is_blocked() {
             return Err(self.worker.not_responding());
         }
+        crate::watchdog::declare_wait(std::time::Duration::MAX);
         let mut offline = OfflineReplica::open(&self.directories, &self.state)?;
         let result = offline.restore_snapshot(dry_run);
         self.identity = offline.identity().cloned();

@@ -68,6 +68,7 @@ impl DiskWorker {
         };
         let spawned = std::thread::Builder::new().name("disk".into()).spawn(work);
         spawned.map_err(|err| self.failure(FailureKind::Failed, &err.to_string()))?;
+        crate::watchdog::declare_wait(timeout);
         receiver.recv_timeout(timeout).map_err(|err| match err {
             RecvTimeoutError::Timeout => self.not_responding(),
             RecvTimeoutError::Disconnected => self.failure(FailureKind::Failed, "internal error"),

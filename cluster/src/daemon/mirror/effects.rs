@@ -41,6 +41,7 @@ impl From<ScriptContext> for CallContext {
 
 impl Mirror {
     pub(super) fn execute_effect(&mut self, effect: Effect, inputs: &mut VecDeque<Input>) {
+        crate::watchdog::record_progress();
         match effect {
             Effect::PublishTransition(step, serves) => self.publish_transition(&step, serves),
             Effect::StartSecondary(save_conflict_copy) => {

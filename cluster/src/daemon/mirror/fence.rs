@@ -25,6 +25,7 @@ impl Mirror {
             return Ok(());
         };
         let peer = self.node.config.cluster.node_name(self.peer).to_owned();
+        crate::watchdog::declare_wait(config.timeout);
         let result = match &self.fencer {
             Some(fencer) => fencer
                 .fence_now(

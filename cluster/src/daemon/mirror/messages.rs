@@ -212,6 +212,7 @@ impl Mirror {
     fn restore_pre_resync_snapshot(&mut self, dry_run: bool) -> Result<RestoreResponse, Failure> {
         let name = self.module.name.clone();
         if self.engine.is_some() {
+            crate::watchdog::declare_wait(mirror::RESTORE_TIMEOUT);
             return control::call_engine(
                 &self.node.config.paths.run,
                 &name,

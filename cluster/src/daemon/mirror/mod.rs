@@ -234,10 +234,12 @@ impl Mirror {
 
     /// Runs the module until the daemon stops. The engine and the application keep running.
     pub fn run(mut self, mailbox: &Receiver<ModuleMessage>) {
+        crate::watchdog::record_progress();
         self.reattach_engine_and_application();
         fsrepl::sys::set_timer_slack(TICK / 10);
         let mut due = Instant::now() + self.tick_interval();
         loop {
+            crate::watchdog::record_progress();
             match mailbox.recv_deadline(due) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(message) => {

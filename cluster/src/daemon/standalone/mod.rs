@@ -87,6 +87,7 @@ impl Standalone {
             self.handle_service_event(ServiceEvent::Adopted);
         }
         loop {
+            crate::watchdog::record_progress();
             match inputs.recv_timeout(TICK) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => break,
                 Ok(input) => self.handle_input(input),

@@ -517,6 +517,7 @@ impl HeartbeatThread {
                 // evaluating any timeout.
                 self.receive_pending_datagrams();
                 self.tick();
+                crate::watchdog::record_progress();
                 due = if now >= due + self.profile.heartbeat_interval {
                     now
                 } else {
