@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 /// The timeout for requests that the daemon handles from memory or with one request to another
@@ -232,6 +233,46 @@ pub fn fetch_cluster_status(
         },
         REQUEST_TIMEOUT,
     )
+}
+
+/// The time after which a daemon that has not returned its status is pinged. It waits for other
+/// processes for at most 1 s, unless it is starting.
+const PING_DELAY: Duration = Duration::from_millis(1500);
+/// The timeout for that ping, which the daemon handles without waiting for anything.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Like [`fetch_cluster_status`], but fails early if the daemon is frozen. A daemon that is merely
+/// busy or starting responds to a ping, and gets the full timeout.
+pub fn fetch_cluster_status_unless_frozen(
+    global: &Global,
+    module: Option<&str>,
+) -> Result<ClusterStatus, Failure> {
+    let (sender, receiver) = mpsc::channel();
+    let (thread_global, name) = (global.clone(), module.map(str::to_owned));
+    let fetch = move || drop(sender.send(fetch_cluster_status(&thread_global, name.as_deref())));
+    if std::thread::Builder::new().spawn(fetch).is_err() {
+        return fetch_cluster_status(global, module);
+    }
+    if let Ok(response) = receiver.recv_timeout(PING_DELAY) {
+        return response;
+    }
+    let is_frozen = call_daemon::<Pong>(global, &Request::Ping {}, PING_TIMEOUT)
+        .is_err_and(|failure| failure.kind == FailureKind::TimedOut);
+    let timeout = if is_frozen {
+        Duration::ZERO
+    } else {
+        REQUEST_TIMEOUT
+    };
+    receiver.recv_timeout(timeout).unwrap_or_else(|_| {
+        Err(Failure::new(
+            FailureKind::TimedOut,
+            "cannot reach the daemon of this node",
+            "it is running, but does not respond",
+            "run `understudy status` on another node, and restart this daemon with `systemctl \
+             restart understudy` (applications keep running)",
+        )
+        .with_cause(Cause::Unreachable))
+    })
 }
 
 /// Returns the status of the module `name`. If there is none, the failure lists the existing

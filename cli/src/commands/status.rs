@@ -86,7 +86,7 @@ struct Status {
 impl Status {
     fn collect(name: Option<&str>, global: &Global) -> Result<Status, Failure> {
         let started = Instant::now();
-        let cluster = match node::fetch_cluster_status(global, name) {
+        let cluster = match node::fetch_cluster_status_unless_frozen(global, name) {
             Ok(status) => status,
             Err(failure) if node::is_daemon_down(&failure) => {
                 let replicas = query_selected_engines(name, global)?;
@@ -286,7 +286,8 @@ fn nothing_running_error(run_dir: &Path) -> Failure {
 /// Implements `--check` for monitoring systems, which expect a Nagios plugin exit code. For the
 /// codes 1 to 3, it returns a failure whose `FailureKind` maps to that exit code.
 fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
-    let fetched = node::fetch_cluster_status(global, name).and_then(|cluster| match name {
+    let fetched = node::fetch_cluster_status_unless_frozen(global, name);
+    let fetched = fetched.and_then(|cluster| match name {
         // The failure of `fetch_module_status` lists the existing modules.
         Some(name) if cluster.module(name).is_none() => node::fetch_module_status(global, name)
             .and_then(|_| node::fetch_cluster_status(global, Some(name))),

@@ -1,10 +1,12 @@
 //! A daemon that does not run must be detectable, by systemd and by the operator.
 
 use crate::SCENARIO_TIMEOUT;
+use rustix::process::Signal;
 use std::os::unix::net::UnixDatagram;
 use std::sync::mpsc;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
+use tests::hosts::send_signal;
 use tests::lab::run_scenario;
 
 #[test]
@@ -50,5 +52,29 @@ fn only_the_daemon_notifies_the_watchdog() {
                 assert!(!variable.starts_with(b"WATCHDOG_"));
             }
         }
+    });
+}
+
+/// Regression test: `status` waited for a frozen daemon for 40 s, and then blamed an engine.
+#[test]
+fn status_reports_a_frozen_daemon_on_both_nodes() {
+    run_scenario("c-frozen-daemon", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        let daemon = b.daemon_pid().expect("the daemon is running");
+        send_signal(daemon, Signal::STOP);
+        let (code, output) = b.try_run_cli(["status"]);
+        assert_eq!(code, Some(4), "{output}");
+        assert!(
+            output.contains("it is running, but does not respond"),
+            "{output}"
+        );
+        a.wait_for_status("the frozen peer", REACTION_TIMEOUT, |status| {
+            status["verdict"]["code"] == "peer_daemon_gone"
+        });
+        let (_, output) = a.try_run_cli(["status", "--check"]);
+        assert!(output.contains("its daemon does not respond"), "{output}");
+        send_signal(daemon, Signal::CONT);
+        site.wait_in_sync_with_primary(0);
     });
 }
