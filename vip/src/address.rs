@@ -3,9 +3,10 @@
 //! Both operations are idempotent, because a caller may not know the current state after a crash.
 
 use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, is_errno, is_in_network};
+use crate::lease::LIFETIME_SECS;
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
 use rtnetlink::packet_route::route::RouteType;
 use rtnetlink::{AddressMessageBuilder, RouteMessageBuilder};
@@ -63,6 +64,33 @@ impl Address {
                 .push(AddressAttribute::CacheInfo(lifetime));
         }
         ignore_errno(Errno::EXIST, request.execute().await)?;
+        self.wait_for_local_route(netlink).await;
+        Ok(())
+    }
+
+    /// Adds the address with the lifetime of a [lease](crate::lease). An existing address is given
+    /// that lifetime.
+    pub(crate) async fn add_with_lifetime(
+        &self,
+        netlink: &Netlink,
+        index: u32,
+    ) -> Result<(), AddressError> {
+        let mut request = netlink
+            .handle
+            .address()
+            .add(index, self.ip, self.prefix)
+            .replace();
+        let attributes = &mut request.message_mut().attributes;
+        let mut lifetime = CacheInfo::default();
+        lifetime.ifa_valid = LIFETIME_SECS;
+        if self.ip.is_ipv4() {
+            lifetime.ifa_preferred = LIFETIME_SECS;
+        } else {
+            let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+            attributes.push(AddressAttribute::Flags(flags));
+        }
+        attributes.push(AddressAttribute::CacheInfo(lifetime));
+        request.execute().await?;
         self.wait_for_local_route(netlink).await;
         Ok(())
     }

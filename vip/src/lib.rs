@@ -1,6 +1,7 @@
 //! Virtual IP addresses. A daemon uses [`manager::Manager`], which builds on:
 //! - [`announce`]: the frames that inform the network of an address's new location;
 //! - [`address`]: adding addresses to interfaces and removing them;
+//! - [`lease`]: addresses that expire unless they are renewed;
 //! - [`interface`]: finding interfaces.
 //!
 //! [`farm`] shares one address among several servers. [`probe`] measures whether an interface
@@ -10,6 +11,7 @@ pub mod address;
 pub mod announce;
 pub mod farm;
 pub mod interface;
+pub mod lease;
 pub mod manager;
 pub mod probe;
 

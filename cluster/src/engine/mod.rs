@@ -6,6 +6,7 @@
 //! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
 //!   engine's status (`fsrepl::engine::control::api`) by long polling on the control socket.
 //! - `health` measures whether the engine and its disks respond.
+//! - `service_guard` renews the virtual IPs, and ends the service when the engine is fenced.
 //! - `arbitration` contains the requests that an engine makes without the daemon, to the peer and
 //!   the quorum.
 
@@ -14,6 +15,7 @@ mod health;
 mod link_choice;
 mod process;
 mod run;
+mod service_guard;
 mod spec;
 
 pub use arbitration::EngineArbiter;

@@ -122,6 +122,12 @@ impl EnginePaths {
         fsrepl::durable::replace_file(&path, &serde_json::to_vec_pretty(&spec)?)
     }
 
+    /// Returns the virtual IPs that an engine renews, or none if its specification is unreadable.
+    pub fn read_leased_ips(&self, engine: &str) -> Vec<std::net::IpAddr> {
+        let text = fs::read(self.spec_file(engine)).unwrap_or_default();
+        serde_json::from_slice::<EngineSpec>(&text).map_or(Vec::new(), |spec| spec.leased_ips)
+    }
+
     /// Returns the path of the file that receives the engine's stderr.
     pub fn log_file(&self, module: &str) -> PathBuf {
         self.run.join(format!("{module}.engine.log"))

@@ -191,6 +191,14 @@ fn build_primary_options(
         switch_policy: Mutex::default(),
         started: Instant::now(),
     };
+    let fence_events = super::service_guard::start(spec, &dirs.run).map_err(|err| {
+        Failure::new(
+            FailureKind::Failed,
+            "failed to start the thread that renews the virtual IPs",
+            err.to_string(),
+            "",
+        )
+    })?;
     Ok(MountOptions {
         directories: spec.directories.clone(),
         to: None,
@@ -210,6 +218,7 @@ fn build_primary_options(
             arbiter: Arc::new(arbiter),
             dial: Arc::new(dial),
             promotion,
+            fence_events,
         }),
     })
 }

@@ -6,7 +6,7 @@ use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use uuid::Uuid;
 
@@ -56,6 +56,15 @@ pub struct EngineSpec {
     pub keep_budget: Option<u64>,
     /// The role in which the engine starts.
     pub role: RoleSpec,
+    /// The virtual IPs that a primary renews while it may serve.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leased_ips: Vec<IpAddr>,
+    /// Those of `leased_ips` whose TCP connections are reset when the address is removed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reset_ips: Vec<IpAddr>,
+    /// The application's systemd unit, which a fenced primary stops if the daemon does not respond.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub application_unit: Option<String>,
 }
 
 /// The format version of [`EngineSpec`].

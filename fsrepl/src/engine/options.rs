@@ -111,6 +111,15 @@ pub struct Promotion {
     pub accepted: bool,
 }
 
+/// Reports to the cluster's code in the engine's process that the primary may no longer serve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FenceEvent {
+    /// The daemon has requested a fence, so it is running and stops the application.
+    RequestedByDaemon,
+    /// The engine is fenced, on request or after a fatal error. This is final.
+    Fenced,
+}
+
 /// The options that only a cluster supplies. A manually operated pair has none of them.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
@@ -120,6 +129,8 @@ pub struct ClusterOptions {
     pub dial: Arc<dyn Dial>,
     /// The generation that begins with this start.
     pub promotion: Promotion,
+    /// Receives an event whenever the engine is fenced.
+    pub fence_events: crossbeam::channel::Sender<FenceEvent>,
 }
 
 /// The options of a primary.
@@ -157,6 +168,14 @@ pub struct MountOptions {
 }
 
 impl MountOptions {
+    /// Reports `event` to the cluster, if there is one. Does not block.
+    pub(super) fn send_fence_event(&self, event: FenceEvent) {
+        if let Some(clustered) = &self.clustered {
+            // The receiver exits once it has handled the fence.
+            let _ = clustered.fence_events.try_send(event);
+        }
+    }
+
     /// Returns the path of the first directory, which stands for the replica in messages.
     pub(super) fn first_path(&self) -> &Path {
         &self.directories[0].path

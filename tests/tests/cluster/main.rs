@@ -5,6 +5,7 @@
 
 mod ack_async;
 mod address_conflict;
+mod address_lease;
 mod application_killed;
 mod backoff;
 mod both_power_cut;

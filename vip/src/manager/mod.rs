@@ -6,7 +6,7 @@
 //! addresses that a dead daemon left behind.
 
 mod desired;
-mod reset;
+pub(crate) mod reset;
 mod worker;
 
 #[doc(hidden)] // Public only for the fuzz targets.
@@ -19,6 +19,7 @@ pub use reset::ResetError;
 use crate::AddressError;
 use crate::address::Address;
 use crate::interface::{FindError, Netlink};
+use crate::lease::Lease;
 use pnet_base::MacAddr;
 use std::collections::BTreeSet;
 use std::io;
@@ -259,10 +260,22 @@ impl Manager {
         module: &str,
         desired: &[DesiredAddress],
     ) -> Result<Vec<AddressStatus>, VipError> {
+        self.acquire_addresses_with_lease(module, desired, None)
+    }
+
+    /// Like [`Manager::acquire_addresses`], but the addresses in `lease` get a finite lifetime. The
+    /// manager renews it until they are released, if the holder of the lease does not.
+    pub fn acquire_addresses_with_lease(
+        &self,
+        module: &str,
+        desired: &[DesiredAddress],
+        lease: Option<Lease>,
+    ) -> Result<Vec<AddressStatus>, VipError> {
         desired::validate_addresses(module, desired)?;
         self.call_worker(|reply| Command::Acquire {
             module: module.to_owned(),
             desired: desired.to_vec(),
+            lease,
             reply,
         })?
     }

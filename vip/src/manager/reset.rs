@@ -11,7 +11,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// The maximum time that the removal of an address spends resetting its connections.
-pub(super) const RESET_TIMEOUT: Duration = Duration::from_millis(200);
+pub(crate) const RESET_TIMEOUT: Duration = Duration::from_millis(200);
 /// The size of the buffer for one netlink response, in bytes.
 const BUFFER_SIZE: usize = 64 << 10;
 
@@ -58,7 +58,7 @@ pub enum ResetError {
 
 /// Resets the connections whose local address is `ip` and returns their number. Listening sockets
 /// are not affected.
-pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, ResetError> {
+pub(crate) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, ResetError> {
     let deadline = Instant::now() + timeout;
     // An IPv6 socket that carries an IPv4 connection is listed under IPv6.
     let families: &[u8] = if ip.is_ipv4() {

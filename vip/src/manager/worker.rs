@@ -8,7 +8,8 @@ use super::{Event, PROBE_TIMEOUT, RestoreError, VipError, reset};
 use crate::address::Address;
 use crate::announce::holders::HolderTable;
 use crate::announce::{AddressConflict, Announcer};
-use crate::interface::{Interface, Netlink, Snapshot};
+use crate::interface::{AddressError, Interface, Netlink, Snapshot};
+use crate::lease::{Lease, Renewer, can_be_leased, is_renewal};
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
 use std::collections::BTreeMap;
@@ -25,12 +26,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum time between two checks, which bounds the cost of a burst of unrelated
 /// notifications.
 const MIN_CHECK_GAP: Duration = Duration::from_millis(20);
+/// The remaining lifetime, in seconds, at which a check renews a leased address. It is reached only
+/// if the holder of the lease has missed a renewal, and exceeds two check intervals.
+const RENEWAL_THRESHOLD_SECS: u32 = 12;
 
 /// A request from one of the daemon's threads.
 pub(super) enum Command {
     Acquire {
         module: String,
         desired: Vec<DesiredAddress>,
+        lease: Option<Lease>,
         reply: Sender<Result<Vec<AddressStatus>, VipError>>,
     },
     Release {
@@ -50,6 +55,8 @@ struct HeldAddress {
     watched: WatchState,
     /// True if a failure to restore the address has already been reported.
     restore_failure_reported: bool,
+    /// `None` if the address is permanent.
+    lease: Option<Lease>,
 }
 
 /// Maps each address to its module, for the threads that detect address conflicts.
@@ -100,6 +107,7 @@ pub(super) struct Worker {
     announcers: BTreeMap<u32, Announcer>,
     owners: Owners,
     observations: Arc<Observations>,
+    renewer: Renewer,
 }
 
 /// A desired address and the interface chosen for it.
@@ -109,6 +117,14 @@ struct Placement {
 }
 
 impl HeldAddress {
+    async fn add(&self, netlink: &Netlink, index: u32) -> Result<(), AddressError> {
+        if self.lease.is_some() {
+            self.address.add_with_lifetime(netlink, index).await
+        } else {
+            self.address.add_to_interface(netlink, index).await
+        }
+    }
+
     fn status(&self) -> AddressStatus {
         AddressStatus {
             module: self.module.clone(),
@@ -150,6 +166,7 @@ impl Worker {
             announcers: BTreeMap::new(),
             owners: Owners::default(),
             observations,
+            renewer: Renewer::default(),
         })
     }
 
@@ -190,8 +207,9 @@ impl Worker {
             Command::Acquire {
                 module,
                 desired,
+                lease,
                 reply,
-            } => drop(reply.send(self.acquire_addresses(&module, desired).await)),
+            } => drop(reply.send(self.acquire_addresses(&module, desired, lease).await)),
             Command::Release { module, reply } => {
                 drop(reply.send(self.release_addresses(&module).await))
             }
@@ -205,6 +223,7 @@ impl Worker {
         &mut self,
         module: &str,
         desired: Vec<DesiredAddress>,
+        lease: Option<Lease>,
     ) -> Result<Vec<AddressStatus>, VipError> {
         let snapshot = self
             .netlink
@@ -220,6 +239,13 @@ impl Worker {
             .collect();
         for placement in &placements {
             self.track_address(module, placement);
+            let (ip, index) = (placement.desired.ip, placement.interface.index);
+            if let Some(entry) = self.entries.iter_mut().find(|entry| entry.address.ip == ip) {
+                let is_leasable = can_be_leased(&entry.address, index, &snapshot);
+                entry.lease = lease
+                    .clone()
+                    .filter(|lease| is_leasable && lease.ips.contains(&ip));
+            }
         }
         let outcome =
             match self.open_sockets_and_probe_for_conflicts(&placements, &snapshot, &new_ips) {
@@ -297,6 +323,7 @@ impl Worker {
             announced: interface.mac.is_some(),
             watched,
             restore_failure_reported: false,
+            lease: None,
         };
         match self
             .entries
@@ -364,10 +391,7 @@ impl Worker {
             else {
                 continue;
             };
-            let added = entry
-                .address
-                .add_to_interface(&self.netlink, placement.interface.index)
-                .await;
+            let added = entry.add(&self.netlink, placement.interface.index).await;
             added.map_err(|err| VipError::Address {
                 operation: "add",
                 ip: placement.desired.ip,
@@ -544,6 +568,7 @@ impl Worker {
     /// Records the kernel's addresses and compares the held addresses with them. Returns the time
     /// of the next check if one is needed early.
     async fn check_addresses(&mut self) -> Option<Instant> {
+        self.renew_leases();
         let snapshot = match self.netlink.read_network_snapshot().await {
             Ok(snapshot) => snapshot,
             Err(err) => {
@@ -572,12 +597,30 @@ impl Worker {
         recheck_at
     }
 
+    fn renew_leases(&mut self) {
+        let leased = self.entries.iter().filter(|entry| entry.lease.is_some());
+        let ips: Vec<IpAddr> = leased.map(|entry| entry.address.ip).collect();
+        if let Err(err) = self.renewer.renew(&ips, RENEWAL_THRESHOLD_SECS) {
+            tracing::warn!("failed to renew the lifetime of the virtual addresses: {err}");
+        }
+    }
+
     async fn check_address(&mut self, position: usize, snapshot: &Snapshot) -> Option<Instant> {
         let now = Instant::now();
         let entry = &mut self.entries[position];
         let observed =
             find_address_loss_reason(snapshot, entry.address.ip, &entry.address.interface);
         let decision = decide_reaction_to_address_loss_or_return(&entry.watched, observed, now);
+        // The holder of the lease removes the address when this node may no longer serve. That is
+        // not a loss, and announcing the address again would divert the clients of its new owner.
+        if (decision.restore || decision.lost == Some(LossReason::Deleted))
+            && entry
+                .lease
+                .as_ref()
+                .is_some_and(|lease| !(lease.may_serve)())
+        {
+            return Some(Instant::now() + RESTORE_INTERVAL);
+        }
         if let Some(reason) = decision.lost {
             entry.watched.lost = Some(reason);
             let held = entry.status();
@@ -620,8 +663,8 @@ impl Worker {
         };
         self.ensure_announcer(interface, snapshot)
             .map_err(RestoreError::Announce)?;
-        address
-            .add_to_interface(&self.netlink, interface.index)
+        self.entries[position]
+            .add(&self.netlink, interface.index)
             .await?;
         if let Some(announcer) = self.announcers.get(&interface.index) {
             announcer.announce(address.ip);
@@ -664,7 +707,10 @@ impl Notifications {
         let source = match rtnetlink::new_multicast_connection(&groups) {
             Ok((connection, _, messages)) => Some(Source {
                 serving: tokio::spawn(connection),
-                messages: Box::pin(messages.map(drop)),
+                // With many modules, a check after each renewal would be costly.
+                messages: Box::pin(messages.filter_map(|(message, _)| {
+                    std::future::ready((!is_renewal(&message)).then_some(()))
+                })),
             }),
             Err(err) => {
                 tracing::warn!(

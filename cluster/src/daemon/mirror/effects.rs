@@ -601,7 +601,11 @@ impl Mirror {
         }
         self.node
             .addresses
-            .acquire_addresses(&self.module.name, &wanted)
+            .acquire_addresses_with_lease(
+                &self.module.name,
+                &wanted,
+                Some(self.build_address_lease()),
+            )
             .map(drop)
     }
 

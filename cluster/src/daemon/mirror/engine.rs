@@ -132,6 +132,9 @@ impl Mirror {
             resync_max_rate: module.resync_max_rate,
             keep_budget: module.snapshot_budget,
             role,
+            leased_ips: self.list_interface_ips(|_| true),
+            reset_ips: self.list_interface_ips(|address| address.reset_connections),
+            application_unit: self.application_unit(),
         }
     }
 

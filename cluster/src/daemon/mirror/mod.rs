@@ -11,6 +11,7 @@
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount.
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
+//! - `lease` describes the virtual IPs that the engine renews.
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `scripted` handles addresses that are moved by scripts.
 //! - `stale` handles application instances that predate the mount.
@@ -22,6 +23,7 @@ mod disk_worker;
 mod effects;
 mod engine;
 mod fence;
+mod lease;
 mod messages;
 mod protection;
 mod scripted;

@@ -13,7 +13,7 @@ use crate::engine::control::responses::{
     clamp_watch_timeout, list_directory_states, list_status_by_directory,
 };
 use crate::engine::disk_probe::DiskProbes;
-use crate::engine::options::select_directories;
+use crate::engine::options::{FenceEvent, select_directories};
 use crate::op::kind;
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::Mode;
@@ -71,11 +71,17 @@ pub(crate) fn handle_primary_request(
                 "this node has been fenced: all file system requests now fail with an error"
             );
             shared.fence();
+            shared
+                .options
+                .send_fence_event(FenceEvent::RequestedByDaemon);
             encode_response(DONE)
         }
         Request::Retire {} => {
             (shared.primary).drain_write_behind(crate::limits::RETIRE_DRAIN_TIMEOUT);
             shared.fence();
+            shared
+                .options
+                .send_fence_event(FenceEvent::RequestedByDaemon);
             // The identity's lock may be held by a thread that is blocked on a disk.
             encode_response(RecordResponse {
                 schema: SCHEMA,

@@ -20,7 +20,7 @@ use crate::activity_log::{ActivityLog, DirtySet, RegionKey};
 use crate::apply::ReplicatedDir;
 use crate::arbiter::Arbiter;
 use crate::engine::mount::writeback::Writeback;
-use crate::engine::options::{Ack, DirectoryOptions, MountOptions};
+use crate::engine::options::{Ack, DirectoryOptions, FenceEvent, MountOptions};
 use crate::engine::out_of_band::{CopyRequestError, OutOfBand};
 use crate::engine::status::StatusCell;
 use crate::engine::stop::StopReason;
@@ -388,6 +388,7 @@ impl PrimaryShared {
     pub fn fence(&self) {
         self.fenced.store(true, SeqCst);
         self.primary.fence(rustix::io::Errno::IO);
+        self.options.send_fence_event(FenceEvent::Fenced);
         self.primary.disconnect_peer(
             "this node is no longer allowed to act as the primary",
             EngineReason::Fenced,
