@@ -112,6 +112,8 @@ pub enum ModuleMessage {
     Checks(bool),
     /// A virtual address was lost and will not be restored.
     AddressLost(String),
+    /// A virtual address of the module has appeared on an interface of this node.
+    AddressAppeared,
     /// A script failed to move a virtual address, for the given reason.
     AddressScriptFailed(AddressOperation, CommandError),
     /// The first of this module's dependencies that is not serving on this node, or `None` if all

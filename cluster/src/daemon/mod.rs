@@ -346,6 +346,12 @@ fn build_node(
     let node = Arc::new(node);
     node.console.load_users(&node.config.dir);
     let _ = node_slot.set(Arc::downgrade(&node));
+    let weak_node = Arc::downgrade(&node);
+    node.addresses.watch_new_addresses(move |ip| {
+        if let Some(node) = weak_node.upgrade() {
+            registry::notify_modules_of_new_address(&node, ip);
+        }
+    });
     Ok(node)
 }
 

@@ -378,6 +378,22 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
     }
 }
 
+/// Wakes the mirror modules that have `ip` as a virtual IP. Does not block.
+pub fn notify_modules_of_new_address(node: &Node, ip: std::net::IpAddr) {
+    // A module that is not woken finds the address at its next tick.
+    let Some(handles) = node.modules.handles.try_read() else {
+        return;
+    };
+    for handle in handles.values() {
+        let module = &handle.module;
+        if module.kind == ModuleKind::Mirror
+            && module.virtual_ips.iter().any(|other| other.address == ip)
+        {
+            let _ = handle.inputs.try_send(ModuleMessage::AddressAppeared);
+        }
+    }
+}
+
 /// Informs each module whether the modules that it depends on are serving on this node.
 pub fn notify_modules_of_dependency_state(node: &Node) {
     let handles: Vec<ModuleHandle> = node

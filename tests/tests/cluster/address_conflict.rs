@@ -1,7 +1,9 @@
-//! Tests the status while a second host has the virtual IP.
+//! Tests the status and the response while a second host has the virtual IP.
 
 use crate::SCENARIO_TIMEOUT;
+use tests::cluster::vip_monitor::has_address;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 /// Regression test: the status was OK while clients reached the wrong host.
@@ -9,36 +11,75 @@ use tests::lab::run_scenario;
 fn second_holder_of_virtual_ip_is_critical_until_it_is_removed() {
     run_scenario("c-addr-twice", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
-        let secondary = &site.nodes[1].host;
-        let node_address = site.host_address(2).to_string();
-        let listing = secondary.run(["ip", "-o", "address", "show", "to", node_address.as_str()]);
-        let interface = listing.split_whitespace().nth(1).expect("an interface");
+        let (other_host, interface) = (&site.hub, "br0");
         let ip = site.virtual_address().to_string();
         let address = format!("{ip}/24");
-        let link = secondary.run(["ip", "link", "show", "dev", interface]);
+        let link = other_host.run(["ip", "link", "show", "dev", interface]);
         let mac = link
             .split_whitespace()
             .skip_while(|token| *token != "link/ether")
             .nth(1)
             .expect("a MAC address");
 
-        secondary.run(["ip", "address", "add", address.as_str(), "dev", interface]);
+        other_host.run(["ip", "address", "add", address.as_str(), "dev", interface]);
         for node in &site.nodes {
             node.wait_for_status("the conflict", REACTION_TIMEOUT, |module| {
                 module["nodes"][0]["other_address_holders"][ip.as_str()][0] == mac
-                    && module["nodes"][1]["stray_addresses"][address.as_str()] == interface
             });
             let (code, output) = node.try_run_cli(["status", "--check"]);
             assert_eq!(code, Some(2), "{output}");
         }
 
-        secondary.run(["ip", "address", "del", address.as_str(), "dev", interface]);
+        other_host.run(["ip", "address", "del", address.as_str(), "dev", interface]);
         for node in &site.nodes {
             node.wait_for_status("the end of the conflict", REACTION_TIMEOUT, |module| {
                 module["nodes"][0]["state"] == "PRIM"
                     && module["nodes"][0]["other_address_holders"].is_null()
-                    && module["nodes"][1]["stray_addresses"].is_null()
             });
         }
+    });
+}
+
+/// Regression test: the address was only reported, and clients kept reaching the secondary.
+#[test]
+fn stray_virtual_ip_is_removed_only_while_peer_is_primary() {
+    run_scenario("c-addr-stray", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        let (ip, init) = (site.virtual_address(), site.nodes[1].host.init_pid());
+        let (address, node_address) = (format!("{ip}/24"), site.host_address(2).to_string());
+        let host = &site.nodes[1].host;
+        let listing = host.run(["ip", "-o", "address", "show", "to", node_address.as_str()]);
+        let interface = listing.split_whitespace().nth(1).expect("an interface");
+        let add = ["ip", "address", "add", address.as_str(), "dev", interface];
+        let wait_for_logged_removal = |site: &Site| {
+            let is_removed = || {
+                let codes = site.nodes[1].logged_reason_codes();
+                let is_logged = codes.iter().any(|code| code == "address_rival");
+                (is_logged && !has_address(init, ip)).then_some(())
+            };
+            let removed = poll_until_some(REACTION_TIMEOUT, is_removed);
+            assert!(removed.is_some(), "the stray address was not removed");
+        };
+
+        site.nodes[1].host.run(add);
+        wait_for_logged_removal(&site);
+
+        site.nodes[1].stop_daemon();
+        site.nodes[1].host.run(add);
+        site.nodes[1].start_daemon();
+        site.wait_in_sync_with_primary(0);
+        wait_for_logged_removal(&site);
+        assert!(has_address(site.nodes[0].host.init_pid(), ip));
+
+        // Without a primary, the address may belong to another program.
+        site.stop_module_on_both_nodes();
+        site.nodes[1].wait_for_status("the peer's stop", REACTION_TIMEOUT, |module| {
+            module["nodes"][0]["state"] == "STOP"
+        });
+        site.nodes[1].host.run(add);
+        site.nodes[1].wait_for_status("the stray address", REACTION_TIMEOUT, |module| {
+            module["nodes"][1]["stray_addresses"][address.as_str()] == interface
+        });
+        assert!(has_address(init, ip));
     });
 }

@@ -307,6 +307,28 @@ impl Manager {
         self.observations.lock_local_addresses().get(&ip).cloned()
     }
 
+    /// Calls `on_new` for each address that appears on an interface other than loopback without
+    /// being held by a module. It runs in a separate thread. Only the first call has an effect.
+    pub fn watch_new_addresses(&self, on_new: impl Fn(IpAddr) + Send + 'static) {
+        let (sender, receiver) = mpsc::sync_channel::<IpAddr>(EVENT_QUEUE_CAPACITY);
+        let _ = self.observations.new_addresses.set(sender);
+        let spawned = std::thread::Builder::new()
+            .name("vip-watch".into())
+            .spawn(move || receiver.into_iter().for_each(on_new));
+        if let Err(err) = spawned {
+            tracing::warn!("failed to start the thread that reports new addresses: {err}");
+        }
+    }
+
+    /// Removes an address that [`Manager::find_local_address`] has returned. Returns false, and
+    /// does nothing, if it is already gone or a module holds it.
+    pub fn remove_stray_address(&self, address: &Address) -> Result<bool, VipError> {
+        self.call_worker(|reply| Command::RemoveStray {
+            address: address.clone(),
+            reply,
+        })?
+    }
+
     /// Removes the addresses that a dead daemon left on the interfaces, according to its record,
     /// and returns them. Call this before a daemon's first [`Manager::new`], because the kernel
     /// keeps responding for those addresses.

@@ -17,7 +17,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::mpsc::{Sender, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -41,6 +41,10 @@ pub(super) enum Command {
     Release {
         module: String,
         reply: Sender<Result<(), VipError>>,
+    },
+    RemoveStray {
+        address: Address,
+        reply: Sender<Result<bool, VipError>>,
     },
     List {
         reply: Sender<Vec<AddressStatus>>,
@@ -68,6 +72,8 @@ type Owners = Arc<Mutex<BTreeMap<IpAddr, String>>>;
 pub(super) struct Observations {
     pub(super) holders: Arc<HolderTable>,
     local_addresses: Mutex<BTreeMap<IpAddr, Address>>,
+    /// Receives the addresses that have appeared without being held by a module.
+    pub(super) new_addresses: OnceLock<SyncSender<IpAddr>>,
 }
 
 impl Observations {
@@ -78,7 +84,7 @@ impl Observations {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn update_local_addresses(&self, snapshot: &Snapshot) {
+    fn update_local_addresses(&self, snapshot: &Snapshot, held: &[HeldAddress]) {
         let mut found = BTreeMap::new();
         for assigned in &snapshot.addresses {
             let interface = snapshot
@@ -94,7 +100,16 @@ impl Observations {
                 found.insert(assigned.ip, address);
             }
         }
-        *self.lock_local_addresses() = found;
+        let mut known = self.lock_local_addresses();
+        if let Some(sender) = self.new_addresses.get() {
+            for ip in found.keys().filter(|&ip| !known.contains_key(ip)) {
+                if held.iter().all(|entry| entry.address.ip != *ip) {
+                    // The receiver also polls, so a full queue only delays it.
+                    let _ = sender.try_send(*ip);
+                }
+            }
+        }
+        *known = found;
     }
 }
 
@@ -212,6 +227,9 @@ impl Worker {
             } => drop(reply.send(self.acquire_addresses(&module, desired, lease).await)),
             Command::Release { module, reply } => {
                 drop(reply.send(self.release_addresses(&module).await))
+            }
+            Command::RemoveStray { address, reply } => {
+                drop(reply.send(self.remove_stray_address(&address).await))
             }
             Command::List { reply } => {
                 drop(reply.send(self.entries.iter().map(HeldAddress::status).collect()))
@@ -488,6 +506,35 @@ impl Worker {
         }
     }
 
+    async fn remove_stray_address(&self, address: &Address) -> Result<bool, VipError> {
+        let ip = address.ip;
+        if self.entries.iter().any(|entry| entry.address.ip == ip) {
+            return Ok(false);
+        }
+        let snapshot = self
+            .netlink
+            .read_network_snapshot()
+            .await
+            .map_err(VipError::ListInterfaces)?;
+        let Some(interface) = snapshot
+            .interface_by_name(&address.interface)
+            .filter(|interface| snapshot.has_address(ip, interface.index))
+        else {
+            return Ok(false);
+        };
+        address
+            .remove_from_interface(&self.netlink, interface.index)
+            .await
+            .map_err(|err| VipError::Address {
+                operation: "remove",
+                ip,
+                interface: address.interface.clone(),
+                err: Box::new(err),
+            })?;
+        self.observations.lock_local_addresses().remove(&ip);
+        Ok(true)
+    }
+
     fn untrack_address(&mut self, position: usize) -> HeldAddress {
         let entry = self.entries.remove(position);
         self.owners
@@ -576,7 +623,8 @@ impl Worker {
                 return None;
             }
         };
-        self.observations.update_local_addresses(&snapshot);
+        self.observations
+            .update_local_addresses(&snapshot, &self.entries);
         self.announcers.retain(|index, _| {
             snapshot
                 .interfaces

@@ -106,6 +106,8 @@ impl Mirror {
             ModuleMessage::AddressLost(cause) => {
                 self.feed_event_to_controller(Event::CheckFailed(cause, OnFailure::Failover))
             }
+            // The periodic tasks, which follow every message, remove a stray address.
+            ModuleMessage::AddressAppeared => {}
             // Failing to add an address is as serious as failing to start the application. An
             // address that was not removed is overridden by the node that adds it next.
             ModuleMessage::AddressScriptFailed(operation, cause) => {

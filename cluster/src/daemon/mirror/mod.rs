@@ -16,6 +16,7 @@
 //! - `scripted` handles addresses that are moved by scripts.
 //! - `stale` handles application instances that predate the mount.
 //! - `state_probe` detects that the state directory hangs together with a replicated disk.
+//! - `stray` removes virtual IPs that belong on the peer.
 
 mod data;
 mod deferred;
@@ -29,6 +30,7 @@ mod protection;
 mod scripted;
 mod stale;
 mod state_probe;
+mod stray;
 
 pub use data::LocalReplica;
 
@@ -120,6 +122,8 @@ pub struct Mirror {
     drift_values: DriftValues,
     scripted: ScriptedAddresses,
     stale: StaleGuard,
+    /// The earliest time at which a stray virtual IP may be removed.
+    next_stray_removal: Instant,
     /// True if the directory is protected by a read-only mount while the module is not running.
     guarded: bool,
     /// `None` while an engine is running or the write protection is switched off.
@@ -226,6 +230,7 @@ impl Mirror {
             drift_values: DriftValues::new(),
             scripted,
             stale: StaleGuard::new(node, module),
+            next_stray_removal: Instant::now(),
             guarded: node.status_store.desired_state(&module.name).guard,
             protection_check: None,
             missing_dependency: None,
@@ -302,6 +307,7 @@ impl Mirror {
         self.poll_fence_result();
         self.feed_input_to_controller(Input::Tick);
         self.reconcile_write_protection();
+        self.remove_stray_addresses();
         self.update_systemd_drop_ins();
         if self.controller.failover_state_machine().phase() == Phase::Second {
             self.stale.reconcile_secondary();
@@ -426,9 +432,6 @@ impl Mirror {
 
     /// Adds the other holders of the virtual IPs if this node should hold them, and otherwise the
     /// virtual IPs that are on its interfaces nevertheless.
-    ///
-    /// The latter are not removed. The daemon removes the addresses that it has recorded, and any
-    /// other may belong to the administrator or to another cluster manager.
     fn add_address_conflicts_to_status(&self, status: &mut ModuleSnapshot) {
         let manager = &self.node.addresses;
         for virtual_ip in &self.module.virtual_ips {
