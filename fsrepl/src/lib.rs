@@ -23,6 +23,7 @@ pub mod objects;
 pub mod op;
 pub mod panics;
 mod parallel;
+mod probe_file;
 pub mod replica;
 pub mod resync;
 mod sync;

@@ -35,6 +35,14 @@ pub const FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const DEVICE_STALL_TIMEOUT: Duration = APPLY_STALL_TIMEOUT;
 /// How long a health request waits for its disk probes before it reports them as pending.
 pub const DISK_PROBE_WAIT: Duration = Duration::from_millis(300);
+/// A flush on the secondary that is at most this old makes a probe through the stream unnecessary.
+pub const RECENT_FLUSH: Duration = Duration::from_millis(500);
+/// A file system with less available space than this counts as full. Allocations begin to fail
+/// before the last block is used.
+pub const FULL_DISK_BYTES: u64 = 1 << 20;
+/// How long a disk counts as full after a request has failed with `ENOSPC` or `EDQUOT`, if its free
+/// space does not explain the error.
+pub const NO_SPACE_ERROR_LIFETIME: Duration = Duration::from_secs(10);
 /// The most that the time between two health requests adds to the duration of a disk stall.
 pub const DISK_PROBE_MAX_STEP: Duration = Duration::from_millis(1500);
 /// How long a primary with a failed disk waits for the secondary to receive the writes that were

@@ -55,6 +55,9 @@ pub mod kind {
     pub const ACK: u8 = 61;
     /// From the secondary: reports that an operation failed, which closes the session.
     pub const FAILED: u8 = 62;
+    /// Requests a write and a flush of the probe file in every directory. Like [`PING`], it is not
+    /// an operation and has no sequence number.
+    pub const PROBE: u8 = 63;
     /// On the bulk connection: a query to the secondary.
     pub const QUERY: u8 = 70;
     /// On the bulk connection: the response to a query.
@@ -64,6 +67,8 @@ pub mod kind {
 /// In `aux` of an ACK: the secondary has received nothing since its last message, although TCP
 /// delivered that message. The primary uses this to detect an MTU black hole.
 pub const NOTHING_RECEIVED: u32 = 1;
+/// In `aux` of an ACK: the secondary has completed a [`kind::PROBE`].
+pub const PROBE_FLUSHED: u32 = 2;
 /// In `aux` of a FAILED frame: the secondary failed to apply an operation or to flush, as opposed
 /// to being stopped or declining the session. The header's `directory` and `object` identify the
 /// affected object; `object` is 0 if there is none.

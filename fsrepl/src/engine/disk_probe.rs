@@ -7,6 +7,7 @@
 use super::control::api::{DiskProblem, HealthResponse, SCHEMA};
 use crate::block_device::WriteProgress;
 use crate::limits::{DISK_PROBE_MAX_STEP, DISK_PROBE_WAIT};
+use crate::probe_file::write_probe_file;
 use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, fdatasync, openat};
@@ -16,8 +17,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-const PROBE_FILE: &str = "probe";
 
 /// The probes of all directories of a replica.
 pub(crate) struct DiskProbes(Mutex<Vec<DiskProbe>>);
@@ -55,6 +54,7 @@ impl DiskProbes {
             problems: (probes.iter_mut())
                 .filter_map(|probe| probe.wait_for_result(deadline))
                 .collect(),
+            writes: None,
         }
     }
 }
@@ -140,13 +140,6 @@ impl PendingProbe {
             _ => self.stalled_for + elapsed.min(DISK_PROBE_MAX_STEP),
         };
     }
-}
-
-fn write_probe_file(meta_dir: &OwnedFd) -> Result<(), Errno> {
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = openat(meta_dir, PROBE_FILE, flags, Mode::RUSR | Mode::WUSR)?;
-    pwrite(&file, &[0; 512], 0)?;
-    fdatasync(&file)
 }
 
 fn write_unnamed_file(directory: &OwnedFd) -> Result<(), Errno> {

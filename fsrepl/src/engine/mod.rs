@@ -21,6 +21,7 @@
 //!            send           finish short sends and flush deferred writes
 //!            link-switch    test another network before leaving a lossy one
 //!            verify         run an online verification
+//!            write-probe    send probes to the secondary and check the free space
 //! secondary  accept         accept connections
 //!            session        one per connection: apply operations or respond to queries
 //!            disk-N         flush; a full queue blocks the session, and so the primary

@@ -1,6 +1,7 @@
 //! The implementation of `fuser`'s [`Filesystem`] trait. Each method passes a request to [`Bridge`]
 //! or to its replicated directory; the thread that completes the request sends the reply.
 
+use super::activity::{PendingRequest, REQUESTS};
 use super::attr::{
     self, negative_entry_attr, to_file_attr, to_file_type, to_fuse_errno, to_timespec,
 };
@@ -85,10 +86,15 @@ fn identify_idmapped_caller(request: &Request, owner: Owner) -> Caller {
     }
 }
 
-/// Enters a debug-level span that identifies the request by the kernel's request number.
-fn enter_request_span(request: &Request, ino: INodeNo) -> tracing::span::EnteredSpan {
+/// Enters a debug-level span that identifies the request by the kernel's request number. The
+/// request counts as pending until the result is dropped.
+fn enter_request_span(
+    request: &Request,
+    ino: INodeNo,
+) -> (tracing::span::EnteredSpan, PendingRequest<'static>) {
     let (unique, object, pid) = (request.request_id().0, to_object_id(ino), request.pid());
-    tracing::debug_span!("request", unique, %object, pid).entered()
+    let span = tracing::debug_span!("request", unique, %object, pid).entered();
+    (span, REQUESTS.begin_request())
 }
 
 fn build_io_params(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
@@ -120,9 +126,14 @@ fn create_reply_callback(reply: ReplyCreate) -> impl FnOnce(Sys<ObjectStat>) + S
 }
 
 fn empty_reply_callback(reply: ReplyEmpty) -> impl FnOnce(Sys<()>) + Send + 'static {
-    move |result| match result {
-        Ok(()) => reply.ok(),
-        Err(err) => reply.error(to_fuse_errno(err)),
+    // A flush stays pending after its handler has returned, until both nodes have completed it.
+    let pending = REQUESTS.begin_request();
+    move |result| {
+        drop(pending);
+        match result {
+            Ok(()) => reply.ok(),
+            Err(err) => reply.error(to_fuse_errno(err)),
+        }
     }
 }
 
@@ -166,7 +177,7 @@ impl Device {
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
         let (replicated_dir, span) = (
             self.bridge.replicated_dir.clone(),
-            enter_request_span(request, ino).exit(),
+            enter_request_span(request, ino).0.exit(),
         );
         self.flushers.run(Box::new(move || {
             span.in_scope(|| {
@@ -432,7 +443,10 @@ impl Filesystem for Device {
         {
             // Giving an `O_TMPFILE` file its first name blocks while the whole file is sent to the
             // secondary.
-            let (bridge, span) = (self.bridge.clone(), enter_request_span(request, ino).exit());
+            let (bridge, span) = (
+                self.bridge.clone(),
+                enter_request_span(request, ino).0.exit(),
+            );
             let name = newname.to_owned();
             return self.linkers.run(Box::new(move || {
                 span.in_scope(|| {

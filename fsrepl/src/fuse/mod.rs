@@ -4,6 +4,7 @@
 //! [`Bridge`] maintains the kernel's caches and lookup counts. It is shared, because a request may
 //! complete on a different thread from the one that received it.
 
+pub(crate) mod activity;
 mod attr;
 mod device;
 mod invalidate;

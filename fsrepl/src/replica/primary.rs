@@ -18,6 +18,7 @@ mod acknowledge;
 mod connection;
 mod directory;
 mod monitoring;
+mod probe;
 mod suspension;
 
 pub use directory::DirectoryStream;
@@ -128,6 +129,9 @@ pub struct Counters {
     pub bytes: AtomicU64,
     /// Sessions that the secondary ended with an error.
     pub secondary_failures: AtomicU64,
+    /// When the secondary last reported a flush, in microseconds since the primary was created; 0
+    /// if it never has.
+    last_flush_micros: AtomicU64,
 }
 
 /// The primary's replication state. All directories of a module share it, so their operations form

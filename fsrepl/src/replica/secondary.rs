@@ -21,6 +21,7 @@ use crate::limits::{
 use crate::objects::{Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
 use crate::parallel::map_in_parallel;
+use crate::probe_file::write_probe_file;
 use crate::resync::target::{PendingObjects, Purger, ResyncTarget, is_tree_mismatch};
 use crate::sys;
 use crossbeam::channel::{Receiver, Sender, bounded};
@@ -169,6 +170,8 @@ enum FlushScope {
     /// Starts writeback of the data that a resync has written before this offset, while more
     /// arrives. No request waits for it.
     StartWriteback(Arc<OpenObject>, u64),
+    /// Writes and flushes the probe file of every directory. No request waits for it.
+    Probe,
     Objects(FlushSet),
     /// Flushes all directories. The list holds the ID high-water mark of each.
     All(Barrier, Vec<ObjectId>),
@@ -272,6 +275,9 @@ pub struct Session {
     flush_us: AtomicU64,
     /// The flushes of each directory.
     flush_counters: Vec<Arc<FlushCounters>>,
+    /// True while a probe is queued or running. Further probes are ignored, so that a hung disk
+    /// blocks only one flush thread with them.
+    is_probing: AtomicBool,
 }
 
 impl Session {
@@ -302,6 +308,7 @@ impl Session {
             purging: Mutex::default(),
             start: Instant::now(),
             flush_us: AtomicU64::new(u64::MAX),
+            is_probing: AtomicBool::new(false),
         })
     }
 
@@ -630,6 +637,8 @@ impl Session {
             if let FlushScope::StartWriteback(object, end_flag) = &job.scope {
                 // Any error is reported by the flush at the end of the resync.
                 let _ = sys::start_writeback(&**object, *end_flag);
+            } else if matches!(job.scope, FlushScope::Probe) {
+                self.perform_probe();
             } else if self.flush_and_acknowledge(&job).is_err() {
                 break;
             }
@@ -637,6 +646,20 @@ impl Session {
         // The connection is closed. Keep the queue open until the session thread has noticed that,
         // so that it does not mistake a lost primary for a local failure.
         jobs.iter().for_each(drop);
+    }
+
+    /// Performs a probe, and acknowledges it if it succeeds. A failure does not end the session,
+    /// because no replicated data is affected. The disk probe decides whether the disk has failed.
+    fn perform_probe(&self) {
+        crate::faults::delay_flush(&self.directories[0].name);
+        let is_flushed = (self.directories.iter())
+            .all(|directory| write_probe_file(&directory.meta_dir).is_ok());
+        self.is_probing.store(false, SeqCst);
+        if is_flushed {
+            let header = Header::new(kind::ACK).with_kind_specific_fields(op::PROBE_FLUSHED, 0);
+            // The receiving thread detects any connection failure.
+            let _ = self.send_frame_locked(self.writer.lock(), header, &[]);
+        }
     }
 
     /// Performs a flush and acknowledges it. Closes the connection if either step fails.
@@ -664,7 +687,9 @@ impl Session {
 
     fn perform_flush(&self, job: &Flush) -> Result<(), FlushError> {
         let (barrier, high_water) = match &job.scope {
-            FlushScope::Objects(FlushSet::Nothing) | FlushScope::StartWriteback(..) => {
+            FlushScope::Objects(FlushSet::Nothing)
+            | FlushScope::StartWriteback(..)
+            | FlushScope::Probe => {
                 return Ok(());
             }
             FlushScope::Objects(FlushSet::Objects(objects)) => {
@@ -867,9 +892,28 @@ impl Applier<'_> {
         Ok(())
     }
 
+    /// Passes a probe to the flush threads, unless one is pending or their queue is full.
+    fn queue_probe(&self) {
+        let probe = Flush {
+            seq: 0,
+            directory: 0,
+            data_only: true,
+            scope: FlushScope::Probe,
+        };
+        if !self.session.is_probing.swap(true, SeqCst)
+            && self.flushes.directories[0].try_send(probe).is_err()
+        {
+            self.session.is_probing.store(false, SeqCst);
+        }
+    }
+
     fn process_frame(&mut self, frame: &Frame<'_>) -> Result<(), SessionEnd> {
         let header = frame.header;
         if header.kind == kind::PING {
+            return Ok(());
+        }
+        if header.kind == kind::PROBE {
+            self.queue_probe();
             return Ok(());
         }
         let directory = usize::from(header.directory.get());

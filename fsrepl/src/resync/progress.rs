@@ -97,6 +97,13 @@ impl Progress {
             .into()
     }
 
+    /// Returns a value that changes whenever the resync itself advances. Acknowledgements of the
+    /// application's later writes do not change it.
+    pub fn progress_marker(&self, acknowledged: Seq) -> u64 {
+        let applied = acknowledged.min(self.last_seq.load(Relaxed));
+        self.sum_progress_counters().wrapping_add(applied)
+    }
+
     /// Returns a value that changes whenever the resync makes any progress.
     fn sum_progress_counters(&self) -> u64 {
         let counters = [

@@ -562,6 +562,27 @@ pub struct HealthResponse {
     pub schema: u32,
     /// The disks whose probe has failed or is still pending.
     pub problems: Vec<DiskProblem>,
+    /// The measurements of the write path. Only a primary reports them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub writes: Option<WriteHealth>,
+}
+
+/// A primary's measurements of its write path (ADR 75).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WriteHealth {
+    /// The time since the probes of all local disks last succeeded.
+    pub local_flush_age_seconds: f64,
+    /// The time since the secondary last flushed a write or probe from the replication stream. It
+    /// is `None` while disconnected, during a resync, and before the first flush.
+    pub remote_flush_age_seconds: Option<f64>,
+    /// A lower bound for the age of the application's oldest pending request.
+    pub blocked_seconds: f64,
+    /// True if a file system has no space or inodes, or if requests fail for lack of space or
+    /// quota.
+    pub is_full: bool,
+    /// The time since the resync last advanced, or `None` if none is running.
+    pub resync_idle_seconds: Option<f64>,
 }
 
 /// A disk that has not passed its probe.

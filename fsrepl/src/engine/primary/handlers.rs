@@ -1,6 +1,7 @@
 //! The primary's handlers for requests on the control socket.
 
 use super::supervise::{PrimaryDirectory, PrimaryShared};
+use super::write_probe::WriteProbe;
 use crate::engine::control::api::{
     AddressedRequest, ConflictCopies, DONE, EngineView, Lag, MergeResponses, RecordResponse,
     Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, SyncResponse, VerifyRequest,
@@ -12,7 +13,6 @@ use crate::engine::control::responses::{
     build_metadata_update_error, build_role_independent_engine_view, build_role_independent_status,
     clamp_watch_timeout, list_directory_states, list_status_by_directory,
 };
-use crate::engine::disk_probe::DiskProbes;
 use crate::engine::options::{FenceEvent, select_directories};
 use crate::op::kind;
 use crate::parallel::map_in_parallel;
@@ -48,7 +48,7 @@ fn read_resync_progress(shared: &PrimaryShared) -> Option<Resync> {
 
 pub(crate) fn handle_primary_request(
     shared: &Arc<PrimaryShared>,
-    probes: &DiskProbes,
+    probes: &WriteProbe,
     addressed: AddressedRequest,
 ) -> Result<Value, Failure> {
     let options = &shared.options;
@@ -89,7 +89,7 @@ pub(crate) fn handle_primary_request(
             })
         }
         Request::Health { delay_ms } => {
-            encode_response(probes.measure_after(clamp_watch_timeout(delay_ms)))
+            encode_response(probes.measure_after(shared, clamp_watch_timeout(delay_ms)))
         }
         Request::ConnectNow {} => {
             shared.retry.set();

@@ -5,6 +5,7 @@ mod handlers;
 mod supervise;
 mod verify;
 mod verify_job;
+mod write_probe;
 
 use super::disk_probe::DiskProbes;
 use super::mount::guard::{MountGuard, MountRepair, ReadOnlyCover};
@@ -189,8 +190,9 @@ fn run_replicated(
         registry.register(&options.name, tree.path(), set)?;
     }
     let probed = (shared.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));
-    let probes =
-        DiskProbes::new(probed).map_err(|err| replication_failure(options.first_path(), err))?;
+    let probes = DiskProbes::new(probed)
+        .and_then(|disks| write_probe::WriteProbe::start(shared.clone(), disks))
+        .map_err(|err| replication_failure(options.first_path(), err))?;
     let control_shared = shared.clone();
     let control =
         control::ControlServer::start(&options.dirs.run, &options.name, move |request| {

@@ -64,6 +64,9 @@ impl Primary {
                     let (stable, _) = frame.body.as_chunks();
                     let stable = stable.iter().copied().map(Seq::from_le_bytes);
                     self.acks.acknowledge(applied, stable, completed);
+                    if !frame.body.is_empty() || frame.header.aux.get() == op::PROBE_FLUSHED {
+                        self.record_secondary_flush();
+                    }
                     if frame.header.aux.get() == op::NOTHING_RECEIVED {
                         self.mtu_stall
                             .suspect_black_hole_if_retransmitting(link.send_stats());

@@ -1,0 +1,141 @@
+//! Measures whether the application can write and whether its writes are flushed on both nodes, at
+//! the request of the cluster daemon (ADR 75).
+//!
+//! The responding thread takes no lock that is held during I/O, because the daemon kills an engine
+//! that does not respond. Steps that may block run in the `write-probe` thread.
+
+use super::supervise::PrimaryShared;
+use crate::engine::control::api::{HealthResponse, WriteHealth};
+use crate::engine::disk_probe::DiskProbes;
+use crate::fuse::activity::REQUESTS;
+use crate::limits::{DISK_PROBE_WAIT, FULL_DISK_BYTES, NO_SPACE_ERROR_LIFETIME, RECENT_FLUSH};
+use crossbeam::channel::{Sender, bounded};
+use parking_lot::Mutex;
+use rustix::fs::fstatvfs;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+/// The probes of a primary. Its thread exits when this is dropped.
+pub(crate) struct WriteProbe {
+    disks: DiskProbes,
+    trigger: Sender<()>,
+    is_disk_full: Arc<AtomicBool>,
+    local_flush_at: Mutex<Instant>,
+    /// The progress marker of the running resync, and the time at which it was first seen.
+    resync_progress: Mutex<Option<(u64, Instant)>>,
+}
+
+impl WriteProbe {
+    /// Starts the probe thread. The caller has just stored the replica's identity, which counts as
+    /// the first local flush.
+    pub fn start(shared: Arc<PrimaryShared>, disks: DiskProbes) -> io::Result<WriteProbe> {
+        let (trigger, triggers) = bounded(1);
+        let is_disk_full = Arc::new(AtomicBool::new(false));
+        let full_flag = is_disk_full.clone();
+        let run = move || {
+            for () in triggers {
+                let is_full = is_any_disk_full(&shared);
+                if full_flag.swap(is_full, SeqCst) && !is_full {
+                    REQUESTS.clear_no_space_error();
+                }
+                if !has_recent_secondary_flush(&shared) {
+                    shared.primary.send_probe();
+                }
+            }
+        };
+        std::thread::Builder::new()
+            .name("write-probe".into())
+            .spawn(run)?;
+        Ok(WriteProbe {
+            disks,
+            trigger,
+            is_disk_full,
+            local_flush_at: Mutex::new(Instant::now()),
+            resync_progress: Mutex::new(None),
+        })
+    }
+
+    /// Sleeps for `delay`, and then probes the local disks and the secondary concurrently. Returns
+    /// within [`DISK_PROBE_WAIT`] after the delay.
+    pub fn measure_after(&self, shared: &PrimaryShared, delay: Duration) -> HealthResponse {
+        std::thread::sleep(delay);
+        let deadline = Instant::now() + DISK_PROBE_WAIT;
+        // The channel is full if the thread is still blocked on an earlier probe.
+        let _ = self.trigger.try_send(());
+        let response = self.disks.measure_after(Duration::ZERO);
+        if response.problems.is_empty() {
+            *self.local_flush_at.lock() = Instant::now();
+        }
+        let resync_idle = self.measure_resync_idle_time(shared);
+        let is_mirroring = resync_idle.is_none() && shared.primary.is_connected();
+        while is_mirroring
+            && !has_recent_secondary_flush(shared)
+            && let Some(remaining) = deadline.checked_duration_since(Instant::now())
+        {
+            shared.primary.wait_for_next_ack(remaining);
+        }
+        let remote_age = shared.primary.secondary_flush_age();
+        let blocked = REQUESTS.measure_oldest_request(Instant::now());
+        let writes = WriteHealth {
+            local_flush_age_seconds: self.local_flush_at.lock().elapsed().as_secs_f64(),
+            remote_flush_age_seconds: remote_age
+                .filter(|_| is_mirroring)
+                .map(|age| age.as_secs_f64()),
+            blocked_seconds: blocked.as_secs_f64(),
+            is_full: self.is_disk_full.load(SeqCst)
+                || REQUESTS.has_lacked_space_within(NO_SPACE_ERROR_LIFETIME),
+            resync_idle_seconds: resync_idle.map(|idle| idle.as_secs_f64()),
+        };
+        HealthResponse {
+            writes: Some(writes),
+            ..response
+        }
+    }
+
+    /// Returns the time since the resync last advanced, or `None` if none is running.
+    fn measure_resync_idle_time(&self, shared: &PrimaryShared) -> Option<Duration> {
+        let mut last_seen = self.resync_progress.lock();
+        if let Some(progress) = shared.progress.try_lock() {
+            let acknowledged = shared.primary.last_acked_seq();
+            let marker = (progress.as_ref()).map(|progress| progress.progress_marker(acknowledged));
+            if marker != last_seen.map(|(marker, _)| marker) {
+                *last_seen = marker.map(|marker| (marker, Instant::now()));
+            }
+        }
+        last_seen.map(|(_, since)| since.elapsed())
+    }
+}
+
+fn has_recent_secondary_flush(shared: &PrimaryShared) -> bool {
+    (shared.primary.secondary_flush_age()).is_some_and(|age| age <= RECENT_FLUSH)
+}
+
+fn is_any_disk_full(shared: &PrimaryShared) -> bool {
+    shared.directories.iter().any(|directory| {
+        fstatvfs(directory.objects().root()).is_ok_and(|fs| {
+            // A file system reports a total of 0 for a resource that it does not limit.
+            let bytes = (fs.f_blocks > 0).then(|| fs.f_bavail.saturating_mul(fs.f_frsize));
+            is_exhausted(bytes, (fs.f_files > 0).then_some(fs.f_favail))
+        })
+    })
+}
+
+/// Returns true if the available bytes or inodes are used up. `None` stands for no limit.
+fn is_exhausted(bytes: Option<u64>, inodes: Option<u64>) -> bool {
+    bytes.is_some_and(|bytes| bytes < FULL_DISK_BYTES) || inodes == Some(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_full_without_space_or_without_inodes() {
+        assert!(is_exhausted(Some(4096), Some(1000)));
+        assert!(is_exhausted(Some(1 << 30), Some(0)));
+        assert!(!is_exhausted(Some(FULL_DISK_BYTES), Some(1)));
+        assert!(!is_exhausted(None, None));
+    }
+}
