@@ -502,6 +502,16 @@ pub fn render_monitoring_output(
         .iter()
         .map(|module| health_summary(status, module, now))
         .collect();
+    // A finding that a module's summary reports is counted only once.
+    let findings = findings.filter(|finding| {
+        !status
+            .modules
+            .iter()
+            .zip(&summaries)
+            .any(|(module, health)| {
+                module.name == finding.module && health.code.as_str() == finding.code.as_str()
+            })
+    });
     let bad = summaries
         .iter()
         .filter(|health| health.level != Level::Ok)

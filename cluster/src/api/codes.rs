@@ -29,6 +29,7 @@ pub enum HealthCode {
     PeerUnhealthy,
     ResyncBlocked,
     ResyncFailed,
+    ResyncStalled,
     PeerSplit,
     PeerWaits,
     CatchingUp,
@@ -71,6 +72,22 @@ pub enum HealthCode {
     AllDrained,
     Down,
 
+    // The summary reports the finding of the same name, at that finding's level.
+    #[strum(serialize = "address_nowhere")]
+    AddressUnassigned,
+    AddressDuplicate,
+    AddressStray,
+    CheckFails,
+    CheckUnconfirmed,
+    ChecksOff,
+    CopiesDiffer,
+    DiskFull,
+    FlushFailed,
+    RequestsBlocked,
+    #[strum(serialize = "unreached")]
+    ApplicationUnreachable,
+    WritesUnconfirmed,
+
     // Only in a test notification.
     Test,
 }
@@ -85,8 +102,12 @@ pub enum FindingCode {
     AddressStray,
     CheckFails,
     FailbackDelayed,
+    CheckUnconfirmed,
     ChecksOff,
     ClusterFileDiffers,
+    DiskFull,
+    RequestsBlocked,
+    WritesUnconfirmed,
     FlushFailed,
     CopiesDiffer,
     DaemonOutdated,

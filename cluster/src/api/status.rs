@@ -188,6 +188,10 @@ pub struct ModuleStatus {
     /// and only in its own response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<Lag>,
+    /// The time since a write was last flushed on both nodes. Only a primary reports it, and only
+    /// in its own response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flush_age_seconds: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub farm: Option<FarmOnNode>,
     /// While no node is serving, the last time at which the module was known to be served.
@@ -243,6 +247,15 @@ pub struct ModuleState {
     /// On a primary, the last failure of a resync that has not been overcome.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resync_failure: Option<ResyncFailure>,
+    /// On a primary, true if the running resync has not advanced recently.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub resync_stalled: bool,
+    /// On a primary, the reason why writes are not known to work.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_problem: Option<OpenEnum<FindingCode>>,
+    /// True if the `ack` mode, a crash or a forced promotion may have cost acknowledged writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_lack_writes: bool,
     /// When and how the service started on this node.
     pub service: Option<Service>,
     /// While the other node is serving, the errors of the TCP checks that this node runs against
@@ -383,6 +396,10 @@ pub struct CheckStatus {
     pub name: String,
     /// Whether the check passed. It is null if the check has not run.
     pub ok: Option<bool>,
+    /// True if the check does not count as failed, but has not passed yet, has failed its last run,
+    /// or is hanging.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unconfirmed: bool,
     pub since: Option<String>,
     pub output: Option<String>,
     /// The node on which the check ran. If absent, the responding node.

@@ -150,6 +150,14 @@ pub struct ModuleSnapshot {
     pub can_fail_over: CanFailOver,
     /// True if this node should hold the virtual addresses.
     pub addressed: bool,
+    /// The virtual IPs, without prefix length, that this node should hold but does not have.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub missing_addresses: Vec<String>,
+    /// Set during and after a problem that may end the service on this node: the time since the
+    /// last success when the problem was first published. It is relative, because the nodes' clocks
+    /// may differ.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failing_for_ms: Option<u64>,
     /// True if automatic failover is enabled.
     pub failover_on: bool,
     /// True if the checks are enabled.
@@ -218,6 +226,7 @@ pub fn collect_check_statuses(checks: &Checks) -> Vec<CheckStatus> {
     let to_status = |check: &checks::CheckStatus| CheckStatus {
         name: check.name.clone(),
         ok: check.ok,
+        unconfirmed: check.is_unconfirmed(Instant::now()),
         since: Some(format_rfc3339(check.since)),
         output: Some(check.output.clone()),
         node: None,

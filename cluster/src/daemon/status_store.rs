@@ -89,6 +89,11 @@ struct ModuleEntry {
     restarts: u64,
     /// The last time at which any node was known to stop serving the module.
     served_until: Option<SystemTime>,
+    /// The last known success before a problem of the node that is serving or last served the
+    /// module.
+    last_success: Option<SystemTime>,
+    /// On a primary, the last time at which a write was known to be flushed on both nodes.
+    write_confirmed_at: Option<Instant>,
     /// The application's last ordinary output line, and its last line that looks like an error.
     last_output: [Option<String>; 2],
 }
@@ -129,7 +134,7 @@ impl ModuleEntry {
         lost: Option<SystemTime>,
     ) -> Service {
         let now = SystemTime::now();
-        let until = self.served_until.max(lost);
+        let until = self.backdate_to_last_success(self.served_until.max(lost));
         // If `had_all_writes` is `None`, the module was already serving when this daemon started,
         // so the start time is unknown.
         let since = had_all_writes.map_or_else(String::new, |_| format_rfc3339(now));
@@ -141,6 +146,23 @@ impl ModuleEntry {
             since,
             downtime_seconds: downtime,
             had_all_acked_writes: had_all_writes,
+        }
+    }
+
+    /// Returns the start of an outage that was noticed at `stopped_at`.
+    fn backdate_to_last_success(&self, stopped_at: Option<SystemTime>) -> Option<SystemTime> {
+        stopped_at.into_iter().chain(self.last_success).min()
+    }
+
+    /// Updates `last_success` from a node's new snapshot. `previous` is the value of
+    /// `failing_for_ms` in that node's previous snapshot.
+    fn update_last_success(&mut self, previous: Option<u64>, snapshot: &ModuleSnapshot) {
+        match snapshot.failing_for_ms {
+            Some(age) if previous != Some(age) => {
+                self.last_success = SystemTime::now().checked_sub(Duration::from_millis(age));
+            }
+            None if snapshot.serves => self.last_success = None,
+            _ => {}
         }
     }
 
@@ -268,6 +290,8 @@ impl StatusStore {
                 log,
                 restarts: 0,
                 served_until: None,
+                last_success: None,
+                write_confirmed_at: None,
                 last_output: [None, None],
             },
         );
@@ -358,6 +382,8 @@ impl StatusStore {
         } else {
             old.since.clone()
         };
+        let previous_failure = old.failing_for_ms;
+        entry.update_last_success(previous_failure, &snapshot);
         let shown = PeerStatus {
             facts: advertised,
             snapshot,
@@ -400,12 +426,31 @@ impl StatusStore {
                 .then(|| inner.unreachable_since.get(id).copied())
                 .flatten()
         };
-        inner
+        let stopped_at = inner
             .remote
             .iter()
             .filter_map(serves)
             .chain(local.served_until)
-            .max()
+            .max();
+        local.backdate_to_last_success(stopped_at)
+    }
+
+    /// Records when a write was last known to be flushed on both nodes. This does not count as a
+    /// change of the status.
+    pub fn set_write_confirmed_at(&self, module: &str, at: Option<Instant>) {
+        if let Some(entry) = self.inner.lock().local.get_mut(module) {
+            entry.write_confirmed_at = at;
+        }
+    }
+
+    /// Returns the time since a write was last known to be flushed on both nodes, or `None` if that
+    /// is unknown or this node is not serving the module.
+    pub fn flush_age(&self, module: &str) -> Option<Duration> {
+        let inner = self.inner.lock();
+        let entry = inner.local.get(module)?;
+        (entry.write_confirmed_at)
+            .filter(|_| entry.status.snapshot.service.is_some())
+            .map(|at| at.elapsed())
     }
 
     /// Marks the module as not serving, so that the health endpoint fails before the possibly slow
@@ -597,6 +642,12 @@ impl StatusStore {
             {
                 entry.served_until = Some(SystemTime::now());
             }
+            if let Some(current) = other.modules.get(name) {
+                let previous = remote
+                    .get(&node)
+                    .and_then(|before| before.modules.get(name)?.snapshot.failing_for_ms);
+                entry.update_last_success(previous, &current.snapshot);
+            }
         }
         // Nodes periodically resend unchanged state.
         let same = |before: &Arc<RemoteStatus>| {
@@ -612,5 +663,58 @@ impl StatusStore {
     pub fn wait_for_change(&self, timeout: Duration) {
         let mut inner = self.inner.lock();
         self.changed.wait_for(&mut inner, timeout);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn build_snapshot(serves: bool, failing_for_ms: Option<u64>) -> ModuleSnapshot {
+        let mut snapshot = ModuleSnapshot {
+            serves,
+            failing_for_ms,
+            ..ModuleSnapshot::default()
+        };
+        snapshot.service = serves.then(|| Service {
+            had_all_acked_writes: Some(true),
+            ..Service::default()
+        });
+        snapshot
+    }
+
+    /// Returns the downtime after a takeover from a peer that has sent these snapshots.
+    fn measure_downtime_after(peer_snapshots: &[(bool, Option<u64>)]) -> f64 {
+        let dir = tempfile::tempdir().unwrap();
+        let store = StatusStore::new(dir.path()).unwrap();
+        store.add_module("b", "db", build_snapshot(false, None));
+        for &(serves, failing_for_ms) in peer_snapshots {
+            let status = PeerStatus {
+                facts: None,
+                snapshot: build_snapshot(serves, failing_for_ms),
+            };
+            let remote = RemoteStatus {
+                at: Instant::now(),
+                version: String::new(),
+                config_digest: String::new(),
+                modules: BTreeMap::from([("db".to_owned(), status)]),
+                digests: BTreeMap::new(),
+            };
+            store.set_remote_status(NodeId(1), remote);
+        }
+        store.publish_module_status("db", build_snapshot(true, None), None);
+        let service = store.local_module_status("db").unwrap().here.service;
+        service.unwrap().downtime_seconds.unwrap()
+    }
+
+    /// Regression test: an outage of 11 s was reported as 1 s, the duration of the handover.
+    #[test]
+    fn downtime_counts_from_the_last_known_success() {
+        let hour = Some(3_600_000);
+        assert!(measure_downtime_after(&[(true, None), (true, hour), (false, hour)]) >= 3600.0);
+        assert!(
+            measure_downtime_after(&[(true, hour), (true, None), (false, None)]) < 3600.0,
+            "a problem that has ended is not part of the outage"
+        );
     }
 }

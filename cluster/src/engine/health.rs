@@ -3,26 +3,30 @@
 
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
-use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request};
+use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request, WriteHealth};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::time::Duration;
 
 /// The interval between two probes of a healthy disk.
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval between two probes while a disk has a problem.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between two probes while a request or the secondary's flush is overdue.
+const OVERDUE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time that an engine has to respond, in addition to the requested delay.
 const MIN_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before a request is repeated that the engine did not accept.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reports each change in the condition of an engine and of its disks, until the engine has exited.
-/// `call` sends it a request with a timeout.
+/// `call` sends it a request with a timeout. `report_writes` receives every measurement of a
+/// primary's write path.
 pub(super) fn watch_health(
     mut call: impl FnMut(&Request, Duration) -> Result<HealthResponse, Failure>,
     has_exited: impl Fn() -> bool,
     profile: &Profile,
     report: impl Fn(Component, Condition),
+    report_writes: impl Fn(WriteHealth),
 ) {
     let (mut disk_condition, mut engine_condition) = (Condition::Healthy, Condition::Healthy);
     let report_change = |component, reported: &mut Condition, current: Condition| {
@@ -33,19 +37,27 @@ pub(super) fn watch_health(
     };
     // Three retries take twice as long as the detection of a lost host.
     let response_timeout = MIN_RESPONSE_TIMEOUT.max(profile.promote * 2 / 3);
-    let (mut delay, mut unanswered_requests) = (PROBE_INTERVAL, 0);
+    // A daemon that reattaches to an engine has no measurement yet, so the first one is immediate.
+    let (mut delay, mut unanswered_requests) = (Duration::ZERO, 0);
     while !has_exited() {
         let request = Request::Health {
             delay_ms: delay.as_millis() as u64,
         };
         match call(&request, delay + response_timeout) {
-            Ok(HealthResponse { problems, .. }) => {
+            Ok(HealthResponse {
+                problems, writes, ..
+            }) => {
                 unanswered_requests = 0;
-                delay = if problems.is_empty() {
-                    PROBE_INTERVAL
-                } else {
+                delay = if !problems.is_empty() {
                     RECHECK_INTERVAL
+                } else if writes.is_some_and(is_overdue) {
+                    OVERDUE_INTERVAL
+                } else {
+                    PROBE_INTERVAL
                 };
+                if let Some(writes) = writes {
+                    report_writes(writes);
+                }
                 let current = classify_disks(&problems, profile.disk_timeout);
                 report_change(Component::Disk, &mut disk_condition, current);
             }
@@ -62,6 +74,12 @@ pub(super) fn watch_health(
         let current = Condition::of_engine(unanswered_requests);
         report_change(Component::Engine, &mut engine_condition, current);
     }
+}
+
+/// Returns true if a request or the latest probe of the secondary is still pending.
+fn is_overdue(writes: WriteHealth) -> bool {
+    writes.blocked_seconds > 0.0
+        || (writes.remote_flush_age_seconds).is_some_and(|age| age > OVERDUE_INTERVAL.as_secs_f64())
 }
 
 /// Returns the condition of the worst disk.

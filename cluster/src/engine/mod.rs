@@ -20,6 +20,7 @@ mod spec;
 
 pub use arbitration::EngineArbiter;
 pub use link_choice::LinkAdvice;
+pub use health::PROBE_INTERVAL;
 
 pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,

@@ -10,7 +10,7 @@ use crate::module::process::ProcessStat;
 use cluster_config::{Fence, Quorum};
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
-use fsrepl::engine::control::api::{Confirmed, EngineView, HealthResponse, Request};
+use fsrepl::engine::control::api::{Confirmed, EngineView, HealthResponse, Request, WriteHealth};
 use fsrepl::engine::control::{self, ControlClient};
 use fsrepl::engine::startup_probe;
 use fsrepl_types::report::{Cause, Failure, FailureKind};
@@ -64,6 +64,8 @@ pub enum ProcessEvent {
     Status(Box<EngineView>),
     /// The condition of the engine or of its disks has changed.
     Health(Component, Condition),
+    /// A primary has measured its write path at the given time.
+    Writes(Instant, WriteHealth),
     /// The engine has exited.
     Exited(EngineExit),
 }
@@ -284,6 +286,7 @@ impl Engine {
                     || engine.has_exited(),
                     &profile,
                     |component, condition| on_health(ProcessEvent::Health(component, condition)),
+                    |writes| on_health(ProcessEvent::Writes(Instant::now(), writes)),
                 )
             })?;
         let engine = self.clone();

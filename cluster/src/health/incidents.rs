@@ -1,5 +1,6 @@
 //! Selects and debounces the state changes that trigger a notification.
 
+use super::evidence::describe_problem;
 use super::{HealthSummary, Level};
 use crate::api::codes::HealthCode;
 use std::time::{Duration, Instant};
@@ -34,6 +35,11 @@ pub enum Incident {
 impl Incident {
     /// Returns a one-line title, as used for the subject of a mail.
     pub fn format_title(self, module: &str, code: Option<HealthCode>) -> String {
+        if matches!(self, Incident::Unprotected | Incident::Down)
+            && let Some(problem) = code.and_then(describe_problem)
+        {
+            return format!("{module} is running, but {problem}");
+        }
         match self {
             Incident::Down if code == Some(HealthCode::BothServe) => {
                 format!("split brain: {module} is running on both nodes")

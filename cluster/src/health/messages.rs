@@ -48,6 +48,7 @@ cases! {
     PeerSplit
     PeerWaits
     CatchingUp
+    ResyncStalled
     Settling
     Asynchronous
     Congested
@@ -200,8 +201,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::PeerSplit,
             "{module} is running on {node}{since}{before}. Split brain: {peer} has changes that \
              {node} lacks, so it is not replicating.",
-            "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
-             conflict copy.",
+            "One node's changes must be replaced; they are saved as a conflict copy.",
             "Compare the data on both nodes. If {node} has the correct data, run `understudy \
              promote {module} --node {node} --accept split`.",
         ),
@@ -219,6 +219,15 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{lost}",
             "No action is needed, but keep {node} running: {peer} cannot take over until the \
              resync completes.",
+        ),
+        Case::ResyncStalled => (
+            Warning,
+            HealthCode::ResyncStalled,
+            "{module} is running on {node}{since}{before}. The resync of {peer} has made no \
+             measurable progress for several seconds.",
+            "{lost}",
+            "There is no second copy. If this lasts more than a minute, check the disk of {peer} \
+             and see `understudy log {module} --node {peer}`.",
         ),
         Case::Settling => (
             Warning,
@@ -326,8 +335,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::BothServe,
             "Split brain: {module} is running on both nodes, and each has changes that the other \
              lacks.",
-            "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
-             conflict copy.",
+            "One node's changes must be replaced; they are saved as a conflict copy.",
             "Compare the data on both nodes, then promote the node whose changes you want to \
              keep: `understudy promote {module} --node {node} --accept split`.",
         ),
@@ -343,7 +351,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             Critical,
             HealthCode::StoppedAndUnreachable,
             "{module} is down: {down}. {silent}, and an operator has stopped the module on {node}.",
-            "Nothing is lost, provided that {peer} comes back.",
+            "Whether data is lost is unknown until {peer} is back.",
             "If {node} has the newest data, run `understudy start {module} --node {node}`. \
              Otherwise bring {peer} back.",
         ),
@@ -381,7 +389,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             Critical,
             HealthCode::DirectoryUnavailable,
             "{module} is down: {down}. A replicated directory is unavailable on {node}: {why}.",
-            "Nothing is lost, provided that the disk comes back with its data.",
+            "Whether data is lost is unknown until the disk is back.",
             "Mount or repair that disk. {module} starts automatically on {node} when the disk is \
              back.",
         ),
@@ -407,7 +415,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::Outdated,
             "{module} is down: {down}. {silent}, and {peer} has the newest data. {node} does not \
              start on its outdated copy.",
-            "Nothing is lost, provided that {peer} comes back.",
+            "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, and {module} starts automatically. Only if that node is \
              permanently lost, run `understudy promote {module} --node {node} --accept outdated`, \
              which gives up the changes that only {peer} has.",
@@ -416,7 +424,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             Critical,
             HealthCode::MayBeOutdated,
             "{module} is down: {down}. {silent} and may have newer data, so {node} does not start.",
-            "Nothing is lost, provided that {peer} comes back.",
+            "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, and {module} starts automatically. Only if that node is \
              permanently lost, run `understudy promote {module} --node {node} --accept \
              outdated`, which gives up any changes that only {peer} has.",
@@ -426,7 +434,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::Incomplete,
             "{module} is down: {down}. The copy on {node} is unusable, because its resync did \
              not complete.",
-            "Nothing is lost, provided that {peer} comes back.",
+            "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, and {module} starts automatically. If that node is permanently \
              lost, restore the snapshot taken before the resync with `understudy kept {module} \
              restore --node {node}`, then run `understudy promote {module} --node {node} \
@@ -446,8 +454,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             Critical,
             HealthCode::Split,
             "{module} is down: {down}. Split brain: each node has changes that the other lacks.",
-            "Nothing is lost yet. One node's changes must be replaced; they are saved as a \
-             conflict copy.",
+            "One node's changes must be replaced; they are saved as a conflict copy.",
             "Compare the data on both nodes, then promote the node whose changes you want to \
              keep: `understudy promote {module} --node NODE --accept split`.",
         ),
@@ -465,7 +472,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::PromotionWaits,
             "{module} is down: {down}. {silent}, and {node} does not take over because automatic \
              failover is off.",
-            "Nothing is lost, provided that {peer} comes back.",
+            "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, or fail over to {node} with `understudy promote {module} --node \
              {node}`.",
         ),
@@ -474,7 +481,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::NewestStopped,
             "{module} is down: {down}. {peer} has the newest data but is stopped, and {node} \
              does not start on its outdated copy.",
-            "Nothing is lost: the newest data is on {peer}.",
+            "{complete}",
             "Run `understudy start {module} --node {peer}`.",
         ),
         Case::Waits => (
@@ -530,11 +537,12 @@ pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'s
     match (had_all_writes, no_split_brain) {
         (Some(true), true) => "No acknowledged writes were lost.",
         (Some(true), false) => {
-            "No acknowledged writes were lost. (If {peer} is partitioned and still serving \
-             clients, its changes are saved as a conflict copy when it reconnects.)"
+            "{node} has all writes that were acknowledged while the nodes were connected. If \
+             {peer} is partitioned and still serving clients, its changes are saved as a conflict \
+             copy when it reconnects."
         }
         (Some(false), _) => {
-            "Changes may be missing: an operator promoted {node} without the newest data."
+            "Changes may be missing: {node} was promoted without proof that it had the newest data."
         }
         (None, _) => "",
     }
@@ -547,8 +555,8 @@ pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes wa
 
 /// The statement about data loss (placeholder `{followed}`) if the primary's daemon is down, but
 /// the secondary is in sync and still connected.
-pub const STILL_REPLICATING: &str = "No data is being lost: {peer} still receives every change.";
+pub const STILL_REPLICATING: &str = "{peer} is still in sync and receives every change.";
 
-/// The statement about data loss (placeholder `{complete}`) if both nodes are reachable and one has
-/// complete data.
+/// The statement about data loss (placeholder `{complete}`) if both nodes are reachable, one is
+/// up to date, and neither may lack acknowledged writes.
 pub const NO_DATA_LOST: &str = "No acknowledged writes were lost.";

@@ -4,6 +4,7 @@
 //! It is a pure function of the status that all nodes report. It is informational only and never
 //! affects failover decisions. The message templates are in `messages.rs`.
 
+mod evidence;
 pub mod incidents;
 mod messages;
 pub mod notify;
@@ -35,14 +36,42 @@ pub fn evaluate_module_health(
     } else {
         classify_service_or_farm_health(module)
     };
-    MessageRenderer {
+    let renderer = MessageRenderer {
         module,
         quorum,
         node,
         peer,
         now,
+    };
+    let summary = renderer.render(case);
+    if !module.is_mirror() {
+        return summary;
     }
-    .render(case)
+    let mut findings = Findings::default();
+    add_module_health_findings(module, &mut findings);
+    let Some((finding, problem)) =
+        evidence::select_finding_for_summary(&findings.found, summary.level)
+    else {
+        return summary;
+    };
+    let running =
+        renderer.expand_placeholders("{module} is running on {node}{since}{before}", case);
+    // These findings cast doubt on the data, so the summary must not state that it is complete.
+    let is_data_in_doubt = matches!(
+        finding.code.known(),
+        Some(FindingCode::FlushFailed | FindingCode::CopiesDiffer)
+    );
+    HealthSummary {
+        level: finding.level,
+        code: OpenEnum::from_name(finding.code.as_str()),
+        situation: format!("{running}, but {problem}."),
+        lost: if is_data_in_doubt {
+            String::new()
+        } else {
+            summary.lost
+        },
+        next_step: format!("{}.", finding.text.trim_end_matches('.')),
+    }
 }
 
 /// Returns the health summary for a node whose daemon is not running while the module's engine
@@ -135,6 +164,7 @@ fn classify_health_of_running_mirror_module(
         Some(State::Second) if !peer.is_ready() && node.session == Some(false) => {
             Case::ConnectionLost
         }
+        Some(State::Second) if !peer.is_ready() && node.resync_stalled => Case::ResyncStalled,
         Some(State::Second) if !peer.is_ready() => Case::CatchingUp,
         Some(State::Second)
             if node.congestion.is_some()
@@ -324,7 +354,10 @@ impl MessageRenderer<'_> {
         let all = &self.module.nodes;
         // Acknowledged but unflushed writes are lost if both nodes lose power.
         let is_intact = |node_status: &ModuleOnNode| {
-            node_status.reachable && node_status.reason_code != ReasonCode::PowerCut
+            node_status.reachable
+                && node_status.reason_code != ReasonCode::PowerCut
+                && !node_status.may_lack_writes
+                && !node_status.flush_failed
         };
         let complete = all.iter().all(is_intact)
             && all
@@ -353,7 +386,11 @@ impl MessageRenderer<'_> {
         let lost = if has_conflict_copy {
             messages::CONFLICT_COPY_CREATED
         } else {
-            messages::data_loss_text(service.had_all_acked_writes, no_split_brain)
+            // After a failed flush, the disk may lack writes that the node had when it started.
+            let has_failed_flush = self.node.is_some_and(|node| node.flush_failed);
+            let had_all_writes =
+                (service.had_all_acked_writes).filter(|had_all| !(*had_all && has_failed_flush));
+            messages::data_loss_text(had_all_writes, no_split_brain)
         };
         // In a command, an unknown node is shown as an argument for the operator to fill in.
         let mut text = text.to_owned();
@@ -601,7 +638,8 @@ impl Findings {
     }
 }
 
-/// Returns all problems of the cluster that the modules' health summaries do not cover.
+/// Returns all problems of the cluster that the modules' states do not show. A mirror's health
+/// summary may repeat one of them, with the same code.
 pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
     let mut found = Findings::default();
     for module in &status.modules {
@@ -747,6 +785,9 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
                  {name} --repair --source NODE`"
             ),
         );
+    }
+    if module.is_mirror() {
+        found.found.extend(evidence::list_missing_evidence(module));
     }
     let snapshots = [&module.consistent, &module.peer_consistent];
     if let Some(reason) = snapshots

@@ -490,6 +490,81 @@ fn differing_node_settings_and_unreachable_service_are_reported() {
     );
 }
 
+/// Regression test: the summary and notifications were OK while `status --check` was critical.
+#[test]
+fn summary_reports_findings_that_contradict_ok() {
+    let on_primary = |change: Value| override_node_status_fields(make_healthy_status(), 0, &change);
+    let with_field = |key: &str, value: Value| {
+        let mut module = make_healthy_status();
+        module[key] = value;
+        module
+    };
+    let holders = json!({ "other_address_holders": { "10.0.0.100": ["02:00:00:00:00:09"] } });
+    let mut cases = vec![
+        (on_primary(holders), "address_duplicate"),
+        (on_primary(json!({ "flush_failed": true })), "flush_failed"),
+        (
+            with_field("virtual_ips", json!([{ "address": "10.0.0.100/24" }])),
+            "address_nowhere",
+        ),
+        (
+            with_field("checks", json!([{ "name": "sql", "ok": false }])),
+            "check_fails",
+        ),
+        (
+            with_field("checks", json!([{ "ok": true, "unconfirmed": true }])),
+            "check_unconfirmed",
+        ),
+        (with_field("checks_on", json!(false)), "checks_off"),
+    ];
+    for code in ["disk_full", "requests_blocked", "writes_unconfirmed"] {
+        cases.push((on_primary(json!({ "write_problem": code })), code));
+    }
+    for (module, code) in cases {
+        let health = evaluate_status_json(&module);
+        let status = serde_json::from_value(json!({ "modules": [module] })).unwrap();
+        let finding = collect_cluster_issues(&status).remove(0);
+        assert_eq!((health.code.as_str(), finding.code.as_str()), (code, code));
+        assert!(
+            health.level == finding.level && health.level != Level::Ok,
+            "{health}"
+        );
+        let title = incidents::Incident::Unprotected.format_title("pg", health.code.known());
+        assert!(!title.contains("take over"), "{title}");
+    }
+}
+
+#[test]
+fn resync_without_progress_is_not_reported_as_catching_up() {
+    let primary = json!({ "state": "ALONE", "resync_stalled": true });
+    let module = override_node_status_fields(make_healthy_status(), 0, &primary);
+    let module = override_node_status_fields(module, 1, &json!({ "readiness": "transient" }));
+    assert_eq!(
+        evaluate_status_json(&module).code,
+        HealthCode::ResyncStalled
+    );
+}
+
+#[test]
+fn absence_of_data_loss_is_stated_only_if_it_is_known() {
+    let change = json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped" });
+    let stopped = override_node_status_fields(make_healthy_status(), 0, &change);
+    let stopped = override_node_status_fields(stopped, 1, &change);
+    assert_eq!(evaluate_status_json(&stopped).lost, messages::NO_DATA_LOST);
+    for doubt in [
+        json!({ "may_lack_writes": true }),
+        json!({ "reachable": false }),
+    ] {
+        let module = override_node_status_fields(stopped.clone(), 1, &doubt);
+        assert_eq!(evaluate_status_json(&module).lost, "", "{doubt}");
+    }
+    let partitioned = messages::data_loss_text(Some(true), false);
+    assert!(
+        !partitioned.contains(messages::NO_DATA_LOST),
+        "{partitioned}"
+    );
+}
+
 #[test]
 fn failed_server_is_reported_while_another_is_drained() {
     let up = json!({ "state": "UP" });

@@ -357,10 +357,15 @@ impl Node {
 
     /// Returns the status that the engine reports to the daemon.
     pub fn query_engine_view(&self) -> Result<Value, String> {
+        self.query_engine("watch")
+    }
+
+    /// Sends a request without arguments to the engine.
+    pub fn query_engine(&self, verb: &str) -> Result<Value, String> {
         control::send_control_request(
             &self.host.path_from_test_process(&self.dir_path("run")),
             MODULE,
-            "watch",
+            verb,
             &json!({}),
             REQUEST_TIMEOUT,
         )

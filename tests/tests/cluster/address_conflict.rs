@@ -25,6 +25,7 @@ fn second_holder_of_virtual_ip_is_critical_until_it_is_removed() {
         for node in &site.nodes {
             node.wait_for_status("the conflict", REACTION_TIMEOUT, |module| {
                 module["nodes"][0]["other_address_holders"][ip.as_str()][0] == mac
+                    && module["verdict"]["code"] == "address_duplicate"
             });
             let (code, output) = node.try_run_cli(["status", "--check"]);
             assert_eq!(code, Some(2), "{output}");

@@ -25,6 +25,7 @@ mod disk_faults;
 mod disk_full;
 mod engine_killed;
 mod etcd;
+mod evidence;
 mod failback;
 mod farm;
 mod fencing;

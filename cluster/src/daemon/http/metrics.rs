@@ -264,6 +264,14 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         "1 while the other node could take over immediately",
         filter_mirror_modules(modules).map(can),
     )?;
+    let flush_age = modules
+        .iter()
+        .filter_map(|module| Some((build_module_labels(module), module.flush_age?.as_secs_f64())));
+    out.write_gauge(
+        "module_flush_age_seconds",
+        "Time since a write was last flushed on both nodes",
+        flush_age,
+    )?;
     let age = modules.iter().filter_map(|module| {
         module
             .age
@@ -655,6 +663,8 @@ pub struct ModuleMetrics {
     pub snapshot: ModuleSnapshot,
     /// The time since the module's state or the reason for it changed.
     pub age: Option<Duration>,
+    /// On a primary, the time since a write was last flushed on both nodes.
+    pub flush_age: Option<Duration>,
     /// The number of application restarts since the daemon started.
     pub restarts: u64,
     /// The module's virtual addresses. Empty if they could not be queried.

@@ -515,6 +515,7 @@ fn collect_module_metrics(
     Some(ModuleMetrics {
         name: name.clone(),
         age: snapshot.since.as_deref().and_then(elapsed_since_rfc3339),
+        flush_age: node.status_store.flush_age(name),
         restarts: node.status_store.restart_count(name),
         addresses: held.map_or_else(Vec::new, |held| collect_address_metrics(handle, held)),
         replicates: handle.module.kind == ModuleKind::Mirror,

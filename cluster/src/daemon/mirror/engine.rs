@@ -268,6 +268,10 @@ impl Mirror {
                         self.disk.build_controller_input_from_disk_metadata(),
                     ));
                 }
+                // A resync ends with a flush on both nodes, so no probe has to be awaited.
+                if view.in_sync && !self.view.as_ref().is_some_and(|view| view.in_sync) {
+                    self.evidence.record_completed_resync(Instant::now());
+                }
                 let report = to_engine_report(&view);
                 let seen_notices = self.view.take().map_or_else(Vec::new, |view| view.notices);
                 for notice in view
@@ -289,6 +293,7 @@ impl Mirror {
             ProcessEvent::Health(component, condition) => {
                 self.on_health_change(component, condition)
             }
+            ProcessEvent::Writes(at, writes) => self.evidence.record_measurement(at, writes),
             ProcessEvent::Exited(exit) => {
                 (self.engine, self.view) = (None, None);
                 self.reload_replica_metadata_from_disk();

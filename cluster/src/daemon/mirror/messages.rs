@@ -154,6 +154,9 @@ impl Mirror {
             (condition, _) => condition.reason(),
         };
         (self.status_store).log_notice(&self.module.name, text, ReasonCode::NodeHealth);
+        if !condition.is_healthy() {
+            self.record_component_failure(component);
+        }
         self.feed_event_to_controller(Event::Health(component, condition));
     }
 
@@ -349,6 +352,10 @@ impl Mirror {
                 );
             }
             CheckEvent::WaitCleared => {}
+        }
+        // Stopping the application resets the checks, so their last success is recorded first.
+        if let Some(last_success) = self.last_success_of_failing_checks() {
+            self.evidence.record_failure(last_success);
         }
         if let Some(event) = event.into_failover_event() {
             self.feed_event_to_controller(event);

@@ -8,6 +8,7 @@
 //! - `messages` handles incoming messages.
 //! - `effects` performs the controller's effects.
 //! - `engine` manages the engine processes.
+//! - `evidence` tracks the measurements on which an OK status depends.
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount.
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
@@ -23,6 +24,7 @@ mod deferred;
 mod disk_worker;
 mod effects;
 mod engine;
+mod evidence;
 mod fence;
 mod lease;
 mod messages;
@@ -60,6 +62,7 @@ use cluster_core::failover::{
 use cluster_core::heartbeat::Presence;
 use cluster_core::quorum::ConsentResponse;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
+use evidence::Evidence;
 use fsrepl::engine::control::api::EngineView;
 use fsrepl::engine::options::Ack;
 use parking_lot::Mutex;
@@ -102,6 +105,7 @@ pub struct Mirror {
     /// True if the engine runs a different executable than this daemon.
     engine_outdated: bool,
     view: Option<EngineView>,
+    evidence: Evidence,
     last_id: u64,
     pending_promotion: Option<PendingPromotion>,
     /// Powers off the peer. `None` unless fencing takes the place of a quorum.
@@ -202,6 +206,7 @@ impl Mirror {
             engine_pid,
             engine_outdated: false,
             view: None,
+            evidence: Evidence::new(&node.config.cluster.profile),
             last_id: 0,
             pending_promotion: None,
             fencer: node
@@ -372,6 +377,7 @@ impl Mirror {
     }
 
     fn publish_status(&mut self) {
+        self.update_evidence();
         let machine = self.controller.failover_state_machine();
         let serves = machine
             .decision_inputs()
@@ -421,6 +427,7 @@ impl Mirror {
         }
         snapshot.addressed = self.controller.should_hold_virtual_ips();
         self.add_address_conflicts_to_status(&mut snapshot);
+        self.add_evidence_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
         snapshot.drift_values = self.drift_values.clone();
         self.node.publish_module_status(

@@ -143,6 +143,7 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
             lag: local
                 .and_then(|local| local.lag)
                 .filter(|_| stored.snapshot.state == State::Prim),
+            flush_age_seconds: (node.status_store.flush_age(name)).map(|age| age.as_secs_f64()),
             ..build_module_status(node, handle, stored)
         }
     })
@@ -238,6 +239,8 @@ pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, Heal
             snapshot: node.status_store.local_module_status(name)?,
         },
     );
+    // The statement about data loss depends on the conflict copies.
+    module.kept = list_conflict_copies(node, &handle, None);
     module.remove_file_names();
     let summary = evaluate_module_health(&module, &build_quorum_status(node), SystemTime::now());
     Some((module, summary))
@@ -517,12 +520,25 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
                 .is_some_and(addressed)
         })
     };
+    let missing = match holder {
+        Some(id) if id != node.config.local_id => node
+            .status_store
+            .remote_status(id)
+            .and_then(|other| {
+                let shown = other.modules.get(&handle.module.name)?;
+                Some(shown.snapshot.missing_addresses.clone())
+            })
+            .unwrap_or_default(),
+        _ => local.snapshot.missing_addresses.clone(),
+    };
     let one = |address: &cluster_config::VirtualIp| Address {
         name: address.name.clone(),
         address: format!("{}/{}", address.address, address.prefix),
         interface: address.interface.clone(),
         script: address.script.is_some(),
-        node: holder.map(|id| node.config.cluster.node_name(id).to_owned()),
+        node: holder
+            .filter(|_| !missing.contains(&address.address.to_string()))
+            .map(|id| node.config.cluster.node_name(id).to_owned()),
     };
     handle.module.virtual_ips.iter().map(one).collect()
 }

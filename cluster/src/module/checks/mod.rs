@@ -13,9 +13,12 @@
 //! it as `NAME = VALUE` lines, and `status` reports differences before they affect a failover.
 
 pub mod probe;
+mod runs;
 pub mod scheduler;
 #[cfg(test)]
 mod tests;
+
+pub use runs::CheckRuns;
 
 use super::process::{CommandError, CommandSpec, RunOutput};
 use super::systemd::Systemd;
@@ -26,7 +29,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
 /// A callback that returns `Ok` if the named module is serving on this node, and otherwise the
@@ -116,6 +119,19 @@ pub struct CheckStatus {
     pub since: SystemTime,
     /// The output of the last probe, as one line.
     pub output: String,
+    /// The latest probes, whether or not they have changed `ok`.
+    pub runs: CheckRuns,
+}
+
+impl CheckStatus {
+    /// Returns true if the check is being run and does not count as failed, but is not known to
+    /// pass either.
+    pub fn is_unconfirmed(&self, now: Instant) -> bool {
+        match self.ok {
+            None => self.runs.is_scheduled,
+            Some(ok) => ok && self.runs.is_failing_or_hanging(now),
+        }
+    }
 }
 
 enum SchedulerMessage {
@@ -149,6 +165,7 @@ impl Checks {
             ok: None,
             since,
             output: String::new(),
+            runs: CheckRuns::default(),
         };
         let status = Arc::new(Mutex::new(
             checks.iter().map(initial_status).collect::<Vec<_>>(),

@@ -140,6 +140,7 @@ impl Scheduler {
             entry.due = is_active.then_some(now);
             // Ignore the result of a probe that is still running.
             entry.pending_probe = None;
+            self.status.lock()[index].runs.reset(is_active);
             self.publish_status(index, None);
         }
     }
@@ -192,6 +193,7 @@ impl Scheduler {
             entry.pending_probe = Some(probe_id);
             entry.hung_at = now + timing.timeout + limits::PROBE_MARGIN;
             self.running_probes += 1;
+            self.status.lock()[index].runs.record_start(Instant::now());
         }
     }
 
@@ -226,6 +228,9 @@ impl Scheduler {
             .streaks
             .record_probe_result(&entry.check.timing, now, outcome.is_ok());
         let (name, on_failure) = (entry.check.name.clone(), entry.check.on_failure);
+        self.status.lock()[index]
+            .runs
+            .record_result(Instant::now(), outcome.is_ok());
         let output = outcome.unwrap_or_else(|err| err.to_string());
         let reason = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
         self.publish_status(index, Some(&reason));

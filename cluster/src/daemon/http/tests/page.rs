@@ -51,6 +51,7 @@ fn build_mirror_metrics() -> ModuleMetrics {
         name: "pg".into(),
         snapshot,
         age: Some(Duration::from_millis(1500)),
+        flush_age: Some(Duration::from_secs(2)),
         restarts: 2,
         addresses: vec![AddressMetrics {
             address: "10.0.0.100".into(),
@@ -86,6 +87,7 @@ fn build_farm_metrics() -> ModuleMetrics {
         name: "web".into(),
         snapshot,
         age: None,
+        flush_age: None,
         restarts: 0,
         addresses: vec![],
         replicates: false,
@@ -133,6 +135,7 @@ fn every_metric_is_exported() {
         r#"understudy_module_in_sync{module="pg"} 1"#,
         r#"understudy_module_can_fail_over{module="pg"} 1"#,
         r#"understudy_module_state_age_seconds{module="pg"} 1.5"#,
+        r#"understudy_module_flush_age_seconds{module="pg"} 2"#,
         r#"understudy_module_serves{module="pg"} 1"#,
         r#"understudy_module_serves{module="web"} 0"#,
         r#"understudy_module_failover_enabled{module="pg"} 1"#,

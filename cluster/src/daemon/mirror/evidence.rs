@@ -1,0 +1,237 @@
+//! Tracks the measurements on which an OK status depends, and the last known success before an
+//! outage (ADR 75). They affect neither failover nor the health URL.
+//!
+//! Only conclusions are published, and no running ages, because every change of a module's status
+//! is sent to the peer.
+
+use super::Mirror;
+use crate::api::codes::FindingCode;
+use crate::daemon::mailbox::ModuleSnapshot;
+use crate::engine::PROBE_INTERVAL;
+use cluster_config::FailurePolicy;
+use cluster_core::failover::Phase;
+use cluster_core::heartbeat::Profile;
+use cluster_core::node_health::Component;
+use fsrepl::engine::control::api::WriteHealth;
+use fsrepl::engine::options::Ack;
+use std::time::{Duration, Instant};
+
+/// The measurements of one module on its primary.
+pub(super) struct Evidence {
+    /// The age from which a measurement no longer supports an OK status.
+    max_age: Duration,
+    writes: WriteHealth,
+    local_flush_at: Option<Instant>,
+    /// The last time at which a write was known to be flushed on both nodes.
+    confirmed_at: Option<Instant>,
+    is_serving: bool,
+    /// The last success before the current problem, or before the one that ended the service.
+    last_success: Option<Instant>,
+    /// The age of `last_success` when it was first published.
+    failing_for: Option<Duration>,
+}
+
+impl Evidence {
+    pub(super) fn new(profile: &Profile) -> Evidence {
+        Evidence {
+            // One probe may be missed, and the next one may be delayed as long as a heartbeat.
+            max_age: PROBE_INTERVAL * 2 + profile.promote,
+            writes: WriteHealth::default(),
+            local_flush_at: None,
+            confirmed_at: None,
+            is_serving: false,
+            last_success: None,
+            failing_for: None,
+        }
+    }
+
+    pub(super) fn record_measurement(&mut self, at: Instant, writes: WriteHealth) {
+        let time_of = |age: f64| at.checked_sub(Duration::try_from_secs_f64(age).ok()?);
+        self.local_flush_at = time_of(writes.local_flush_age_seconds);
+        // `None` sorts first, so the result is unknown unless both times are known.
+        let both = (self.local_flush_at).min(writes.remote_flush_age_seconds.and_then(time_of));
+        self.confirmed_at = self.confirmed_at.max(both);
+        self.writes = writes;
+    }
+
+    pub(super) fn record_completed_resync(&mut self, now: Instant) {
+        self.confirmed_at = Some(now);
+        self.writes.resync_idle_seconds = None;
+    }
+
+    /// Records a problem that may end the service, unless an earlier one still lasts.
+    pub(super) fn record_failure(&mut self, last_success: Instant) {
+        if self.is_serving {
+            self.last_success.get_or_insert(last_success);
+        }
+    }
+
+    fn clear_failure(&mut self) {
+        (self.last_success, self.failing_for) = (None, None);
+    }
+
+    /// Returns the reason why writes are not known to work, if any. A flush on both nodes is
+    /// expected only if `is_in_sync`.
+    fn find_write_problem(&self, now: Instant, is_in_sync: bool) -> Option<FindingCode> {
+        let is_recent = |at: Instant| now.duration_since(at) < self.max_age;
+        // The engine underestimates the age of a request by up to one probe interval.
+        let max_blocked = (self.max_age - PROBE_INTERVAL).as_secs_f64();
+        if self.writes.is_full {
+            Some(FindingCode::DiskFull)
+        } else if is_in_sync && !self.confirmed_at.is_some_and(is_recent) {
+            Some(FindingCode::WritesUnconfirmed)
+        } else if self.writes.blocked_seconds >= max_blocked {
+            Some(FindingCode::RequestsBlocked)
+        } else {
+            None
+        }
+    }
+
+    fn is_resync_stalled(&self) -> bool {
+        (self.writes.resync_idle_seconds).is_some_and(|idle| idle >= self.max_age.as_secs_f64())
+    }
+
+    /// Returns the last success of the write path, if writes have stalled. A full disk is not
+    /// considered, because the application may serve its clients for a long time with one.
+    fn last_success_of_stalled_writes(&self, now: Instant, is_in_sync: bool) -> Option<Instant> {
+        match self.find_write_problem(now, is_in_sync)? {
+            FindingCode::WritesUnconfirmed => self.confirmed_at,
+            FindingCode::RequestsBlocked => {
+                now.checked_sub(Duration::try_from_secs_f64(self.writes.blocked_seconds).ok()?)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Mirror {
+    /// Records that `component` has become suspect or has failed. Call this before the controller
+    /// reacts.
+    pub(super) fn record_component_failure(&mut self, component: Component) {
+        let last_success = match component {
+            Component::Disk | Component::Engine => self.evidence.local_flush_at,
+            Component::ClientNetwork => None,
+        };
+        (self.evidence).record_failure(last_success.unwrap_or_else(Instant::now));
+    }
+
+    /// Returns the earliest last success among the checks that are failing or hanging. A check that
+    /// only logs its failures does not show whether the service is available.
+    pub(super) fn last_success_of_failing_checks(&self) -> Option<Instant> {
+        let now = Instant::now();
+        (self.module.checks.iter().zip(self.checks.status()))
+            .filter(|(check, status)| {
+                check.on_failure != FailurePolicy::Log && status.runs.is_failing_or_hanging(now)
+            })
+            .filter_map(|(_, status)| status.runs.last_passed_at)
+            .min()
+    }
+
+    /// Updates the record of the last success. Call this before each publication of the status.
+    pub(super) fn update_evidence(&mut self) {
+        let now = Instant::now();
+        let machine = self.controller.failover_state_machine();
+        let phase = machine.phase();
+        let is_healthy = machine.decision_inputs().health.worst().is_healthy();
+        let is_serving = matches!(phase, Phase::Alone | Phase::Prim);
+        let failing_checks = self.last_success_of_failing_checks();
+        let evidence = &mut self.evidence;
+        if self.engine.is_none() {
+            evidence.writes = WriteHealth::default();
+            (evidence.local_flush_at, evidence.confirmed_at) = (None, None);
+        }
+        let stalled_writes = evidence.last_success_of_stalled_writes(now, phase == Phase::Prim);
+        let last_success = failing_checks.into_iter().chain(stalled_writes).min();
+        let has_recovered = is_healthy && last_success.is_none();
+        if phase == Phase::Second || is_serving && (has_recovered || !evidence.is_serving) {
+            evidence.clear_failure();
+        }
+        evidence.is_serving = is_serving;
+        if let Some(last_success) = last_success {
+            evidence.record_failure(last_success);
+        }
+        if evidence.failing_for.is_none() {
+            evidence.failing_for = evidence.last_success.map(|at| now.duration_since(at));
+        }
+        (self.status_store).set_write_confirmed_at(&self.module.name, evidence.confirmed_at);
+    }
+
+    /// Adds the conclusions from the measurements to `status`.
+    pub(super) fn add_evidence_to_status(&self, status: &mut ModuleSnapshot) {
+        let evidence = &self.evidence;
+        status.failing_for_ms = evidence.failing_for.map(|age| age.as_millis() as u64);
+        status.may_lack_writes = self.module.ack == Ack::Async
+            || self.controller.has_all_acked_writes() == Some(false)
+            || self.disk.is_replica() && !self.disk.replica_state().has_all_acked_writes;
+        if !evidence.is_serving {
+            return;
+        }
+        let is_in_sync = self.controller.failover_state_machine().phase() == Phase::Prim;
+        let problem = evidence.find_write_problem(Instant::now(), is_in_sync);
+        status.write_problem = problem.map(Into::into);
+        status.resync_stalled = evidence.is_resync_stalled();
+        // Neither an address that a script routes nor one on the loopback interface is observed.
+        status.missing_addresses = (self.module.virtual_ips.iter())
+            .filter(|ip| ip.script.is_none() && ip.interface.as_deref() != Some("lo"))
+            .filter(|ip| self.node.addresses.find_local_address(ip.address).is_none())
+            .map(|ip| ip.address.to_string())
+            .collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn seconds(count: u64) -> Duration {
+        Duration::from_secs(count)
+    }
+
+    fn flush_ages(local: f64, remote: Option<f64>) -> WriteHealth {
+        WriteHealth {
+            local_flush_age_seconds: local,
+            remote_flush_age_seconds: remote,
+            ..WriteHealth::default()
+        }
+    }
+
+    #[test]
+    fn writes_are_confirmed_only_by_a_recent_flush_on_both_nodes() {
+        let (mut evidence, start) = (Evidence::new(&Profile::LAN), Instant::now());
+        let unconfirmed = Some(FindingCode::WritesUnconfirmed);
+        assert_eq!(evidence.find_write_problem(start, true), unconfirmed);
+        assert_eq!(evidence.find_write_problem(start, false), None);
+        evidence.record_completed_resync(start);
+        assert_eq!(evidence.find_write_problem(start + seconds(7), true), None);
+
+        let now = start + seconds(8);
+        for (local, remote) in [(0.0, Some(8.0)), (8.0, Some(0.0)), (0.0, None)] {
+            evidence.record_measurement(now, flush_ages(local, remote));
+            assert_eq!(evidence.find_write_problem(now, true), unconfirmed);
+            assert_eq!(
+                evidence.last_success_of_stalled_writes(now, true),
+                Some(start)
+            );
+        }
+        evidence.record_measurement(now, flush_ages(0.0, Some(0.0)));
+        assert_eq!(evidence.find_write_problem(now, true), None);
+    }
+
+    #[test]
+    fn successful_probe_hides_neither_a_full_disk_nor_blocked_requests() {
+        let (mut evidence, now) = (Evidence::new(&Profile::LAN), Instant::now());
+        for (is_full, blocked_seconds, expected) in [
+            (true, 0.0, Some(FindingCode::DiskFull)),
+            (false, 5.0, Some(FindingCode::RequestsBlocked)),
+            (false, 3.0, None),
+        ] {
+            let writes = WriteHealth {
+                is_full,
+                blocked_seconds,
+                ..flush_ages(0.0, Some(0.0))
+            };
+            evidence.record_measurement(now, writes);
+            assert_eq!(evidence.find_write_problem(now, true), expected);
+        }
+    }
+}
