@@ -19,8 +19,8 @@ mod service_guard;
 mod spec;
 
 pub use arbitration::EngineArbiter;
-pub use link_choice::LinkAdvice;
 pub use health::PROBE_INTERVAL;
+pub use link_choice::LinkAdvice;
 
 pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,

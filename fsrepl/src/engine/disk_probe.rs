@@ -1,14 +1,14 @@
 //! Measures whether the disks of a replica work, at the request of the cluster daemon (ADR 72).
 //!
 //! A probe overwrites and flushes one sector of `.understudy/probe`. The application cannot see the
-//! file, and it is neither replicated nor tracked in the activity log. Each probe runs in a thread
-//! of its own, because a hung disk blocks it indefinitely. At most one is pending per directory.
+//! file, and it is neither replicated nor tracked in the activity log. Each directory is probed by
+//! a thread of its own, because a hung disk blocks it indefinitely.
 
 use super::control::api::{DiskProblem, HealthResponse, SCHEMA};
 use crate::block_device::WriteProgress;
 use crate::limits::{DISK_PROBE_MAX_STEP, DISK_PROBE_WAIT};
 use crate::probe_file::write_probe_file;
-use crossbeam::channel::{Receiver, RecvTimeoutError, bounded};
+use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, fdatasync, openat};
 use rustix::io::{Errno, pwrite};
@@ -65,6 +65,9 @@ struct DiskProbe {
     meta_dir: Arc<OwnedFd>,
     write: fn(&OwnedFd) -> Result<(), Errno>,
     write_progress: WriteProgress,
+    /// Passes requests to the directory's thread, which starts with the first probe and exits when
+    /// this is dropped.
+    requests: Option<Sender<Sender<Result<(), Errno>>>>,
     pending: Option<PendingProbe>,
 }
 
@@ -83,23 +86,35 @@ impl DiskProbe {
             meta_dir: Arc::new(meta_dir.try_clone()?),
             write: write_probe_file,
             write_progress: WriteProgress::for_directory(meta_dir.as_fd())?,
+            requests: None,
             pending: None,
         })
+    }
+
+    fn spawn_thread(&self) -> io::Result<Sender<Sender<Result<(), Errno>>>> {
+        let (sender, requests) = bounded::<Sender<_>>(1);
+        let (meta_dir, write) = (self.meta_dir.clone(), self.write);
+        let serve = move || {
+            for reply in requests {
+                // A single error may be transient, so it must be confirmed.
+                let _ = reply.send(write(&meta_dir).or_else(|_| write(&meta_dir)));
+            }
+        };
+        let thread = std::thread::Builder::new().name("disk-probe".into());
+        thread.spawn(serve).map(|_| sender)
     }
 
     fn start_unless_pending(&mut self) {
         if self.pending.is_some() {
             return;
         }
-        let (sender, result) = bounded(1);
-        let (meta_dir, write) = (self.meta_dir.clone(), self.write);
-        // A single error may be transient, so it must be confirmed.
-        let probe = move || write(&meta_dir).or_else(|_| write(&meta_dir));
-        let spawned = std::thread::Builder::new()
-            .name("disk-probe".into())
-            .spawn(move || sender.send(probe()));
-        // A lack of threads says nothing about the disk. The next request tries again.
-        self.pending = spawned.is_ok().then(|| PendingProbe {
+        if self.requests.is_none() {
+            // A lack of threads says nothing about the disk. The next request tries again.
+            self.requests = self.spawn_thread().ok();
+        }
+        let (reply, result) = bounded(1);
+        let is_sent = (self.requests.as_ref()).is_some_and(|thread| thread.try_send(reply).is_ok());
+        self.pending = is_sent.then(|| PendingProbe {
             result,
             checked_at: Instant::now(),
             completed_writes: None,

@@ -11,8 +11,8 @@
 mod checkpoint;
 mod degraded;
 mod keepalive;
-mod resync_checkpoint;
 mod link_switch;
+mod resync_checkpoint;
 mod resync_failure;
 
 use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
