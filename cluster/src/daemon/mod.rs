@@ -8,6 +8,7 @@
 //! - `operator` and `http`: requests from the command line and over HTTP
 //! - `console`: the interface to the web console
 //! - `status_store`: observed, desired and advertised state
+//! - `evidence_expiry`: withdraws the OK status of a module whose thread is blocked
 //! - `registry`: loading, starting and stopping modules
 //! - `mailbox`: messages for a module's thread
 //! - `mirror`: one thread for each mirror module
@@ -21,6 +22,7 @@
 
 mod client_network;
 pub mod console;
+mod evidence_expiry;
 pub mod http;
 mod mailbox;
 mod mirror;
@@ -178,6 +180,7 @@ pub fn run(
     node.modules.mark_loaded();
     let network_monitor = client_network::spawn_monitor(&node).map_err(build_startup_failure)?;
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
+    evidence_expiry::spawn_monitor(&node).map_err(build_startup_failure)?;
     operator::status::spawn_health_notifier(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, http_security, console.as_ref())
         .map_err(build_listen_failure)?;

@@ -2,13 +2,14 @@
 //! endpoint and the state advertised to peers.
 
 use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
+use crate::api::codes::FindingCode;
 use crate::api::status::Service;
 use crate::io_queue::IoQueue;
 use crate::module::events::{EventKind, EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
 use cluster_config::Module;
 use cluster_core::NodeId;
-use cluster_core::failover::{AdvertisedState, Command, ReasonCode};
+use cluster_core::failover::{AdvertisedState, Command, ReasonCode, State};
 use fsrepl::durable;
 use fsrepl::engine::options::Ack;
 use fsrepl_types::report::OpenEnum;
@@ -443,6 +444,31 @@ impl StatusStore {
         }
     }
 
+    /// Marks the writes of each in-sync primary as unconfirmed if its last confirmation is at least
+    /// `max_age` old. The module's next publication replaces the mark. Returns the new version
+    /// number of this node's advertised state if anything changed.
+    pub fn expire_write_evidence(&self, now: Instant, max_age: Duration) -> Option<u64> {
+        let mut inner = self.inner.lock();
+        let mut has_changed = false;
+        for entry in inner.local.values_mut() {
+            let snapshot = &mut entry.status.snapshot;
+            if snapshot.state == State::Prim
+                && snapshot.service.is_some()
+                && snapshot.write_problem.is_none()
+                && (entry.write_confirmed_at).is_some_and(|at| now >= at + max_age)
+            {
+                snapshot.write_problem = Some(FindingCode::WritesUnconfirmed.into());
+                has_changed = true;
+            }
+        }
+        if !has_changed {
+            return None;
+        }
+        inner.version += 1;
+        self.changed.notify_all();
+        Some(inner.version)
+    }
+
     /// Returns the time since a write was last known to be flushed on both nodes, or `None` if that
     /// is unknown or this node is not serving the module.
     pub fn flush_age(&self, module: &str) -> Option<Duration> {
@@ -705,6 +731,34 @@ mod tests {
         store.publish_module_status("db", build_snapshot(true, None), None);
         let service = store.local_module_status("db").unwrap().here.service;
         service.unwrap().downtime_seconds.unwrap()
+    }
+
+    /// Regression test: the status stayed OK for as long as the module's thread was blocked.
+    #[test]
+    fn write_evidence_expires_without_a_publication() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = StatusStore::new(dir.path()).unwrap();
+        let (start, max_age) = (Instant::now(), Duration::from_secs(7));
+        for (module, state) in [("db", State::Prim), ("degraded", State::Alone)] {
+            let mut snapshot = build_snapshot(true, None);
+            snapshot.state = state.into();
+            store.add_module("a", module, snapshot);
+            store.set_write_confirmed_at(module, Some(start));
+            store.mark_not_serving(module);
+        }
+        let has_problem = |module: &str| {
+            let snapshot = store.local_module_status(module).unwrap();
+            snapshot.write_problem.is_some()
+        };
+        let (version, late) = (store.advertised_state_version(), start + max_age);
+        assert_eq!(store.expire_write_evidence(start, max_age), None);
+        assert!(!has_problem("db"));
+        assert_eq!(
+            store.expire_write_evidence(late, max_age),
+            Some(version + 1)
+        );
+        assert!(has_problem("db") && !has_problem("degraded"));
+        assert_eq!(store.expire_write_evidence(late, max_age), None);
     }
 
     /// Regression test: an outage of 11 s was reported as 1 s, the duration of the handover.

@@ -6,6 +6,7 @@
 
 use super::Mirror;
 use crate::api::codes::FindingCode;
+use crate::daemon::evidence_expiry::max_evidence_age;
 use crate::daemon::mailbox::ModuleSnapshot;
 use crate::engine::PROBE_INTERVAL;
 use cluster_config::FailurePolicy;
@@ -34,8 +35,7 @@ pub(super) struct Evidence {
 impl Evidence {
     pub(super) fn new(profile: &Profile) -> Evidence {
         Evidence {
-            // One probe may be missed, and the next one may be delayed as long as a heartbeat.
-            max_age: PROBE_INTERVAL * 2 + profile.promote,
+            max_age: max_evidence_age(profile),
             writes: WriteHealth::default(),
             local_flush_at: None,
             confirmed_at: None,

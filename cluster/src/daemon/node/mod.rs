@@ -100,6 +100,11 @@ impl Node {
         else {
             return;
         };
+        self.advertise_state(version);
+    }
+
+    /// Sends the state of the local modules, which has changed to `version`, to the other nodes.
+    pub fn advertise_state(&self, version: u64) {
         self.peers.outboxes.broadcast_state();
         if let Some(heartbeats) = self.peers.heartbeats.get() {
             heartbeats.set_advertised_state_version(version);
