@@ -6,7 +6,7 @@ use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request, WriteHealth};
 use fsrepl::wakeup::next_aligned_delay;
 use fsrepl_types::report::{Failure, FailureKind};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The interval between two probes of a healthy disk.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -44,11 +44,15 @@ pub(super) fn watch_health(
         let request = Request::Health {
             delay_ms: delay.as_millis() as u64,
         };
+        let deadline = Instant::now() + delay + response_timeout;
         match call(&request, delay + response_timeout) {
             Ok(HealthResponse {
                 problems, writes, ..
             }) => {
                 unanswered_requests = 0;
+                // If this process was paused, the response has waited in the socket meanwhile.
+                let lateness = Instant::now().saturating_duration_since(deadline);
+                let writes = writes.map(|writes| add_to_flush_ages(writes, lateness));
                 delay = if !problems.is_empty() {
                     RECHECK_INTERVAL
                 } else if writes.is_some_and(is_overdue) {
@@ -77,6 +81,15 @@ pub(super) fn watch_health(
     }
 }
 
+fn add_to_flush_ages(writes: WriteHealth, time: Duration) -> WriteHealth {
+    let seconds = time.as_secs_f64();
+    WriteHealth {
+        local_flush_age_seconds: writes.local_flush_age_seconds + seconds,
+        remote_flush_age_seconds: writes.remote_flush_age_seconds.map(|age| age + seconds),
+        ..writes
+    }
+}
+
 /// Returns true if a request or the latest probe of the secondary is still pending.
 fn is_overdue(writes: WriteHealth) -> bool {
     writes.blocked_seconds > 0.0
@@ -95,4 +108,36 @@ fn classify_disks(problems: &[DiskProblem], disk_timeout: Duration) -> Condition
     };
     let worst = problems.iter().map(classify).max_by_key(Condition::level);
     worst.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    /// Regression test: a daemon that resumed after a pause took an old flush for a current one.
+    #[test]
+    fn response_that_is_read_late_does_not_count_as_a_recent_flush() {
+        let pause = Duration::from_millis(100);
+        let reported = Cell::new(None::<WriteHealth>);
+        watch_health(
+            |_, timeout| {
+                std::thread::sleep(timeout + pause);
+                Ok(HealthResponse {
+                    writes: Some(WriteHealth {
+                        remote_flush_age_seconds: Some(0.0),
+                        ..WriteHealth::default()
+                    }),
+                    ..HealthResponse::default()
+                })
+            },
+            || reported.get().is_some(),
+            &Profile::LAN,
+            |_, _| {},
+            |writes| reported.set(Some(writes)),
+        );
+        let writes = reported.get().unwrap();
+        assert!(writes.local_flush_age_seconds >= pause.as_secs_f64());
+        assert!(writes.remote_flush_age_seconds >= Some(pause.as_secs_f64()));
+    }
 }
