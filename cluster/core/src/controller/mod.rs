@@ -21,7 +21,9 @@ pub use fsrepl_types::identity::IdentityChange;
 pub use fsrepl_types::report::Cause;
 pub use lease::LeaseState;
 
-use crate::failover::{Accept, Action, Command, Event, Machine, Phase, ReasonCode, State, Step};
+use crate::failover::{
+    Accept, Action, Command, Event, Machine, OnFailure, Phase, ReasonCode, State, Step,
+};
 use crate::node_health::{Component, Condition};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
@@ -84,6 +86,8 @@ pub enum Input {
     LeaseMoveFailed(Session),
     /// Adding the virtual addresses ([`Effect::AddAddresses`]) failed, for the given reason.
     AddressesFailed(String),
+    /// The named virtual address was lost, and is not restored until it is added again.
+    AddressLost(String),
 }
 
 /// The context passed to the application's scripts: the current state, the next state and the cause
@@ -371,6 +375,11 @@ impl Controller {
                 if std::mem::take(&mut self.wants_addresses) {
                     self.dispatch_to_state_machine(Event::AppFailed(reason));
                 }
+            }
+            Input::AddressLost(name) => {
+                // If the peer does not take over, the next start must add the address again.
+                self.wants_addresses = false;
+                self.dispatch_to_state_machine(Event::CheckFailed(name, OnFailure::Failover));
             }
         }
         std::mem::take(&mut self.effects)
@@ -840,6 +849,19 @@ mod tests {
             .expect("outdated data is not promoted without --accept");
         assert_eq!(refused.required_accept, Some(Accept::Outdated));
         assert!(!refused.includes_hint);
+    }
+
+    /// Regression test: the application was restarted in place, but its address never returned.
+    #[test]
+    fn restart_after_the_loss_of_an_address_adds_it_again() {
+        let (mut controller, _) = create_in_sync_controller(true);
+        controller.apply_input(Moment::ZERO, Input::AddressLost("address".into()));
+        assert_eq!(controller.machine.phase(), Phase::Restarting);
+        let mut effects = controller.apply_input(Moment::ZERO, Input::Event(Event::AppStopped));
+        effects.extend(controller.apply_input(Duration::from_secs(30), Input::Tick));
+        let adds_addresses = |effect: &Effect| matches!(effect, Effect::AddAddresses(_));
+        assert!(effects.iter().any(adds_addresses));
+        assert!(controller.should_hold_virtual_ips());
     }
 
     const GENERATION: Generation = Uuid::from_u128(1);

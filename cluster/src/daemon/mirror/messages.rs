@@ -104,7 +104,7 @@ impl Mirror {
                 }
             }
             ModuleMessage::AddressLost(cause) => {
-                self.feed_event_to_controller(Event::CheckFailed(cause, OnFailure::Failover))
+                self.feed_input_to_controller(Input::AddressLost(cause))
             }
             // The periodic tasks, which follow every message, remove a stray address.
             ModuleMessage::AddressAppeared => {}
