@@ -158,6 +158,7 @@ fn run_replicated(
         fenced: AtomicBool::new(false),
         status: StatusCell::new(report.clone(), waiting),
         progress: Mutex::new(None),
+        is_resyncing: AtomicBool::new(false),
         resync_failure: Mutex::default(),
         stopping: AtomicBool::new(false),
         resync_directory: AtomicUsize::new(0),

@@ -240,6 +240,8 @@ pub(crate) struct PrimaryShared {
     pub fenced: AtomicBool,
     pub status: StatusCell,
     pub progress: Mutex<Option<Arc<Progress>>>,
+    /// True during a resync, including its first and its last flush, when `progress` is `None`.
+    pub is_resyncing: AtomicBool,
     /// The resync failure that the status reports. Its lock is a leaf lock.
     pub resync_failure: Mutex<LastResyncFailure>,
     /// The index of the directory that the running or most recent resync has reached.
@@ -691,6 +693,7 @@ impl Supervisor {
                 EngineReason::Resync,
             );
         }
+        shared.is_resyncing.store(true, SeqCst);
         self.flush_data_received_as_secondary(&shared);
         *shared.progress.lock() = Some(progress.clone());
         let resynced = self.run_resync(&progress, connected.bulk, welcomes);
@@ -699,6 +702,7 @@ impl Supervisor {
             Ok(in_sync) => (self.wait_until_in_sync(&shared, &in_sync)?, None),
             Err(local_failure) => (false, local_failure),
         };
+        shared.is_resyncing.store(false, SeqCst);
         if !is_complete {
             // The secondary has not confirmed its flush.
             self.resync_checkpoint.set(None);

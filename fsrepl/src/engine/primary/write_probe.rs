@@ -100,6 +100,8 @@ impl WriteProbe {
         if let Some(progress) = shared.progress.try_lock() {
             let acknowledged = shared.primary.last_acked_seq();
             let marker = (progress.as_ref()).map(|progress| progress.progress_marker(acknowledged));
+            // A flush has no measurable progress, so its marker is constant.
+            let marker = marker.or(shared.is_resyncing.load(SeqCst).then_some(u64::MAX));
             if marker != last_seen.map(|(marker, _)| marker) {
                 *last_seen = marker.map(|marker| (marker, Instant::now()));
             }
