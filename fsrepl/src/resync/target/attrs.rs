@@ -167,8 +167,16 @@ fn sync_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError>
             changed = true;
         }
     }
+    // Values that shrink come first. On ext4, all attributes share one block, so a value that has
+    // grown may fit only after another has released its space.
+    let mut ordered = Vec::new();
     for (name, value) in &meta.xattrs {
         let name = CString::new(&name[..]).map_err(|_| InvalidOperation::XattrName)?;
+        let grows = value.len() > sys::get_xattr(object.as_fd(), &name, &mut []).unwrap_or(0);
+        ordered.push((grows, name, value));
+    }
+    ordered.sort_by_key(|(grows, ..)| *grows);
+    for (_, name, value) in ordered {
         if !has_xattr_value(object, &name, value) {
             with_context(
                 "setting an extended attribute",

@@ -684,3 +684,27 @@ fn space_is_released_before_any_content_is_sent() {
         pair.assert_equal("after trimming");
     }
 }
+
+/// Regression test: on ext4, a value that had grown did not fit next to the old value of one that
+/// had shrunk, so every resync failed.
+#[test]
+fn extended_attributes_that_traded_their_space_are_resynced() {
+    // One file for each order in which the file system may list the attributes.
+    const FILES: [(&str, &str, &str); 2] = [("x", "user.a", "user.b"), ("y", "user.b", "user.a")];
+    fn set(pair: &Pair, file: &str, name: &str, length: usize) {
+        let value = vec![1_u8; length];
+        set_or_remove_xattr(&pair.primary, file, name, Some(value.as_slice())).unwrap();
+    }
+    let mut pair = create_disconnected_pair(|pair| {
+        for (file, shrinking, growing) in FILES {
+            create_file(&pair.primary, file).unwrap();
+            set(pair, file, shrinking, 3000);
+            set(pair, file, growing, 200);
+        }
+    });
+    for (file, shrinking, growing) in FILES {
+        set(&pair, file, shrinking, 200);
+        set(&pair, file, growing, 3000);
+    }
+    resync_and_compare(&mut pair);
+}
