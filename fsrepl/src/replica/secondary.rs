@@ -273,7 +273,7 @@ pub struct Session {
     start: Instant,
     /// The duration of the last flush, in microseconds.
     flush_us: AtomicU64,
-    /// The flushes of each directory.
+    /// The flushes that the application has requested in each directory.
     flush_counters: Vec<Arc<FlushCounters>>,
     /// True while a probe is queued or running. Further probes are ignored, so that a hung disk
     /// blocks only one flush thread with them.
@@ -732,10 +732,12 @@ impl Session {
     }
 
     fn flush_file_systems(&self) -> Result<(), FlushError> {
-        let directories: Vec<_> = self.directories.iter().zip(&self.flush_counters).collect();
-        let results = map_in_parallel(&directories, |(directory, counters)| {
+        // The flush monitor does not count these flushes. They block no application, and a device
+        // with a large write cache may complete nothing else while it empties that cache.
+        let results = map_in_parallel(&self.directories, |directory| {
             directory.objects.write_pending_mtimes(0);
-            counters.count_as_pending_during(|| sys::syncfs(directory.objects.root()))
+            crate::faults::block_while_held("syncfs");
+            sys::syncfs(directory.objects.root())
         });
         (results.into_iter().enumerate()).try_for_each(|(index, result)| {
             result.map_err(|err| self.record_flush_failure(index, err))

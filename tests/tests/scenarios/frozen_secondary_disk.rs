@@ -4,7 +4,7 @@ use crate::LIMIT;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
-use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some};
 use tests::fault_injection::loop_disk::LoopDisk;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
@@ -82,6 +82,48 @@ fn flush_that_hangs_on_an_idle_device_ends_the_session() {
             "the secondary's report of the hung flush",
             DEFAULT_TIMEOUT,
             is_stall_report,
+        );
+    });
+}
+
+/// Regression test: the limit for an application's flush also applied to checkpoints and to the
+/// end of a resync, so a device that was emptying a large write cache lost its session.
+#[test]
+fn slow_checkpoint_on_an_idle_device_keeps_the_session() {
+    /// Longer than the limit for an application's flush, and far below that for a checkpoint.
+    const HOLD: Duration = Duration::from_secs(7);
+    run_scenario("slow-secondary-checkpoint", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let disk = LoopDisk::create(b.dir.join("disk"), 64);
+        disk.mount(&b);
+        let (prefix, hold) = (b.dir.join("hold"), b.dir.join("hold-syncfs"));
+        let (dir_a, dir_b) = (a.dir.join("data"), disk.mount_point().join("data"));
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+        let prefix = prefix.to_str().expect("a UTF-8 path");
+        pair.secondary = Some(
+            pair.secondary_engine_command()
+                .env("UNDERSTUDY_TEST_FLUSH_HOLD", prefix)
+                .spawn(),
+        );
+        pair.secondary().wait_ready();
+        pair.primary = Some(pair.primary_engine_command().spawn());
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+        let mark = pair.primary().event_count();
+
+        fs::write(&hold, "").expect("hold the next flush");
+        let releaser = std::thread::spawn(move || {
+            let is_held = || fs::read(&hold).ok().filter(|text| !text.is_empty());
+            poll_until_some(DEFAULT_TIMEOUT, is_held).expect("the flush reaches the secondary");
+            std::thread::sleep(HOLD);
+            fs::remove_file(&hold).expect("release the flush");
+        });
+        pair.flush_both_nodes();
+        releaser.join().expect("no panic");
+        let events = pair.primary().events_since(mark);
+        assert!(
+            !events.iter().any(|event| event.is_state("ALONE")),
+            "a slow checkpoint disconnected the secondary: {events:?}"
         );
     });
 }
