@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Converts an error without changing it, so the application sees the backing file system's error.
-/// Every error reply passes through here, so a lack of space is also recorded for the status.
+/// It also records a lack of space for the status.
 pub fn to_fuse_errno(errno: Errno) -> FuseErrno {
     super::activity::REQUESTS.record_error(errno);
     FuseErrno::from_i32(errno.raw_os_error())

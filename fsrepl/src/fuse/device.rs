@@ -723,6 +723,12 @@ impl Filesystem for Device {
         _position: u32,
         reply: ReplyEmpty,
     ) {
+        let done = move |result: Sys<()>| match result {
+            // This usually means that the attributes of one file have reached their size limit, so
+            // it must not be recorded as a full disk.
+            Err(rustix::io::Errno::NOSPC) => reply.error(FuseErrno::ENOSPC),
+            _ => empty_reply_callback(reply)(result),
+        };
         self.run_mutating_request(request, ino, |bridge| {
             bridge.replicated_dir.setxattr(
                 identify_caller(request),
@@ -730,7 +736,7 @@ impl Filesystem for Device {
                 name,
                 Some(value),
                 flags,
-                empty_reply_callback(reply),
+                done,
             )
         });
     }

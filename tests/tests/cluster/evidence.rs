@@ -1,6 +1,8 @@
 //! Tests that the status is OK only while writes are known to work.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use rustix::fs::{XattrFlags, setxattr};
+use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
@@ -47,6 +49,26 @@ fn full_primary_disk_is_not_ok_until_space_is_freed() {
 
         fs::remove_file(&path).expect("remove the filler");
         wait_for_health_code_on_both_nodes(&site, "in_sync");
+    });
+}
+
+/// Regression test: any user could make the status report a full disk with one large attribute.
+#[test]
+fn oversized_extended_attribute_is_not_a_full_disk() {
+    run_scenario("c-evidence-xattr", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            small_disk: Some((0, 96)),
+            ..Setup::default()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let path = site.nodes[0].mounted_dir().join("attributes");
+        fs::write(&path, "").expect("create a file");
+        let result = setxattr(&path, "user.large", &[7; 8192], XattrFlags::empty());
+        assert_eq!(result, Err(Errno::NOSPC));
+        let health = site.nodes[0]
+            .query_engine("health")
+            .expect("query the engine");
+        assert_eq!(health["writes"]["is_full"], false, "{health}");
     });
 }
 
