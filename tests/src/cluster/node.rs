@@ -452,6 +452,12 @@ impl Node {
         );
     }
 
+    /// Sends SIGSTOP to the daemon only. [`Node::thaw`] resumes it.
+    pub fn freeze_daemon(&self) {
+        let daemon = self.daemon_pid().expect("the daemon is running");
+        self.host.inner.pause_process(daemon);
+    }
+
     /// Sends SIGSTOP to every process on the host except its init process.
     pub fn freeze(&self) {
         self.host.inner.pause();

@@ -300,7 +300,7 @@ impl Rig {
         }
         let (node, pid) = self.find_process(process)?;
         self.machines[node].paused.is_none().then(|| {
-            send_signal(pid, Signal::STOP);
+            self.site.nodes[node].host.inner.pause_process(pid);
             self.machines[node].paused = Some(Paused::Process(process));
         })
     }

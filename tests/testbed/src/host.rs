@@ -93,6 +93,12 @@ impl Host {
         }
     }
 
+    /// Sends SIGSTOP to one process. Resume it with [`Self::resume`], which also resumes its `nsenter`.
+    pub fn pause_process(&self, pid: i32) {
+        self.was_paused.store(true, Relaxed);
+        send_signal(pid, Signal::STOP);
+    }
+
     pub fn resume(&self) {
         self.list_processes()
             .into_iter()

@@ -38,9 +38,9 @@ fn fenced_engine_removes_address_and_application_while_daemon_is_frozen() {
         let site = Site::start_in_sync(lab, WITH_WITNESS);
         let clients = site.start_clients("c-lease-fenced");
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-        let daemon = site.nodes[0].daemon_pid().expect("the daemon is running");
+
         let engine = site.nodes[0].engine_pid().expect("the engine is running");
-        send_signal(daemon, Signal::STOP);
+        site.nodes[0].freeze_daemon();
         send_signal(engine, Signal::STOP);
         site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
         send_signal(engine, Signal::CONT);
@@ -53,7 +53,7 @@ fn fenced_engine_removes_address_and_application_while_daemon_is_frozen() {
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
 
         // The monitor detects a daemon that restores the address when it resumes.
-        send_signal(daemon, Signal::CONT);
+        site.nodes[0].thaw();
         site.wait_in_sync_with_primary(1);
         site.stop_and_assert_no_data_loss(1, clients, Some(monitor));
     });

@@ -1,12 +1,10 @@
 //! A daemon that does not run must be detectable, by systemd and by the operator.
 
 use crate::SCENARIO_TIMEOUT;
-use rustix::process::Signal;
 use std::os::unix::net::UnixDatagram;
 use std::sync::mpsc;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
-use tests::hosts::send_signal;
 use tests::lab::run_scenario;
 
 #[test]
@@ -61,8 +59,7 @@ fn status_reports_a_frozen_daemon_on_both_nodes() {
     run_scenario("c-frozen-daemon", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::DEFAULT);
         let [a, b] = &site.nodes;
-        let daemon = b.daemon_pid().expect("the daemon is running");
-        send_signal(daemon, Signal::STOP);
+        b.freeze_daemon();
         let (code, output) = b.try_run_cli(["status"]);
         assert_eq!(code, Some(4), "{output}");
         assert!(
@@ -74,7 +71,7 @@ fn status_reports_a_frozen_daemon_on_both_nodes() {
         });
         let (_, output) = a.try_run_cli(["status", "--check"]);
         assert!(output.contains("its daemon does not respond"), "{output}");
-        send_signal(daemon, Signal::CONT);
+        b.thaw();
         site.wait_in_sync_with_primary(0);
     });
 }
