@@ -3,7 +3,6 @@
 //! Both operations are idempotent, because a caller may not know the current state after a crash.
 
 use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, is_errno, is_in_network};
-use crate::lease::LIFETIME_SECS;
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
@@ -13,6 +12,9 @@ use rtnetlink::{AddressMessageBuilder, RouteMessageBuilder};
 use rustix::io::Errno;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
+
+/// The lifetime of a leased address, in seconds.
+pub const LIFETIME_SECS: u32 = 20;
 
 /// An address on an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]

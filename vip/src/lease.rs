@@ -8,8 +8,9 @@
 //! decoded here, because a full decoding with `rtnetlink` would be too costly with many modules.
 
 use crate::address::Address;
+pub use crate::address::LIFETIME_SECS;
 use crate::interface::{AddressError, Netlink, Snapshot, is_in_network};
-use crate::manager::reset::{RESET_TIMEOUT, reset_connections};
+use crate::reset::{RESET_TIMEOUT, reset_connections};
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::AddressAttribute;
@@ -24,8 +25,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The lifetime of a leased address, in seconds.
-pub const LIFETIME_SECS: u32 = 20;
 /// The interval at which the holder of a lease must call [`Renewer::renew`].
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 

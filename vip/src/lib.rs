@@ -14,5 +14,6 @@ pub mod interface;
 pub mod lease;
 pub mod manager;
 pub mod probe;
+mod reset;
 
 pub use interface::{AddressError, read_network_snapshot};

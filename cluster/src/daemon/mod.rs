@@ -47,7 +47,7 @@ use crate::engine::EnginePaths;
 use crate::health::notify::Notifier;
 use crate::module::limits::COMMAND_EXIT_GRACE;
 use crate::module::output::OutputLine;
-use crate::module::running_commands::RUNNING_COMMANDS;
+use crate::module::process::RUNNING_COMMANDS;
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
 use cluster_config::{Cluster, Problem};

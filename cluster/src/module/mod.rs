@@ -16,7 +16,7 @@ pub mod events;
 pub mod limits;
 pub mod output;
 pub mod process;
-pub mod running_commands;
+
 pub mod stale;
 pub mod systemd;
 pub mod unit_guard;

@@ -7,11 +7,15 @@
 //! PIDs are reused, so a process is identified by its PID *and* its start time. It is signalled
 //! through a pidfd or after both have been checked.
 
+mod running;
+
+pub use running::{RUNNING_COMMANDS, RunningCommands};
+
 use super::limits;
-use super::running_commands::{RUNNING_COMMANDS, Registration};
 use fsrepl::sys::detach_child_and_reset_inherited_state;
 use procfs::FromRead;
 use procfs::process::Stat;
+use running::Registration;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -143,7 +147,7 @@ pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
 /// Fence agents that log in through a pseudo-terminal run their client in a session of its own. If
 /// it survived, it could power the peer off long after the attempt was reported as failed. A
 /// process that has left its session and whose parent has already exited cannot be found.
-pub(super) fn kill_process_tree(leader: ProcessIdentity) {
+fn kill_process_tree(leader: ProcessIdentity) {
     /// Bounds the search if processes are created faster than they are stopped.
     const MAX_DEPTH: usize = 16;
     let mut leaders = vec![leader];

@@ -6,15 +6,15 @@
 //! addresses that a dead daemon left behind.
 
 mod desired;
-pub(crate) mod reset;
+
 mod worker;
 
+pub use crate::reset::ResetError;
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use desired::read_held_addresses_file;
 pub use desired::{
     AddressStatus, DesiredAddress, InvalidAddressReason, LossPolicy, LossReason, RecordError,
 };
-pub use reset::ResetError;
 
 use crate::AddressError;
 use crate::address::Address;

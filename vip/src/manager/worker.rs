@@ -4,12 +4,13 @@
 use super::desired::{
     self, AddressStatus, DesiredAddress, LossPolicy, LossReason, RecordedAddress,
 };
-use super::{Event, PROBE_TIMEOUT, RestoreError, VipError, reset};
+use super::{Event, PROBE_TIMEOUT, RestoreError, VipError};
 use crate::address::Address;
 use crate::announce::holders::HolderTable;
 use crate::announce::{AddressConflict, Announcer};
 use crate::interface::{AddressError, Interface, Netlink, Snapshot};
 use crate::lease::{Lease, Renewer, can_be_leased, is_renewal};
+use crate::reset;
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
 use std::collections::BTreeMap;

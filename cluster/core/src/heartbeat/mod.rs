@@ -9,14 +9,16 @@
 //! then on, its heartbeats must arrive in sequence. The caller performs authentication, so only
 //! heartbeats sealed with a cluster key reach this module.
 
+mod link_state;
 mod loss;
 mod peer;
 mod profile;
 #[cfg(test)]
 mod tests;
 
+pub use link_state::LinkState;
 pub use loss::{NetworkRanking, PacketLoss};
-pub use peer::{Damper, Link, LinkState, PeerChange, PeerMonitor, Presence, Stall};
+pub use peer::{Damper, Link, PeerChange, PeerMonitor, Presence, Stall};
 pub use profile::Profile;
 
 use crate::NodeId;

@@ -1,12 +1,12 @@
 //! The reachability of one peer, overall and on each network, with exponential damping for a
 //! flapping peer.
 
+use super::link_state::LinkState;
 use super::loss::{LossEstimator, PacketLoss};
 use super::profile::Profile;
 use super::{Heartbeat, HeartbeatId, MAX_NETWORKS};
 use crate::{Moment, NodeId};
 use std::time::Duration;
-use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 use uuid::Uuid;
 
 /// By how many sequence numbers a heartbeat may lag behind the newest one received on any network.
@@ -310,32 +310,6 @@ impl PeerMonitor {
                 self.states[at] = state;
                 changes.push(PeerChange::Link(at as u8, state));
             }
-        }
-    }
-}
-
-/// The state of one network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
-#[strum(serialize_all = "lowercase")]
-pub enum LinkState {
-    /// No heartbeat has been received yet.
-    New,
-    /// Heartbeats pass in both directions.
-    Up,
-    /// This node receives the peer's heartbeats, but the peer does not receive this node's.
-    Deaf,
-    /// No heartbeats arrive from the peer.
-    Down,
-}
-
-impl LinkState {
-    /// Returns a description for log messages.
-    pub fn description(self) -> &'static str {
-        match self {
-            LinkState::New => "no heartbeat has arrived yet",
-            LinkState::Up => "heartbeats pass in both directions",
-            LinkState::Deaf => "the peer does not receive this node's heartbeats",
-            LinkState::Down => "no heartbeats arrive from the peer",
         }
     }
 }
