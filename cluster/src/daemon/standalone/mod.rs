@@ -3,6 +3,7 @@
 //! The application is started, restarted with a backoff when it fails, and stopped. The other
 //! servers of a farm keep serving meanwhile.
 
+mod heartbeat_parts;
 mod table;
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
@@ -18,9 +19,12 @@ use cluster_config::{FailurePolicy, Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
+use heartbeat_parts::{Reassembly, split_heartbeat};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 use table::{ServiceAction, ServiceEvent, ServiceMachine, ServiceStep};
 use vip::farm::{ClientAssignment, Farm, Settings};
@@ -354,6 +358,10 @@ struct FarmMembership {
     farm: Mutex<Option<Farm>>,
     drained: Mutex<bool>,
     last_error: Mutex<Option<String>>,
+    /// The serial number that marks the parts of the next heartbeat.
+    heartbeat_serial: AtomicU8,
+    /// The incomplete heartbeat of each sender.
+    reassemblies: Mutex<BTreeMap<NodeId, Reassembly>>,
 }
 
 impl FarmMembership {
@@ -369,6 +377,8 @@ impl FarmMembership {
             farm: Mutex::new(None),
             drained,
             last_error: Mutex::new(None),
+            heartbeat_serial: AtomicU8::new(0),
+            reassemblies: Mutex::default(),
         });
         membership
             .node
@@ -461,6 +471,13 @@ impl FarmMembership {
     }
 
     fn send_farm_heartbeat(&self, bytes: &[u8]) {
+        let serial = self.heartbeat_serial.fetch_add(1, Ordering::Relaxed);
+        for part in split_heartbeat(serial, bytes) {
+            self.send_heartbeat_part(&part);
+        }
+    }
+
+    fn send_heartbeat_part(&self, bytes: &[u8]) {
         let name = self.module.name.as_bytes();
         let mut packet = vec![name.len() as u8];
         packet.extend_from_slice(name);
@@ -480,13 +497,20 @@ impl FarmMembership {
         }
     }
 
-    /// Handles a farm heartbeat from another server.
-    pub fn handle_heartbeat(&self, from: NodeId, bytes: &[u8]) {
+    /// Handles a part of a farm heartbeat from another server.
+    pub fn handle_heartbeat(&self, from: NodeId, part: &[u8]) {
+        let complete = self
+            .reassemblies
+            .lock()
+            .entry(from)
+            .or_default()
+            .add_part(part);
+        let Some(bytes) = complete else { return };
         let mut slot = self.farm.lock();
         let Some(farm) = slot.as_mut() else { return };
         if let Err(err) = farm.handle_heartbeat(
             self.node.config.cluster.node_name(from),
-            bytes,
+            &bytes,
             self.node.time_since_daemon_start(),
         ) {
             tracing::debug!(module = self.module.name, %err, "rejected a farm heartbeat");
