@@ -59,6 +59,15 @@ pub enum ResetError {
 /// Resets the connections whose local address is `ip` and returns their number. Listening sockets
 /// are not affected.
 pub(crate) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, ResetError> {
+    reset_connections_on_ports(ip, timeout, |_| true)
+}
+
+/// Like [`reset_connections`], but only for the local ports for which `is_selected` returns true.
+pub(crate) fn reset_connections_on_ports(
+    ip: IpAddr,
+    timeout: Duration,
+    is_selected: impl Fn(u16) -> bool,
+) -> Result<usize, ResetError> {
     let deadline = Instant::now() + timeout;
     // An IPv6 socket that carries an IPv4 connection is listed under IPv6.
     let families: &[u8] = if ip.is_ipv4() {
@@ -73,6 +82,10 @@ pub(crate) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, 
             .list_connections(*family, ip)
             .map_err(ResetError::List)?;
         for id in found {
+            // A socket ID begins with the local port, in network byte order.
+            if !is_selected(u16::from_be_bytes([id[0], id[1]])) {
+                continue;
+            }
             if Instant::now() > deadline {
                 return Err(ResetError::Timeout { reset_count });
             }

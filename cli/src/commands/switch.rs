@@ -90,7 +90,7 @@ pub fn set_farm_server_drained(
     let (command_line, effect) = match drained {
         true => (
             "drain",
-            "accepts no new clients; existing connections are kept",
+            "accepts no new clients; existing connections are kept until the drain deadline",
         ),
         false => ("undrain", "accepts new clients again"),
     };

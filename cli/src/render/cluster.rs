@@ -348,8 +348,13 @@ fn format_farm_client_shares(module: &ModuleStatus) -> Option<String> {
         } else {
             "is not serving"
         };
+        let deadline = match server.drain_seconds_left {
+            Some(0) => ", drain deadline passed".to_owned(),
+            Some(seconds) => format!(", remaining flows move in {seconds} s"),
+            None => String::new(),
+        };
         format!(
-            "{} {serves} ({:.0} % of clients{drained})",
+            "{} {serves} ({:.0} % of clients{drained}{deadline})",
             server.name,
             server.share * 100.0
         )

@@ -109,6 +109,7 @@ impl Module {
             addresses: self.virtual_ips.iter().map(address).collect(),
             rules: config.balance.iter().map(rule).collect(),
             lost_after: config.lost_after,
+            drain_timeout: config.drain_timeout,
             ..farm::Settings::new(&self.name, &[])
         })
     }
@@ -326,6 +327,8 @@ pub struct Farm {
     pub priorities: Option<Vec<u32>>,
     /// The time without a heartbeat after which a member is considered lost.
     pub lost_after: Duration,
+    /// The time for which a drained member keeps its established flows.
+    pub drain_timeout: Duration,
 }
 
 /// One load-balancing rule of a farm.

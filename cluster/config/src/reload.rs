@@ -224,8 +224,34 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
             &after.lost_after,
             Now,
         );
+        changes.compare_value(
+            "farm.drain_timeout",
+            &before.drain_timeout,
+            &after.drain_timeout,
+            Now,
+        );
     }
     changes.changes
+}
+
+/// Returns `old` with those changes of `new` that a running farm can apply: its rules, weights,
+/// priorities and drain timeout. Returns `None` if there is no such change, or if the nodes or
+/// virtual IPs to which they refer have changed too.
+pub fn apply_live_farm_changes(old: &Module, new: &Module) -> Option<Module> {
+    let (before, mut farm) = (old.farm.as_ref()?, new.farm.clone()?);
+    farm.lost_after = before.lost_after;
+    if farm == *before || old.nodes != new.nodes || old.virtual_ips != new.virtual_ips {
+        return None;
+    }
+    let mut module = Module {
+        farm: Some(farm),
+        ..old.clone()
+    };
+    // The digest states which files are in effect, so it changes only if all of them are.
+    if list_module_changes(&module, new).is_empty() {
+        module.digest.clone_from(&new.digest);
+    }
+    Some(module)
 }
 
 fn compare_replicate_tables(changes: &mut KeyChanges, old: &Module, new: &Module) {

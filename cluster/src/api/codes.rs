@@ -112,6 +112,8 @@ pub enum FindingCode {
     CopiesDiffer,
     DaemonOutdated,
     EngineOutdated,
+    FarmConflict,
+    FarmSettingsPending,
     #[strum(serialize = "farm_trouble")]
     FarmFailure,
     FilesDiffer,

@@ -101,8 +101,8 @@ pub enum ModuleMessage {
     /// Enable or disable the read-only mount that protects the directory while the module is not
     /// running.
     Guard(bool),
-    /// Files in the module's configuration directory, such as scripts, have changed, but no setting
-    /// has. Only the directory's digest differs.
+    /// Files in the module's configuration directory, such as scripts, have changed. Only the
+    /// directory's digest differs, and for a farm the settings that it can apply while running.
     ConfigFilesChanged(std::sync::Arc<cluster_config::Module>),
     /// A farm heartbeat from the given node.
     FarmHeartbeat(NodeId, Vec<u8>),

@@ -245,9 +245,32 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
             Err(err) => vec![format!("failed to load the new configuration: {err}")],
         };
     }
+    let remaining = match cluster_config::reload::apply_live_farm_changes(&handle.module, &module) {
+        Some(applied) => {
+            let remaining = cluster_config::reload::list_module_changes(&applied, &module);
+            let applied = Arc::new(applied);
+            let updated = ModuleHandle {
+                module: applied.clone(),
+                ..handle.clone()
+            };
+            node.modules.handles.write().insert(name, updated);
+            let _ = handle
+                .inputs
+                .send(ModuleMessage::ConfigFilesChanged(applied));
+            remaining
+        }
+        None => changes.clone(),
+    };
     changes
         .into_iter()
         .map(|change| {
+            if !remaining.contains(&change) {
+                return format!(
+                    "{}: loaded; the farm's distribution changes when all running servers have \
+                     loaded the same settings",
+                    change.key
+                );
+            }
             format!(
                 "{}: not in effect yet; stop the module on this node and run `understudy reload` \
                  again",

@@ -661,6 +661,7 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
 fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
     let name = &module.name;
     warn_about_config_mismatch(module, found);
+    warn_about_farm_settings(module, found);
     warn_about_engines_running_previous_version(module, found);
     warn_about_differing_unreplicated_settings(module, found);
     if !module.kept.is_empty() {
@@ -952,6 +953,35 @@ fn warn_if_quorum_missing(status: &ClusterStatus, found: &mut Findings) {
             module: String::new(),
             text: text.into(),
         });
+    }
+}
+
+/// Reports the servers of a farm whose settings are incompatible or not in force.
+fn warn_about_farm_settings(module: &ModuleStatus, found: &mut Findings) {
+    let Some(farm) = module.farm.as_ref().and_then(|farm| farm.map.as_ref()) else {
+        return;
+    };
+    let name = &module.name;
+    for conflict in &farm.conflicts {
+        found.add_warning(
+            FindingCode::FarmConflict,
+            format!(
+                "in farm {name}, {conflict}. Only one of the two sides serves the virtual IPs; \
+                 use the same release and files on all nodes, then stop {name} on the outdated \
+                 nodes, run `understudy reload` there and start it again"
+            ),
+        );
+    }
+    if !farm.pending_settings.is_empty() {
+        found.add_warning(
+            FindingCode::FarmSettingsPending,
+            format!(
+                "the weights, priorities or rules of {name} that are loaded on {} are not in \
+                 force, because other running servers have different ones; run `understudy config \
+                 push` on the node that has the intended files",
+                farm.pending_settings.join(", ")
+            ),
+        );
     }
 }
 

@@ -596,6 +596,27 @@ fn failed_server_is_reported_while_another_is_drained() {
 }
 
 #[test]
+fn farm_conflicts_and_pending_settings_are_warnings() {
+    let module: ModuleStatus = serde_json::from_value(json!({
+        "name": "web", "kind": "farm",
+        "farm": { "map": { "conflicts": ["node2 is incompatible"], "pending_settings": ["node3"] } },
+    }))
+    .unwrap();
+    let mut findings = Findings::default();
+    add_module_health_findings(&module, &mut findings);
+    for (code, node) in [
+        ("farm_conflict", "node2"),
+        ("farm_settings_pending", "node3"),
+    ] {
+        assert!(findings.found.iter().any(|finding| {
+            finding.code.as_str() == code
+                && finding.level == Level::Warning
+                && finding.text.contains(node)
+        }));
+    }
+}
+
+#[test]
 fn promotion_preview_names_the_node_that_is_overwritten() {
     use crate::api::{ModuleCommand, NodeOutcome, Request};
     let module = serde_json::from_value(make_healthy_status()).unwrap();

@@ -197,6 +197,28 @@ fn nginx_on_two_nodes_shares_one_address() {
 }
 
 #[test]
+fn config_push_changes_the_weights_of_a_running_farm() {
+    run_scenario("c-farm-push", SCENARIO_TIMEOUT, |lab| {
+        let (site, address) = start_farm(lab);
+        wait_for_client_distribution(
+            &site,
+            address,
+            1,
+            "shared",
+            &are_clients_spread_over_both_servers,
+        );
+        let file = site.nodes[0]
+            .host
+            .dir
+            .join("config/modules/web/module.toml");
+        let text = fs::read_to_string(&file).expect("read the module");
+        fs::write(&file, text + "\n[farm]\nweights = { a = 0 }\n").expect("write the module");
+        site.nodes[0].run_cli(["config", "push"]);
+        wait_for_client_distribution(&site, address, 1, "all at b", &all_served_by("b"));
+    });
+}
+
+#[test]
 fn surviving_server_takes_over_clients_of_dead_server() {
     run_scenario("c-farm-dead", SCENARIO_TIMEOUT, |lab| {
         let (mut site, address) = start_farm(lab);

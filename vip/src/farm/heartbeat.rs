@@ -2,7 +2,8 @@
 //! bounded size. The caller provides the transport (authenticated datagrams between the daemons).
 
 use super::limits;
-use super::share::{Member, Members};
+use super::parameters::{Parameters, PastRules};
+use super::share::{Member, Members, Shares};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
@@ -36,11 +37,14 @@ pub struct MapEntry {
 
 /// A previous assignment of client buckets to servers, identified by the servers that received new
 /// connections from `epoch` on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastDistribution {
     pub serving: Members,
     /// The epoch of the membership map in which this assignment took effect.
     pub epoch: u64,
+    /// The weights or priorities that were in force.
+    #[serde(default)]
+    pub shares: Shares,
 }
 
 /// The membership map: which servers are alive, which accept connections, and which responds to
@@ -58,6 +62,19 @@ pub struct MembershipMap {
     /// Previous assignments of clients to servers, under which live servers may have accepted
     /// connections.
     pub former: Vec<PastDistribution>,
+    /// The weights, priorities and rules in force.
+    #[serde(default)]
+    pub parameters: Parameters,
+    /// Previous sets of rules, newest first, under which live servers may have accepted
+    /// connections.
+    #[serde(default)]
+    pub past_rules: Vec<PastRules>,
+    /// The live servers whose application is down.
+    #[serde(default)]
+    pub down: Members,
+    /// The live servers whose drain deadline has passed.
+    #[serde(default)]
+    pub evicted: Members,
 }
 
 /// An operator's drain or undrain command for one server. The highest `number` wins.
@@ -69,6 +86,9 @@ pub struct DrainCommand {
     pub number: u32,
     /// True if the server must not receive new connections.
     pub drained: bool,
+    /// The time until the drain deadline when the heartbeat was sent, rounded up.
+    #[serde(default)]
+    pub seconds_left: u32,
 }
 
 /// The state that one server periodically sends to all others.
@@ -103,6 +123,9 @@ pub struct FarmHeartbeat {
     pub drains: Vec<DrainCommand>,
     /// The membership map that the sender has adopted.
     pub map: Option<MembershipMap>,
+    /// The digest of the parameters that the sender has loaded from its configuration.
+    #[serde(default)]
+    pub configured: u64,
 }
 
 /// The reason for rejecting a heartbeat.
@@ -154,9 +177,12 @@ impl FarmHeartbeat {
         if bytes.len() > limits::MAX_HEARTBEAT_LEN {
             return Err(unreadable(DecodeError::TooLong));
         }
-        // A heartbeat is a short array (with a one-byte header) whose first element is the version.
+        // A heartbeat is an array whose first element is the version. The array header has one
+        // byte for up to 15 elements, and three bytes for more.
         let version = match bytes {
-            [0x90..=0x9f, version @ 0..=0x7f, ..] => *version,
+            [0x90..=0x9f, version @ 0..=0x7f, ..] | [0xdc, _, _, version @ 0..=0x7f, ..] => {
+                *version
+            }
             _ => return Err(unreadable(DecodeError::InvalidHeader)),
         };
         if version != VERSION {
@@ -222,6 +248,15 @@ impl MembershipMap {
                 .seats
                 .iter()
                 .all(|entry| entry.joined <= self.stamp.epoch)
+            && self.down.intersection(live) == self.down
+            && self.evicted.intersection(live) == self.evicted
+            && self.parameters.is_valid(servers)
+            && self.past_rules.len() <= limits::MAX_PAST_RULE_SETS
+            && self
+                .past_rules
+                .iter()
+                .all(|past| past.rules.len() <= limits::MAX_RULES && past.epoch <= self.stamp.epoch)
+            && self.former.iter().all(|past| past.shares.is_valid(servers))
             && self.former.len() <= limits::MAX_PAST_DISTRIBUTIONS
             && self
                 .former
@@ -241,6 +276,8 @@ impl MembershipMap {
 
 #[cfg(test)]
 mod tests {
+    use super::super::settings::{Affinity, Protocol, Rule};
+    use super::super::share::Mode;
     use super::*;
     use proptest::prelude::*;
 
@@ -248,7 +285,16 @@ mod tests {
         let high_epoch = limits::MAX_EPOCH - 1;
         let all_servers = Members::first_n(limits::MAX_MEMBERS);
         let members = || 0..limits::MAX_MEMBERS as Member;
+        let shares = Shares::new(Mode::Spread, vec![limits::MAX_WEIGHT; limits::MAX_MEMBERS]);
+        let rule = Rule {
+            name: String::new(),
+            protocol: Protocol::Tcp,
+            port: u16::MAX,
+            affinity: Affinity::ClientPort,
+        };
+        let rules = vec![rule; limits::MAX_RULES];
         FarmHeartbeat {
+            configured: u64::MAX,
             version: VERSION,
             digest: u64::MAX,
             from: 31,
@@ -269,6 +315,7 @@ mod tests {
                     member,
                     number: u32::MAX,
                     drained: true,
+                    seconds_left: u32::MAX,
                 })
                 .collect(),
             map: Some(MembershipMap {
@@ -288,10 +335,21 @@ mod tests {
                 former: vec![
                     PastDistribution {
                         serving: all_servers,
-                        epoch: high_epoch
+                        epoch: high_epoch,
+                        shares: shares.clone(),
                     };
                     limits::MAX_PAST_DISTRIBUTIONS
                 ],
+                past_rules: vec![
+                    PastRules {
+                        rules: rules.clone(),
+                        epoch: high_epoch
+                    };
+                    limits::MAX_PAST_RULE_SETS
+                ],
+                parameters: Parameters { shares, rules },
+                down: all_servers,
+                evicted: all_servers,
             }),
         }
     }
@@ -303,7 +361,7 @@ mod tests {
             .validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES)
             .unwrap();
         let bytes = heartbeat.encode();
-        assert!(bytes.len() < 3 * 1024, "{}", bytes.len());
+        assert!(bytes.len() <= limits::MAX_HEARTBEAT_LEN, "{}", bytes.len());
         assert_eq!(FarmHeartbeat::decode(&bytes).unwrap(), heartbeat);
     }
 
@@ -366,7 +424,7 @@ mod tests {
         }
 
         #[test]
-        fn corrupt_heartbeats_do_not_panic(index in 0_usize..2_000, byte in any::<u8>(), truncated_len in 0_usize..3_000) {
+        fn corrupt_heartbeats_do_not_panic(index in 0_usize..8_000, byte in any::<u8>(), truncated_len in 0_usize..9_000) {
             let mut bytes = build_largest_heartbeat().encode();
             let length = bytes.len();
             bytes[index % length] = byte;

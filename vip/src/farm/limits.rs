@@ -19,12 +19,15 @@ pub const MAX_ADDRESSES: usize = 16;
 /// The maximum length of a module or server name, in bytes. The escaped name must fit into a table
 /// name.
 pub const MAX_NAME_LEN: usize = 60;
-/// The maximum size of a heartbeat, in bytes. The largest heartbeat in a farm of 32 servers is
-/// below 3 KiB.
+/// The maximum size of a heartbeat, in bytes. It is sufficient for a farm that has reached all
+/// other limits.
 pub const MAX_HEARTBEAT_LEN: usize = 8 * 1024;
 /// The number of previous assignments of client buckets to servers that a farm retains, so that
 /// connections established under them can still be routed.
 pub const MAX_PAST_DISTRIBUTIONS: usize = 16;
+/// The number of previous sets of load-balancing rules that a farm retains, so that connections
+/// established under them can still be routed.
+pub const MAX_PAST_RULE_SETS: usize = 3;
 /// The number of previous run IDs (one for each start of a server) that are retained per server, so
 /// that a delayed heartbeat from before a restart is not mistaken for another restart.
 pub const PAST_RUNS: usize = 4;
@@ -36,10 +39,13 @@ pub const MAX_EPOCH: u64 = 1 << 62;
 
 /// The interval between the heartbeats of a server.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-/// A server is considered lost after this time without a heartbeat.
+/// A server is considered lost after this time without a heartbeat. The daemon always replaces this
+/// value with the module's `lost_after`, whose default depends on the cluster's profile.
 pub const LOST_AFTER: Duration = Duration::from_millis(700);
 /// The range of values that may be configured instead of [`LOST_AFTER`].
 pub const LOST_AFTER_RANGE: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(60)];
+/// The default time for which a drained server keeps its established flows.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum number of connections in one tracking set. Each server keeps one such set per farm
 /// member, address family and protocol.

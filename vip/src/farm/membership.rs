@@ -11,16 +11,23 @@
 //!   accept. The old owner releases the bucket before the new owner takes it.
 //! - A server that has just started accepts nothing until it is in a membership map.
 //! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
+//! - A server that receives heartbeats from an incompatible farm does not start a second one.
+
+mod conflict;
+mod drain;
+mod reconfigure;
 
 use super::heartbeat::{
     DrainCommand, FarmHeartbeat, HeartbeatError, Mac, MapEntry, MapVersion, MembershipMap,
     PastDistribution, VERSION,
 };
 use super::limits;
+use super::parameters::{Parameters, PastRules, record_past_rules, select_past_rules};
 use super::plan::{PeerKnowledge, Plan, record_past_client_assignments};
 use super::settings::Settings;
-use super::share::Shares;
 use super::share::{Member, Members};
+use conflict::Conflict;
+use drain::Drain;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -51,7 +58,8 @@ struct Peer {
     lowest: Option<Member>,
     loaded: MapVersion,
     macs: Vec<Mac>,
-    reject_reason: Option<String>,
+    /// The digest of the parameters in its configuration.
+    configured: u64,
 }
 
 /// A server that is presumed alive because it appears in another server's membership map.
@@ -87,7 +95,8 @@ pub enum View {
 #[derive(Debug)]
 pub struct Membership {
     settings: Settings,
-    shares: Shares,
+    /// The parameters in the local configuration. Those in force are in `map`.
+    configured: Parameters,
     me: Member,
     run: u64,
     macs: Vec<Mac>,
@@ -99,7 +108,14 @@ pub struct Membership {
     /// The membership epoch in which each server joined the farm, by server and run ID (which
     /// changes with every restart). If membership maps disagree, the earliest epoch is kept.
     joined: BTreeMap<(Member, u64), u64>,
-    drains: BTreeMap<Member, DrainCommand>,
+    drains: BTreeMap<Member, Drain>,
+    /// The drain deadlines of the servers whose weight is 0.
+    zero_weight_deadlines: BTreeMap<Member, Duration>,
+    past_rules: Vec<PastRules>,
+    /// The nodes whose heartbeats are incompatible, by name.
+    conflicts: BTreeMap<String, Conflict>,
+    /// This server does not respond to ARP before this time, because an incompatible farm does.
+    yields_until: Duration,
     up: bool,
     joining: bool,
     leaving: bool,
@@ -138,7 +154,7 @@ impl Membership {
             .map(|member| (member, Peer::default()))
             .collect();
         Membership {
-            shares: settings.build_bucket_assignment_table(),
+            configured: Parameters::from_settings(&settings),
             settings,
             me,
             run,
@@ -149,6 +165,10 @@ impl Membership {
             past_distributions: Vec::new(),
             joined: BTreeMap::new(),
             drains: BTreeMap::new(),
+            zero_weight_deadlines: BTreeMap::new(),
+            past_rules: Vec::new(),
+            conflicts: BTreeMap::new(),
+            yields_until: Duration::ZERO,
             up: false,
             joining: true,
             leaving: false,
@@ -163,8 +183,8 @@ impl Membership {
         }
     }
 
-    /// Processes a heartbeat. An error affects nothing except the sender's state in
-    /// [`Membership::member_state`].
+    /// Processes a heartbeat. An error changes nothing. Use
+    /// [`Membership::decode_compatible_heartbeat`] first, which records conflicts.
     pub fn on_heartbeat(
         &mut self,
         heartbeat: FarmHeartbeat,
@@ -180,7 +200,6 @@ impl Membership {
         if heartbeat.digest != self.settings.compute_digest() {
             let reason = "its farm configuration differs from this server's; use the same \
                           module.toml on all servers";
-            peer.reject_reason = Some(reason.to_owned());
             return Err(HeartbeatError::Rejected(heartbeat.from, reason));
         }
         if !peer.is_newer_heartbeat(&heartbeat, now) {
@@ -193,7 +212,7 @@ impl Membership {
         let is_new_run = peer.record_heartbeat(&heartbeat, now);
         let connected = self.is_connected(heartbeat.from, now);
         for drain in &heartbeat.drains {
-            self.merge_drain_command(*drain);
+            self.merge_drain_command(*drain, now);
         }
         if let Some(map) = heartbeat.map.filter(|_| connected) {
             if !was_connected {
@@ -211,12 +230,16 @@ impl Membership {
     /// least once per heartbeat interval.
     pub fn tick(&mut self, now: Duration) -> Vec<Action> {
         self.extend_peer_timeouts_after_process_pause(now);
+        self.update_conflicts(now);
         self.finish_joining_if_ready(now);
         if self.is_coordinator(now) {
             self.update_membership_map(now);
         }
         let mut actions = Vec::new();
-        if let Some(plan) = self.compute_current_filter_plan(now).cloned()
+        if let Some(plan) = self
+            .compute_current_filter_plan(now)
+            .cloned()
+            .map(|plan| self.withhold_arp_while_yielding(plan, now))
             && self.loaded.as_ref() != Some(&plan)
         {
             actions.push(Action::Load(plan));
@@ -253,11 +276,15 @@ impl Membership {
     /// all servers.
     pub fn set_drained(&mut self, member: Member, drained: bool, now: Duration) {
         let heartbeat_number = self.drains.get(&member).map_or(0, |drain| drain.number);
-        self.merge_drain_command(DrainCommand {
-            member,
-            number: heartbeat_number.saturating_add(1),
-            drained,
-        });
+        self.merge_drain_command(
+            DrainCommand {
+                member,
+                number: heartbeat_number.saturating_add(1),
+                drained,
+                seconds_left: self.compute_seconds_for_new_drain(member, now),
+            },
+            now,
+        );
         self.next_heartbeat = now;
     }
 
@@ -298,6 +325,9 @@ impl Membership {
                 None,
             );
         }
+        if let Some(conflict) = self.conflicts.get(self.settings.member_name(member)) {
+            return (View::Refused, Some(conflict.reason));
+        }
         let Some(peer) = self.peers.get(&member) else {
             return (View::Lost, None);
         };
@@ -307,10 +337,6 @@ impl Membership {
             .and_then(|map| map.find_member_entry(member))
             .is_some_and(|entry| entry.run == peer.run);
         let view = match peer {
-            Peer {
-                reject_reason: Some(reason),
-                ..
-            } => return (View::Refused, Some(reason)),
             _ if !self.is_reachable(member, now) => View::Lost,
             Peer { leaving: true, .. } => View::Leaving,
             Peer { reachable, .. } if !reachable.contains(self.me) => View::OneWay,
@@ -318,18 +344,6 @@ impl Membership {
             _ => View::Joining,
         };
         (view, None)
-    }
-
-    fn merge_drain_command(&mut self, drain: DrainCommand) {
-        let known = self
-            .drains
-            .entry(drain.member)
-            .or_insert(DrainCommand { number: 0, ..drain });
-        // If a drain and an undrain are issued concurrently on two servers, the drain wins
-        // everywhere.
-        if (drain.number, drain.drained) > (known.number, known.drained) {
-            *known = drain;
-        }
     }
 
     fn is_reachable(&self, member: Member, now: Duration) -> bool {
@@ -438,6 +452,11 @@ impl Membership {
             {
                 *last_seen += pause;
             }
+            for conflict in self.conflicts.values_mut() {
+                conflict.last_seen += pause;
+            }
+            // A starting server has not listened for other servers during the pause.
+            self.started += pause;
         }
         self.last_tick = now;
     }
@@ -454,7 +473,7 @@ impl Membership {
         let waited = now.saturating_sub(self.started) >= self.settings.lost_after;
         if self.joining
             && (self.map.as_ref().is_some_and(|map| self.is_in_map(map))
-                || waited && has_no_joined_peer())
+                || waited && has_no_joined_peer() && !self.must_wait_for_incompatible_peer())
         {
             self.joining = false;
             self.next_heartbeat = now;
@@ -505,9 +524,11 @@ impl Membership {
             self.find_presumed_alive_member(member, now)
                 .filter(|_| !connected.contains(member))
         };
+        let parameters = self.select_parameters(live, connected).clone();
         let serves = |member: &Member| {
-            find_liveness_presumption(*member)
-                .map_or_else(|| self.is_serving(*member), |presumed| presumed.serving)
+            parameters.shares.can_serve(*member)
+                && find_liveness_presumption(*member)
+                    .map_or_else(|| self.is_serving(*member), |presumed| presumed.serving)
         };
         let serving: Members = live.iter().filter(serves).collect();
         let old = self.map.clone().unwrap_or_default();
@@ -531,7 +552,19 @@ impl Membership {
             }
         };
         let seats: Vec<MapEntry> = live.iter().map(entry).collect();
-        if (old.arp, old.serving, &old.seats) == (arp, serving, &seats) || epoch > limits::MAX_EPOCH
+        let is_down = |member: &Member| {
+            if connected.contains(*member) {
+                !self.is_application_up(*member)
+            } else {
+                old.down.contains(*member)
+            }
+        };
+        let down: Members = live.iter().filter(is_down).collect();
+        let evicted = self.find_evicted_servers(live, serving, now);
+        let has_same_flows =
+            (old.down, old.evicted, &old.parameters) == (down, evicted, &parameters);
+        if has_same_flows && (old.arp, old.serving, &old.seats) == (arp, serving, &seats)
+            || epoch > limits::MAX_EPOCH
         {
             return;
         }
@@ -546,18 +579,25 @@ impl Membership {
                 serving,
                 seats,
                 former: self.past_distributions.clone(),
+                past_rules: select_past_rules(&self.past_rules, &parameters.rules),
+                parameters,
+                down,
+                evicted,
             },
             now,
         );
     }
 
     fn is_serving(&self, member: Member) -> bool {
-        let up = if member == self.me {
+        self.is_application_up(member) && !self.is_drained(member)
+    }
+
+    fn is_application_up(&self, member: Member) -> bool {
+        if member == self.me {
             self.up
         } else {
             self.peers[&member].up
-        };
-        up && !self.is_drained(member) && self.settings.can_serve(member)
+        }
     }
 
     /// Merges what `map` records about past bucket assignments and about the epoch in which each
@@ -568,6 +608,7 @@ impl Membership {
             &map,
             limits::MAX_PAST_DISTRIBUTIONS,
         );
+        record_past_rules(&mut self.past_rules, &map);
         for entry in &map.seats {
             let known = self
                 .joined
@@ -591,6 +632,7 @@ impl Membership {
             && !self.should_defer_adopting_map(&map, now)
         {
             self.presume_new_members_alive(&map, now);
+            self.update_zero_weight_deadlines(&map, now);
             self.map = Some(map);
             self.adopted_at = now;
             self.omitted_since = None;
@@ -624,7 +666,7 @@ impl Membership {
             };
         if self.cached_plan.as_ref().filter(has_same_inputs).is_none() {
             let plan = Plan::new(
-                &self.shares,
+                &map.parameters.shares,
                 map,
                 &self.past_distributions,
                 self.me,
@@ -683,8 +725,9 @@ impl Membership {
                 .as_ref()
                 .map_or(MapVersion::default(), |plan| plan.stamp),
             macs: self.macs.clone(),
-            drains: self.drains.values().copied().collect(),
+            drains: self.list_drain_commands(now),
             map: self.map.clone(),
+            configured: self.configured.compute_digest(),
         }
     }
 }
@@ -721,7 +764,7 @@ impl Peer {
         self.lowest = heartbeat.lowest;
         self.loaded = heartbeat.loaded;
         self.macs.clone_from(&heartbeat.macs);
-        self.reject_reason = None;
+        self.configured = heartbeat.configured;
         is_new_run
     }
 }

@@ -8,17 +8,22 @@
 //!
 //! - [`share`] assigns clients to servers.
 //! - [`membership`] and [`plan`] track the live servers and their duties.
+//! - [`parameters`] holds the settings that can change while the farm runs.
+//! - [`flows`] determines where established flows may stay.
 //! - [`rules`] generates the nftables ruleset.
 //! - [`heartbeat`] defines the messages between servers.
 //!
 //! [`filter`] runs `nft`, and `host` manages and monitors addresses and sends announcements.
 //! [`Farm`] combines them all.
 
+mod eviction;
 pub mod filter;
+pub mod flows;
 pub mod heartbeat;
 mod host;
 pub mod limits;
 pub mod membership;
+pub mod parameters;
 pub mod plan;
 pub mod rules;
 mod runtime;

@@ -7,6 +7,7 @@
 //! unknown connection only if the bucket has no previous owners, because only then can no other
 //! server have that connection.
 
+use super::flows::FlowPolicy;
 use super::heartbeat::{Mac, MapVersion, MembershipMap, PastDistribution};
 use super::limits::BUCKETS;
 use super::share::Shares;
@@ -45,6 +46,8 @@ pub struct Plan {
     /// The inclusive bucket ranges in which this server accepts new connections: its own buckets,
     /// except those in which another server might still accept them.
     pub accepting: Vec<(u32, u32)>,
+    /// The load-balancing rules, and the servers on which their established flows may stay.
+    pub flows: FlowPolicy,
 }
 
 /// The local view of the farm's servers at the time a filter plan is computed.
@@ -109,6 +112,7 @@ impl Plan {
             answers_arp: peers.is_in_map && map.arp == Some(local_member),
             ranges,
             accepting,
+            flows: FlowPolicy::new(map),
         }
     }
 
@@ -139,7 +143,7 @@ fn compute_bucket_ranges(
         if old.serving.iter().any(is_same_incarnation) {
             for (previous_owners, owner) in previous_owners
                 .iter_mut()
-                .zip(shares.compute_bucket_owners(old.serving))
+                .zip(old.shares.compute_bucket_owners(old.serving))
             {
                 if let Some(member) = owner.filter(|member| is_same_incarnation(*member)) {
                     *previous_owners = previous_owners.with(member);
@@ -191,8 +195,8 @@ fn merge_ranges(parts: impl Iterator<Item = BucketRange>) -> Vec<BucketRange> {
     ranges
 }
 
-/// Adds `map`'s current and earlier assignments of clients to servers to `previous`. For each set
-/// of servers, the latest epoch is retained, and only the `max_entries` most recent sets are kept.
+/// Adds `map`'s current and earlier assignments of clients to servers to `previous`. For each
+/// assignment, the latest epoch is retained, and only the `max_entries` most recent ones are kept.
 pub fn record_past_client_assignments(
     previous: &mut Vec<PastDistribution>,
     map: &MembershipMap,
@@ -201,15 +205,19 @@ pub fn record_past_client_assignments(
     let current = PastDistribution {
         serving: map.serving,
         epoch: map.stamp.epoch,
+        shares: map.parameters.shares.clone(),
     };
     for new in map
         .former
         .iter()
-        .copied()
+        .cloned()
         .chain([current])
         .filter(|new| !new.serving.is_empty())
     {
-        match previous.iter_mut().find(|old| old.serving == new.serving) {
+        match previous
+            .iter_mut()
+            .find(|old| old.serving == new.serving && old.shares == new.shares)
+        {
             Some(old) => old.epoch = old.epoch.max(new.epoch),
             None => previous.push(new),
         }
@@ -254,7 +262,7 @@ mod tests {
             arp: Some(0),
             serving: make_member_set(serving),
             seats,
-            former: Vec::new(),
+            ..MembershipMap::default()
         }
     }
 
@@ -316,6 +324,7 @@ mod tests {
         let history = [PastDistribution {
             serving: make_member_set(&[0, 1, 2]),
             epoch: 1,
+            shares: make_equal_shares(),
         }];
         let after = make_membership_map(2, &[0, 1], &[(0, 1), (1, 1)]);
         let plan = make_filter_plan(&after, &history, 0, &[]);
@@ -329,10 +338,12 @@ mod tests {
             PastDistribution {
                 serving: make_member_set(&[0, 1]),
                 epoch: 2,
+                shares: make_equal_shares(),
             },
             PastDistribution {
                 serving: make_member_set(&[0, 1, 2]),
                 epoch: 1,
+                shares: make_equal_shares(),
             },
         ];
         let rejoined = make_membership_map(3, &[0, 1, 2], &[(0, 1), (1, 1), (2, 3)]);
@@ -361,6 +372,7 @@ mod tests {
         let history = [PastDistribution {
             serving: make_member_set(&[0, 1, 2]),
             epoch: 1,
+            shares: make_equal_shares(),
         }];
         let drained = make_membership_map(2, &[0, 1], &[(0, 1), (1, 1), (2, 1)]);
         let plan = make_filter_plan(&drained, &history, 2, &[0, 1, 2]);

@@ -124,6 +124,11 @@ pub fn build_ruleset(
     restarted: Members,
     old_chains: &BTreeSet<String>,
 ) -> Ruleset {
+    // The rules in force come from the membership map, not from the local configuration.
+    let settings = &Settings {
+        rules: plan.flows.list_rules(),
+        ..settings.clone()
+    };
     RulesetBuilder::new(settings, locals, Some(plan)).finish(restarted, old_chains)
 }
 
@@ -201,6 +206,7 @@ impl<'a> RulesetBuilder<'a> {
         for set in restarted
             .iter()
             .flat_map(|member| self.flow_set_names(member))
+            .chain(self.list_unpinned_udp_sets())
         {
             let _ = writeln!(text, "flush set netdev {table} {set}");
         }
@@ -277,12 +283,13 @@ impl<'a> RulesetBuilder<'a> {
             .collect()
     }
 
-    /// Returns the protocols that have a load-balancing rule.
+    /// Returns the protocols whose flows are tracked: TCP, and UDP if it has a load-balancing rule.
     fn used_protocols(&self) -> BTreeSet<Protocol> {
         self.settings
             .rules
             .iter()
             .map(|rule| rule.protocol)
+            .chain([Protocol::Tcp])
             .collect()
     }
 
@@ -371,6 +378,26 @@ impl RulesetBuilder<'_> {
             .into_iter()
             .flat_map(sets_of_family)
             .collect()
+    }
+
+    /// Returns the sets of the servers whose UDP flows have moved. They are flushed, so that the
+    /// flows do not move a second time when the server is serving again.
+    fn list_unpinned_udp_sets(&self) -> Vec<String> {
+        let servers = match self.plan {
+            Some(plan) if self.used_protocols().contains(&Protocol::Udp) => {
+                plan.flows.unpinned_servers(Protocol::Udp)
+            }
+            _ => Members::NONE,
+        };
+        let mut sets = Vec::new();
+        for family in self.used_address_families() {
+            sets.extend(
+                servers
+                    .iter()
+                    .map(|member| flow_set_name(family, Protocol::Udp, member)),
+            );
+        }
+        sets
     }
 
     fn add_set(&mut self, name: &str, definition: &str) {
@@ -466,6 +493,7 @@ impl RulesetBuilder<'_> {
         if let Some(plan) = self.plan {
             self.add_forwarding_chains(address_index, &local, plan);
             for (rule_index, rule) in self.settings.rules.iter().enumerate() {
+                let plan = &plan.adjust_for_rule(rule);
                 self.add_chains_for_load_balancing_rule(address_index, rule_index, rule, plan);
             }
             lines.push(format!(
@@ -485,6 +513,11 @@ impl RulesetBuilder<'_> {
                 rule.protocol.name(),
                 rule.port
             ));
+        }
+        if let Some(plan) = self.plan {
+            // Track the connections to other ports too, so that they survive a new rule.
+            let chain = tracking_chain_name(family, Protocol::Tcp, plan.local_member);
+            lines.push(format!("meta l4proto tcp jump {chain}"));
         }
         self.add_chain(&format!("a{address_index}"), &lines);
         self.add_ingress_hook(address_index, &local);

@@ -1,9 +1,10 @@
 //! The blocking interface through which the daemon runs a farm. It connects membership, filter and
 //! addresses.
 
+use super::eviction::reset_connections_if_evicted;
 use super::filter::Filter;
 use super::filter::{FarmError, JobResult, Loader};
-use super::heartbeat::{FarmHeartbeat, HeartbeatError, Mac};
+use super::heartbeat::{HeartbeatError, Mac};
 use super::host;
 use super::host::FarmSchedule;
 use super::limits;
@@ -76,6 +77,9 @@ pub struct ServerStatus {
     pub answers_arp: bool,
     /// The reason why the server's heartbeats are rejected, if they are.
     pub reason: Option<String>,
+    /// For a server that is drained or has weight 0, the seconds until its remaining flows move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_seconds_left: Option<u32>,
 }
 
 /// The status of a farm as seen from this node.
@@ -91,6 +95,12 @@ pub struct FarmStatus {
     pub servers: Vec<ServerStatus>,
     /// The most recent local error. The failed operation is being retried.
     pub trouble: Option<String>,
+    /// One sentence for each node that is incompatible with this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub conflicts: Vec<String>,
+    /// The servers that have loaded weights, priorities or rules other than those in force.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending_settings: Vec<String>,
 }
 
 impl Farm {
@@ -192,8 +202,22 @@ impl Farm {
         bytes: &[u8],
         now: Duration,
     ) -> Result<(), FarmError> {
+        let had_rival = self.membership.has_rival_farm();
+        let heartbeat = self
+            .membership
+            .decode_compatible_heartbeat(from, bytes, now);
+        // The clients' ARP entries may point to the other farm.
+        if !had_rival
+            && self.membership.has_rival_farm()
+            && self
+                .membership
+                .loaded_plan()
+                .is_some_and(|plan| plan.answers_arp)
+        {
+            self.schedule.start(now);
+        }
+        let heartbeat = heartbeat?;
         let from = member_by_name(&self.settings, from)?;
-        let heartbeat = FarmHeartbeat::decode(bytes)?;
         if heartbeat.from != from {
             return Err(HeartbeatError::Rejected(
                 from,
@@ -222,7 +246,7 @@ impl Farm {
             self.process_rule_loader_results(now);
         }
         self.renew_arp_responder_lease(now);
-        if self.schedule.take_due_announcement(now) {
+        if self.schedule.take_due_announcement(now) && !self.membership.is_yielding(now) {
             self.announce_addresses();
         }
         heartbeats
@@ -281,6 +305,7 @@ impl Farm {
         self.last_error = None;
         self.renew_at = now + self.settings.lost_after / 4;
         self.update_announcements(&plan, now);
+        reset_connections_if_evicted(&self.locals, self.membership.loaded_plan(), &plan);
         self.membership.record_loaded_filter_plan(plan, now);
     }
 
@@ -336,14 +361,25 @@ impl Farm {
     }
 
     /// Records whether the local application is ready. While it is not, this node receives no new
-    /// connections; existing ones are left to the application.
+    /// connections and its UDP flows move. TCP connections are left to the application.
     pub fn set_application_ready(&mut self, ready: bool, now: Duration) {
         self.membership.set_application_up(ready, now);
     }
 
+    /// Applies the weights, priorities, rules and drain timeout of `settings`. The first three take
+    /// effect when all live servers have the same ones. Established connections are preserved.
+    ///
+    /// # Errors
+    /// The settings are invalid, or have other servers or addresses. Nothing is changed.
+    pub fn reconfigure(&mut self, settings: Settings, now: Duration) -> Result<(), FarmError> {
+        self.settings = self.settings.with_parameters_of(settings)?;
+        self.membership.reconfigure(self.settings.clone(), now);
+        Ok(())
+    }
+
     /// Stops or resumes sending new connections to the server `node`. The setting propagates to all
-    /// servers and does not affect established connections. It is lost if all servers of the farm
-    /// are down at the same time.
+    /// servers. Established flows stay until [`Settings::drain_timeout`] has passed. The setting is
+    /// lost if all servers of the farm are down at the same time.
     ///
     /// # Errors
     /// `node` is not a server of the farm.
@@ -377,8 +413,9 @@ impl Farm {
             let owner = self.membership.loaded_plan()?.bucket_owner(bucket)?;
             Some(self.settings.member_name(owner).to_owned())
         };
-        let rules = self.settings.rules.iter();
+        let rules = self.membership.list_rules_in_force();
         rules
+            .iter()
             .map(|rule| ClientAssignment {
                 rule: rule.name.clone(),
                 protocol: rule.protocol.name().to_owned(),
@@ -410,6 +447,18 @@ impl Farm {
             serving: self.is_serving(),
             servers,
             trouble: self.last_error.clone(),
+            conflicts: self
+                .membership
+                .list_conflicts()
+                .into_iter()
+                .map(|(name, reason)| format!("{name} is incompatible: {reason}"))
+                .collect(),
+            pending_settings: self
+                .membership
+                .find_servers_with_pending_parameters(now)
+                .iter()
+                .map(|member| self.settings.member_name(member).to_owned())
+                .collect(),
         }
     }
 
@@ -465,8 +514,10 @@ impl Farm {
                 .get(usize::from(member))
                 .map_or(0, |server| server.weight),
             share: f64::from(buckets) / f64::from(limits::BUCKETS),
-            answers_arp: map.is_some_and(|map| map.arp == Some(member)),
+            answers_arp: map.is_some_and(|map| map.arp == Some(member))
+                && !self.membership.is_yielding(now),
             reason: reason.map(str::to_owned),
+            drain_seconds_left: self.membership.drain_seconds_left(member, now),
         }
     }
 

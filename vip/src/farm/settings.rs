@@ -4,12 +4,13 @@ use super::limits;
 use super::share;
 use super::share::{Member, Members};
 use super::share::{Mode, Shares, scramble_bits};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The settings of one farm. They are equal on all its servers, except for [`Settings::nft`] and
-/// the interfaces.
+/// The settings of one farm. The server names and the addresses must be equal on all its servers.
+/// Weights, priorities and rules may differ for a while; see [`super::parameters`].
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The name of the module.
@@ -24,6 +25,8 @@ pub struct Settings {
     pub rules: Vec<Rule>,
     /// The time without a heartbeat after which a server is considered lost.
     pub lost_after: Duration,
+    /// The time for which a drained server keeps its established flows.
+    pub drain_timeout: Duration,
     /// The name or path of the `nft` program.
     pub nft: String,
 }
@@ -52,9 +55,10 @@ pub struct VirtualAddress {
 }
 
 /// A load-balancing rule: one port whose traffic is distributed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
-    /// The name of the rule in the configuration.
+    /// The name of the rule in the configuration. It is not sent to other servers.
+    #[serde(skip)]
     pub name: String,
     pub protocol: Protocol,
     /// The destination port on the virtual address.
@@ -64,18 +68,21 @@ pub struct Rule {
 }
 
 /// A protocol that can be distributed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Protocol {
     Tcp,
     Udp,
 }
 
 /// The unit of traffic that is assigned to one server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Affinity {
     /// All traffic from one client address.
+    #[serde(rename = "ip")]
     ClientIp,
     /// All traffic from one client address and port, so that a client's connections are spread.
+    #[serde(rename = "port")]
     ClientPort,
 }
 
@@ -115,6 +122,7 @@ impl Settings {
             addresses: Vec::new(),
             rules: Vec::new(),
             lost_after: limits::LOST_AFTER,
+            drain_timeout: limits::DRAIN_TIMEOUT,
             nft: "nft".to_owned(),
         }
     }
@@ -295,13 +303,6 @@ impl Settings {
         Shares::new(self.mode, self.servers.iter().map(value).collect())
     }
 
-    /// Returns true if the configuration allows `member` to receive new connections.
-    pub fn can_serve(&self, member: Member) -> bool {
-        self.servers
-            .get(usize::from(member))
-            .is_some_and(|server| self.mode == Mode::Chain || server.weight > 0)
-    }
-
     /// Returns the hash seed. It is derived from the module name, so that two farms spread the same
     /// clients differently. It is never 0, for which nftables would choose a random seed.
     pub fn hash_seed(&self) -> u32 {
@@ -320,47 +321,57 @@ impl Settings {
         )
     }
 
-    /// Returns a digest of the settings on which all servers must agree. Heartbeats with a
-    /// different digest are rejected.
+    /// Returns a digest of the settings that cannot change while the farm runs. Heartbeats with a
+    /// different digest are rejected. The high half covers the servers, and the low half the
+    /// addresses, so that a conflict can be named.
     pub fn compute_digest(&self) -> u64 {
-        let mut sum = 0;
-        let mut add = |text: String| {
-            sum = text.bytes().fold(scramble_bits(sum), |sum, byte| {
-                scramble_bits(sum ^ u64::from(byte))
-            })
-        };
-        add(format!(
-            "{} {:?} {}",
-            self.module,
-            self.mode,
-            limits::BUCKETS
-        ));
-        for server in &self.servers {
-            add(format!(
-                "{} {} {}",
-                server.name, server.weight, server.priority
-            ));
-        }
-        for address in &self.addresses {
-            add(format!("{}", address.ip));
-        }
-        for rule in &self.rules {
-            add(format!(
-                "{:?} {} {:?}",
-                rule.protocol, rule.port, rule.affinity
-            ));
-        }
-        sum
+        let names: Vec<&str> = self
+            .servers
+            .iter()
+            .map(|server| server.name.as_str())
+            .collect();
+        let ips: Vec<String> = self
+            .addresses
+            .iter()
+            .map(|address| address.ip.to_string())
+            .collect();
+        let servers = format!("{} {} {}", self.module, limits::BUCKETS, names.join(" "));
+        (hash_bytes(servers.as_bytes()) << 32) | (hash_bytes(ips.join(" ").as_bytes()) >> 32)
     }
+
+    /// Returns these settings with the weights, priorities, rules and drain timeout of `new`.
+    ///
+    /// # Errors
+    /// `new` is invalid, or has other servers or addresses.
+    pub fn with_parameters_of(&self, new: Settings) -> Result<Settings, SettingsError> {
+        let new = new.validate()?;
+        if new.compute_digest() != self.compute_digest() {
+            return Err(self.make_settings_error(
+                "the servers and virtual IPs cannot change while the farm is running; stop it first"
+                    .into(),
+            ));
+        }
+        Ok(Settings {
+            servers: new.servers,
+            mode: new.mode,
+            rules: new.rules,
+            drain_timeout: new.drain_timeout,
+            ..self.clone()
+        })
+    }
+}
+
+/// Returns a hash of `bytes` that is equal on all servers.
+pub(super) fn hash_bytes(bytes: &[u8]) -> u64 {
+    bytes
+        .iter()
+        .fold(0, |sum, byte| scramble_bits(sum ^ u64::from(*byte)))
 }
 
 /// Reduces `bytes` to one word in native byte order. `jhash` reads words in that order, so the hash
 /// seed computed from this word is equal on all architectures, as it must be.
 fn make_endian_independent_hash_input(bytes: &[u8]) -> Vec<u8> {
-    let sum = bytes
-        .iter()
-        .fold(0, |sum, byte| scramble_bits(sum ^ u64::from(*byte)));
-    (sum as u32).to_ne_bytes().to_vec()
+    (hash_bytes(bytes) as u32).to_ne_bytes().to_vec()
 }
 
 /// Returns true if `name` is a valid interface name that is safe to quote in an nftables rule.
@@ -455,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_digest_ignores_node_local_settings() {
+    fn settings_digest_covers_only_servers_and_addresses() {
         let digest = |change: &dyn Fn(&mut Settings)| {
             let mut farm = make_farm_settings();
             change(&mut farm);
@@ -467,8 +478,13 @@ mod tests {
             baseline,
             digest(&|farm| farm.addresses[0].interface = Some("eth7".into()))
         );
-        assert_ne!(baseline, digest(&|farm| farm.servers[0].weight = 2));
+        assert_ne!(baseline, digest(&|farm| farm.servers[0].name = "c".into()));
         assert_ne!(
+            baseline,
+            digest(&|farm| farm.addresses[0].ip = "10.0.0.101".parse().unwrap())
+        );
+        assert_eq!(baseline, digest(&|farm| farm.servers[0].weight = 2));
+        assert_eq!(
             baseline,
             digest(&|farm| farm.rules[0].affinity = Affinity::ClientPort)
         );

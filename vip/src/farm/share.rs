@@ -15,22 +15,24 @@
 //! is the content of the expression's registers: addresses in network byte order, and a port as two
 //! bytes in network byte order followed by two zero bytes.
 
-use super::limits::{BUCKETS, MAX_MEMBERS};
+use super::limits::{BUCKETS, MAX_MEMBERS, MAX_WEIGHT};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
 
 /// How traffic is distributed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Mode {
     /// In proportion to the weights of the servers.
+    #[default]
     Spread,
     /// The serving server with the highest priority receives all traffic.
     Chain,
 }
 
 /// The table that assigns client hash buckets to servers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shares {
     mode: Mode,
     /// The weight (spread mode) or priority (chain mode) of each server.
@@ -42,6 +44,19 @@ impl Shares {
     /// never serves, and priorities in [`Mode::Chain`].
     pub fn new(mode: Mode, values: Vec<u32>) -> Shares {
         Shares { mode, values }
+    }
+
+    /// Returns true if the table is valid for a farm of `servers` servers.
+    pub fn is_valid(&self, servers: usize) -> bool {
+        self.values.len() == servers
+            && (self.mode == Mode::Chain || self.values.iter().all(|weight| *weight <= MAX_WEIGHT))
+    }
+
+    /// Returns true if the table allows `member` to receive new connections.
+    pub fn can_serve(&self, member: Member) -> bool {
+        self.values
+            .get(usize::from(member))
+            .is_some_and(|value| self.mode == Mode::Chain || *value > 0)
     }
 
     /// Returns the server that owns each client hash bucket when the servers in `serving` are

@@ -322,9 +322,12 @@ fn run_daemon(
 ) {
     loop {
         match inbox.recv_timeout(Duration::from_millis(20)) {
-            Ok(Event::Heartbeat(from, bytes)) => farm
-                .handle_heartbeat(&from, &bytes, start.elapsed())
-                .expect("valid heartbeat"),
+            Ok(Event::Heartbeat(from, bytes)) => {
+                if let Err(err) = farm.handle_heartbeat(&from, &bytes, start.elapsed()) {
+                    let conflicts = farm.status(start.elapsed()).conflicts;
+                    assert!(!conflicts.is_empty(), "invalid heartbeat: {err}");
+                }
+            }
             Ok(Event::Run(command)) => command(&mut farm, start.elapsed()),
             Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => {
                 broadcast_heartbeat(

@@ -10,7 +10,7 @@ use crate::{
     limits, load, parse,
 };
 use std::net::IpAddr;
-use vip::farm::limits::{LOST_AFTER_RANGE, MAX_WEIGHT};
+use vip::farm::limits::{DRAIN_TIMEOUT, LOST_AFTER_RANGE, MAX_WEIGHT};
 
 pub(super) fn read_virtual_ips(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<VirtualIp> {
     let mut addresses: Vec<VirtualIp> = Vec::new();
@@ -160,6 +160,10 @@ pub(super) fn read_farm(
         }),
         None => Some(context.cluster.profile.degrade.max(LOST_AFTER_RANGE[0])),
     };
+    let drain_timeout = match table.and_then(|farm| farm.get("drain_timeout")) {
+        Some(value) => value.parse_duration(true),
+        None => Some(DRAIN_TIMEOUT),
+    };
     let priorities = priorities.map(|set| validate_priorities(table, set, context));
     if let Some(farm) = table {
         farm.report_unknown_keys();
@@ -190,6 +194,7 @@ pub(super) fn read_farm(
         weights,
         priorities,
         lost_after: lost_after?,
+        drain_timeout: drain_timeout?,
     })
 }
 

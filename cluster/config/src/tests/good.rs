@@ -282,6 +282,7 @@ affinity = "client-port"
 [farm]
 weights = { n3 = 0, n1 = 2 }
 lost_after = "2s"
+drain_timeout = "90s"
 [application]
 run = ["/usr/sbin/nginx", "-g", "daemon off;"]
 "#,
@@ -292,6 +293,7 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
         (farm.weights, farm.priorities, farm.lost_after),
         (vec![2, 1, 0], None, secs(2))
     );
+    assert_eq!(farm.drain_timeout, secs(90));
     assert_eq!(
         farm.balance[0],
         BalanceRule {

@@ -133,3 +133,30 @@ fn cluster_changes_are_listed() {
         &load_cluster(dir.path()).unwrap()
     )));
 }
+
+#[test]
+fn running_farm_applies_only_its_distribution_settings() {
+    let load = |address: &str, farm: &str| {
+        load_module_from_text(&format!(
+            "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n\
+             [[virtual_ip]]\naddress = \"{address}/24\"\n\
+             [[load_balancing]]\nprotocol = \"tcp\"\nport = 80\n\
+             [application]\nrun = [\"/bin/true\"]\n\
+             [farm]\n{farm}\n"
+        ))
+    };
+    let old = load("10.0.0.100", "");
+    let new = load("10.0.0.100", "weights = { node1 = 3 }");
+    let applied = apply_live_farm_changes(&old, &new).unwrap();
+    assert_eq!((applied.farm, applied.digest), (new.farm, new.digest));
+
+    let new = load("10.0.0.100", "weights = { node1 = 3 }\nlost_after = \"9s\"");
+    let applied = apply_live_farm_changes(&old, &new).unwrap();
+    let remaining = list_module_changes(&applied, &new);
+    assert_eq!(remaining.len(), 1);
+    assert_eq!(remaining[0].key, "farm.lost_after");
+    assert_eq!(applied.digest, old.digest);
+
+    let new = load("10.0.0.101", "weights = { node1 = 3 }");
+    assert_eq!(apply_live_farm_changes(&old, &new), None);
+}

@@ -163,6 +163,11 @@ impl Standalone {
                 self.missing_dependency = missing_dependency;
                 self.handle_service_event(event);
             }
+            ModuleMessage::ConfigFilesChanged(module) => {
+                if let Some(farm) = &self.farm {
+                    farm.reconfigure(&module);
+                }
+            }
             ModuleMessage::Drain(drained) => {
                 if let Some(farm) = &self.farm {
                     farm.set_drained(drained);
@@ -352,7 +357,7 @@ fn command_to_event(command: Command) -> Result<ServiceEvent, Refusal> {
 struct FarmMembership {
     node: Arc<Node>,
     module: Arc<Module>,
-    settings: Settings,
+    settings: Mutex<Settings>,
     /// `None` while the module is stopped on this node and has no load-balancing rules in the
     /// kernel.
     farm: Mutex<Option<Farm>>,
@@ -360,6 +365,9 @@ struct FarmMembership {
     last_error: Mutex<Option<String>>,
     /// The serial number that marks the parts of the next heartbeat.
     heartbeat_serial: AtomicU8,
+    /// The time of the last heartbeat from each node that the module does not list. Such a node
+    /// receives heartbeats too, because otherwise it would start a second farm.
+    unlisted_senders: Mutex<BTreeMap<NodeId, Duration>>,
     /// The incomplete heartbeat of each sender.
     reassemblies: Mutex<BTreeMap<NodeId, Reassembly>>,
 }
@@ -373,11 +381,12 @@ impl FarmMembership {
         let membership = Arc::new(FarmMembership {
             node,
             module,
-            settings,
+            settings: Mutex::new(settings),
             farm: Mutex::new(None),
             drained,
             last_error: Mutex::new(None),
             heartbeat_serial: AtomicU8::new(0),
+            unlisted_senders: Mutex::default(),
             reassemblies: Mutex::default(),
         });
         membership
@@ -418,7 +427,7 @@ impl FarmMembership {
 
     fn start_farm(&self) -> Option<Farm> {
         let created = Farm::new(
-            self.settings.clone(),
+            self.settings.lock().clone(),
             self.node.name(),
             self.node.time_since_daemon_start(),
         );
@@ -485,10 +494,12 @@ impl FarmMembership {
         let Some(beats) = self.node.peers.heartbeats.get() else {
             return;
         };
+        let unlisted = self.list_recent_unlisted_senders();
         for &id in self
             .module
             .nodes
             .iter()
+            .chain(&unlisted)
             .filter(|&&id| id != self.node.config.local_id)
         {
             if let Err(err) = beats.send_load_balancing_datagram(id, &packet) {
@@ -497,8 +508,41 @@ impl FarmMembership {
         }
     }
 
+    fn list_recent_unlisted_senders(&self) -> Vec<NodeId> {
+        let now = self.node.time_since_daemon_start();
+        let lost_after = self.settings.lock().lost_after;
+        let mut senders = self.unlisted_senders.lock();
+        senders.retain(|_, last_seen| now.saturating_sub(*last_seen) < lost_after);
+        senders.keys().copied().collect()
+    }
+
+    /// Applies the weights, priorities, rules and drain timeout of `module`.
+    pub fn reconfigure(&self, module: &Module) {
+        let Some(settings) = module.build_farm_settings(&self.node.config.cluster) else {
+            return;
+        };
+        *self.settings.lock() = settings.clone();
+        let now = self.node.time_since_daemon_start();
+        let result = self
+            .farm
+            .lock()
+            .as_mut()
+            .map(|farm| farm.reconfigure(settings, now));
+        if let Some(Err(err)) = result {
+            self.node.status_store.log_notice(
+                &self.module.name,
+                &format!("failed to apply the farm's new settings: {err}"),
+                ReasonCode::FarmFailed,
+            );
+        }
+    }
+
     /// Handles a part of a farm heartbeat from another server.
     pub fn handle_heartbeat(&self, from: NodeId, part: &[u8]) {
+        if !self.module.nodes.contains(&from) {
+            let now = self.node.time_since_daemon_start();
+            self.unlisted_senders.lock().insert(from, now);
+        }
         let complete = self
             .reassemblies
             .lock()

@@ -2,6 +2,8 @@
 //! slow rule loading. The checker inspects the hash buckets (groups of clients) that the loaded
 //! filter rules accept, not the state machines' own view.
 
+mod changes;
+
 use super::super::limits::BUCKETS;
 use super::super::settings::{Affinity, Protocol, Rule, VirtualAddress};
 use super::*;
@@ -108,8 +110,11 @@ impl SimFarm {
                 .as_mut()
                 .filter(|_| !self.cut_links.contains(&(from, to)))
             {
-                node.on_heartbeat(FarmHeartbeat::decode(&bytes).unwrap(), self.now)
-                    .unwrap();
+                let name = self.settings.member_name(from);
+                match node.decode_compatible_heartbeat(name, &bytes, self.now) {
+                    Ok(heartbeat) => node.on_heartbeat(heartbeat, self.now).unwrap(),
+                    Err(err) => assert!(matches!(err, HeartbeatError::Rejected(..)), "{err}"),
+                }
             }
         }
         for position in 0..self.nodes.len() {
@@ -466,7 +471,7 @@ fn paused_server_does_not_declare_peers_lost() {
 fn configuration_mismatch_is_rejected_and_reported() {
     let mut farm = SimFarm::new(2);
     let mut other = build_settings(2);
-    other.rules[0].port = 81;
+    other.addresses[0].ip = "10.0.0.101".parse().unwrap();
     farm.nodes[1] = None;
     farm.run_for(SETTLE_TIME);
     let mut misconfigured = Membership::new(other, 1, 77, vec![[2, 0, 0, 0, 0, 1]], farm.now);
@@ -479,6 +484,8 @@ fn configuration_mismatch_is_rejected_and_reported() {
     };
     let now = farm.now;
     let node = farm.nodes[0].as_mut().unwrap();
+    node.decode_compatible_heartbeat("n01", &heartbeat.encode(), now)
+        .unwrap_err();
     assert!(
         node.on_heartbeat(heartbeat, now)
             .unwrap_err()
@@ -519,6 +526,8 @@ enum Fault {
     Down(Member),
     Up(Member),
     Drain(Member, bool),
+    /// Reloads a server, or all servers, with this weight for server 0.
+    Reload(Option<Member>, u32),
     Wait(u64),
 }
 
@@ -529,6 +538,8 @@ fn arbitrary_fault(servers: Member) -> impl Strategy<Value = Fault> {
         (0..servers).prop_map(Fault::Down),
         (0..servers).prop_map(Fault::Up),
         (0..servers, any::<bool>()).prop_map(|(member, drained)| Fault::Drain(member, drained)),
+        (prop::option::of(0..servers), 0_u32..4)
+            .prop_map(|(member, weight)| Fault::Reload(member, weight)),
         (1_u64..3_000).prop_map(Fault::Wait),
     ]
 }
@@ -536,12 +547,13 @@ fn arbitrary_fault(servers: Member) -> impl Strategy<Value = Fault> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_test_tier(30) as u32))]
 
-    /// Under any sequence of crashes, restarts and drains, no bucket is accepted by two servers,
-    /// and the farm converges.
+    /// Under any sequence of crashes, restarts, drains and reloads, no bucket is accepted by two
+    /// servers, and the farm converges.
     #[test]
     fn no_client_is_accepted_by_two_servers(faults in prop::collection::vec(arbitrary_fault(4), 1..12), rng_state in any::<u64>()) {
         let mut farm = SimFarm::new(4);
         farm.rng_state = rng_state;
+        farm.reload(None, |settings| settings.drain_timeout = Duration::from_secs(1));
         farm.run_for(SETTLE_TIME);
         for fault in faults {
             let now = farm.now;
@@ -555,6 +567,7 @@ proptest! {
                 Fault::Down(member) => node(&mut farm, member, &|node| node.set_application_up(false, now)),
                 Fault::Up(member) => node(&mut farm, member, &|node| node.set_application_up(true, now)),
                 Fault::Drain(member, drained) => node(&mut farm, 0, &|node| node.set_drained(member, drained, now)),
+                Fault::Reload(member, weight) => farm.reload(member, |settings| settings.servers[0].weight = weight),
                 Fault::Wait(time) => farm.run_for(Duration::from_millis(time)),
             }
         }
@@ -566,7 +579,9 @@ proptest! {
         farm.run_for(SETTLE_TIME);
         let now = farm.now;
         for member in 0..4 { farm.nodes[0].as_mut().unwrap().set_drained(member, false, now) }
+        farm.reload(None, |settings| settings.servers[0].weight = 2);
         farm.run_for(SETTLE_TIME);
+        farm.assert_settings_in_force();
         farm.assert_converged(&[0, 1, 2, 3]);
     }
 }

@@ -1,6 +1,7 @@
 //! Snapshot tests, which make every change to the generated rules visible in review.
 
 use super::super::heartbeat::{MapEntry, MapVersion, MembershipMap, PastDistribution};
+use super::super::parameters::Parameters;
 use super::super::plan::PeerKnowledge;
 use super::super::settings::{Affinity, Rule};
 use super::*;
@@ -56,7 +57,8 @@ fn make_filter_plan(
         arp: Some(arp),
         serving: live,
         seats,
-        former: Vec::new(),
+        parameters: Parameters::from_settings(farm),
+        ..MembershipMap::default()
     };
     let macs = live
         .iter()
@@ -106,6 +108,7 @@ fn rejoined_server_ipv6_not_answering_arp() {
     let history = [PastDistribution {
         serving: Members::first_n(2),
         epoch: 5,
+        shares: farm.build_bucket_assignment_table(),
     }];
     let plan = make_filter_plan(&farm, &[(0, 1), (1, 1), (2, 9)], 1, &history);
     let old = BTreeSet::from(["a0r0".to_owned(), "a0r0_either7".to_owned()]);

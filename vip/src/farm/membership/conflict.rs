@@ -1,0 +1,151 @@
+//! Keeps incompatible servers from becoming a second ARP owner.
+//!
+//! Servers with different server lists, addresses or protocol versions cannot share a membership
+//! map. Their server numbers may differ too, so they are identified by name.
+//!
+//! - A starting server does not create a farm while an incompatible one is running.
+//! - Among incompatible servers that start together, the first in name order creates the farm.
+//! - If two running farms meet, as after a partition, the smaller one stops responding to ARP.
+
+use super::super::heartbeat::{FarmHeartbeat, HeartbeatError};
+use super::super::plan::Plan;
+use super::Membership;
+use std::time::Duration;
+
+const OTHER_SERVERS: &str = "its module.toml lists different nodes";
+const OTHER_ADDRESSES: &str = "its module.toml lists different virtual IPs, or another order";
+const OTHER_PROTOCOL: &str = "it runs a release with a different farm protocol";
+
+/// The state of a node whose heartbeats are incompatible.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Conflict {
+    pub(super) last_seen: Duration,
+    pub(super) reason: &'static str,
+    claim: Claim,
+}
+
+/// An incompatible node's claim to the virtual addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Claim {
+    /// It is not in a farm yet.
+    Starting,
+    /// It is in a farm of this rank.
+    Running(Rank),
+    /// Its heartbeats cannot be decoded, so it may be in a farm.
+    Unknown,
+}
+
+/// The precedence of a running farm. The higher one keeps the addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    servers: usize,
+    /// The digest of the settings, which breaks a tie.
+    digest: u64,
+}
+
+impl Membership {
+    /// Decodes a heartbeat from the node `from`, which need not be a server of this farm.
+    ///
+    /// # Errors
+    /// The sender is incompatible. The conflict is recorded until the sender is compatible, or
+    /// silent for `lost_after`.
+    pub fn decode_compatible_heartbeat(
+        &mut self,
+        from: &str,
+        bytes: &[u8],
+        now: Duration,
+    ) -> Result<FarmHeartbeat, HeartbeatError> {
+        let digest = self.settings.compute_digest();
+        let (reason, claim, err) = match FarmHeartbeat::decode(bytes) {
+            Ok(heartbeat) if heartbeat.digest == digest => {
+                self.conflicts.remove(from);
+                return Ok(heartbeat);
+            }
+            Ok(heartbeat) => {
+                let has_same_servers = (heartbeat.digest >> 32) == (digest >> 32);
+                let reason = if has_same_servers {
+                    OTHER_ADDRESSES
+                } else {
+                    OTHER_SERVERS
+                };
+                let claim = if heartbeat.joining {
+                    Claim::Starting
+                } else {
+                    Claim::Running(Rank {
+                        servers: heartbeat.map.as_ref().map_or(0, |map| map.seats.len()),
+                        digest: heartbeat.digest,
+                    })
+                };
+                (
+                    reason,
+                    claim,
+                    HeartbeatError::Rejected(heartbeat.from, reason),
+                )
+            }
+            Err(err) => (OTHER_PROTOCOL, Claim::Unknown, err),
+        };
+        let conflict = Conflict {
+            last_seen: now,
+            reason,
+            claim,
+        };
+        self.conflicts.insert(from.to_owned(), conflict);
+        Err(err)
+    }
+
+    /// Returns the name of each incompatible node, and the difference.
+    pub fn list_conflicts(&self) -> Vec<(&str, &'static str)> {
+        self.conflicts
+            .iter()
+            .map(|(name, conflict)| (name.as_str(), conflict.reason))
+            .collect()
+    }
+
+    /// Returns true if an incompatible farm is running, and may have announced the addresses.
+    pub fn has_rival_farm(&self) -> bool {
+        self.conflicts
+            .values()
+            .any(|conflict| matches!(conflict.claim, Claim::Running(_)))
+    }
+
+    /// Returns true if this server must not respond to ARP, because an incompatible farm does.
+    pub fn is_yielding(&self, now: Duration) -> bool {
+        now < self.yields_until
+    }
+
+    /// Removes the conflicts with silent nodes, and yields if another farm has precedence.
+    pub(super) fn update_conflicts(&mut self, now: Duration) {
+        let lost_after = self.settings.lost_after;
+        self.conflicts
+            .retain(|_, conflict| now.saturating_sub(conflict.last_seen) < lost_after);
+        if !self.has_rival_farm() {
+            return;
+        }
+        let Some(map) = &self.map else { return };
+        let local = Rank {
+            servers: map.seats.len(),
+            digest: self.settings.compute_digest(),
+        };
+        let is_outranked = self
+            .conflicts
+            .values()
+            .any(|conflict| matches!(conflict.claim, Claim::Running(rank) if rank > local));
+        if is_outranked {
+            // If the ranks are reversed later, the other farm needs this time to yield.
+            self.yields_until = now + lost_after;
+        }
+    }
+
+    /// Returns true if this starting server must not create a farm.
+    pub(super) fn must_wait_for_incompatible_peer(&self) -> bool {
+        let local_name = self.settings.member_name(self.me);
+        self.conflicts
+            .iter()
+            .any(|(name, conflict)| conflict.claim != Claim::Starting || name.as_str() < local_name)
+    }
+
+    pub(super) fn withhold_arp_while_yielding(&self, mut plan: Plan, now: Duration) -> Plan {
+        plan.answers_arp &= !self.is_yielding(now);
+        plan
+    }
+}

@@ -1,0 +1,79 @@
+//! Changes of weights, priorities and rules in a running farm.
+
+use super::super::parameters::Parameters;
+use super::super::settings::{Rule, Settings};
+use super::super::share::{Member, Members};
+use super::Membership;
+use std::time::Duration;
+
+impl Membership {
+    /// Replaces the local settings with the result of [`Settings::with_parameters_of`]. The new
+    /// parameters take effect when all live servers have them.
+    pub fn reconfigure(&mut self, settings: Settings, now: Duration) {
+        self.configured = Parameters::from_settings(&settings);
+        self.settings = settings;
+        self.next_heartbeat = now;
+    }
+
+    /// Returns the load-balancing rules in force, with their names from the local configuration.
+    pub fn list_rules_in_force(&self) -> Vec<Rule> {
+        let with_name = |rule: &Rule| {
+            let local = self
+                .settings
+                .rules
+                .iter()
+                .find(|local| local.has_same_traffic(rule));
+            Rule {
+                name: local
+                    .map_or("previous rule", |local| local.name.as_str())
+                    .to_owned(),
+                ..rule.clone()
+            }
+        };
+        self.parameters_in_force()
+            .rules
+            .iter()
+            .map(with_name)
+            .collect()
+    }
+
+    /// Returns this server and its connected peers, if their parameters are not those in force.
+    pub fn find_servers_with_pending_parameters(&self, now: Duration) -> Members {
+        let in_force = self.parameters_in_force().compute_digest();
+        self.connected_peers(now)
+            .with(self.me)
+            .iter()
+            .filter(|member| self.configured_digest(*member) != in_force)
+            .collect()
+    }
+
+    /// Returns the parameters for the next membership map. They change only if all `live` servers
+    /// are `connected` and have loaded the same ones, so one outdated file cannot revert a change.
+    pub(super) fn select_parameters(&self, live: Members, connected: Members) -> &Parameters {
+        let in_force = self.parameters_in_force();
+        if *in_force == self.configured {
+            return in_force;
+        }
+        let local = self.configured.compute_digest();
+        let is_unanimous = live
+            .iter()
+            .all(|member| connected.contains(member) && self.configured_digest(member) == local);
+        if is_unanimous {
+            &self.configured
+        } else {
+            in_force
+        }
+    }
+
+    fn parameters_in_force(&self) -> &Parameters {
+        self.map
+            .as_ref()
+            .map_or(&self.configured, |map| &map.parameters)
+    }
+
+    fn configured_digest(&self, member: Member) -> u64 {
+        self.peers
+            .get(&member)
+            .map_or_else(|| self.configured.compute_digest(), |peer| peer.configured)
+    }
+}

@@ -1,0 +1,91 @@
+//! The settings that can change while a farm runs: weights, priorities and load-balancing rules.
+//!
+//! The membership map carries the parameters in force, so servers with different files still
+//! distribute clients alike. New parameters take effect when all live servers have loaded them.
+
+use super::heartbeat::MembershipMap;
+use super::limits;
+use super::settings::{Rule, Settings, hash_bytes};
+use super::share::Shares;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+
+/// The settings that determine which server receives a new connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parameters {
+    /// The weights or priorities.
+    pub shares: Shares,
+    /// The load-balancing rules, with empty names.
+    pub rules: Vec<Rule>,
+}
+
+/// A previous set of load-balancing rules.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastRules {
+    pub rules: Vec<Rule>,
+    /// The epoch of the last membership map that had these rules.
+    pub epoch: u64,
+}
+
+impl Parameters {
+    /// Returns the parameters that `settings` specify.
+    pub fn from_settings(settings: &Settings) -> Parameters {
+        let without_name = |rule: &Rule| Rule {
+            name: String::new(),
+            ..rule.clone()
+        };
+        Parameters {
+            shares: settings.build_bucket_assignment_table(),
+            rules: settings.rules.iter().map(without_name).collect(),
+        }
+    }
+
+    /// Returns a digest by which the servers compare their parameters.
+    pub fn compute_digest(&self) -> u64 {
+        hash_bytes(&rmp_serde::to_vec(self).expect("encoding into memory should not fail"))
+    }
+
+    /// Returns true if the parameters are valid for a farm of `servers` servers.
+    pub fn is_valid(&self, servers: usize) -> bool {
+        self.shares.is_valid(servers) && self.rules.len() <= limits::MAX_RULES
+    }
+}
+
+impl Rule {
+    /// Returns true if both rules apply to the same packets.
+    pub fn has_same_traffic(&self, other: &Rule) -> bool {
+        let aligned = Rule {
+            name: other.name.clone(),
+            affinity: other.affinity,
+            ..self.clone()
+        };
+        aligned == *other
+    }
+}
+
+/// Adds the current and previous rules of `map` to `history`, which is ordered newest first.
+pub fn record_past_rules(history: &mut Vec<PastRules>, map: &MembershipMap) {
+    let current = PastRules {
+        rules: map.parameters.rules.clone(),
+        epoch: map.stamp.epoch,
+    };
+    for new in map.past_rules.iter().cloned().chain([current]) {
+        match history.iter_mut().find(|old| old.rules == new.rules) {
+            Some(old) => old.epoch = old.epoch.max(new.epoch),
+            None => history.push(new),
+        }
+    }
+    history.sort_by_key(|old| Reverse(old.epoch));
+    // The history also contains the rules in force.
+    history.truncate(limits::MAX_PAST_RULE_SETS + 1);
+}
+
+/// Returns the entries of `history` to publish in a membership map whose rules are `current`.
+pub fn select_past_rules(history: &[PastRules], current: &[Rule]) -> Vec<PastRules> {
+    history
+        .iter()
+        .filter(|old| old.rules != current)
+        .take(limits::MAX_PAST_RULE_SETS)
+        .cloned()
+        .collect()
+}
