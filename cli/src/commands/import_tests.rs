@@ -233,7 +233,7 @@ fn imports_safekit_farm() {
     .expect("imported");
     let (module, notes) = load_imported_module(dir.path(), "web");
     let farm = module.farm.expect("the module is a farm");
-    let ports: Vec<u16> = farm.balance.iter().map(|rule| rule.port).collect();
+    let ports: Vec<u16> = farm.balance.iter().map(|rule| rule.ports.first()).collect();
     assert_eq!(
         (module.kind, ports, farm.weights),
         (ModuleKind::Farm, vec![80, 443], vec![2, 1])
@@ -248,6 +248,30 @@ fn imports_safekit_farm() {
         &notes,
         &["this node is not in the network of 10.20.0.60, so /24 is a guess"],
     );
+}
+
+#[test]
+fn imports_safekit_rules_for_ranges_and_all_ports() {
+    let dir = create_temp_config_dir();
+    let example = fs::read_to_string(example_path("shop/conf/userconfig.xml")).expect("read");
+    let rules = r#"<rule port="5000-5099" proto="tcp" filter="on_addr"/>
+        <rule port="*" proto="udp" filter="on_addr"/>
+        <rule port="53" proto="udp" filter="on_addr"/></group>"#;
+    let source = tempfile::tempdir().expect("create a temporary directory");
+    fs::create_dir(source.path().join("conf")).expect("created");
+    let file = source.path().join("conf/userconfig.xml");
+    fs::write(&file, example.replace("</group>", rules)).expect("written");
+    let file = file.display().to_string();
+    run_import(dir.path(), &["safekit", &file, "--name", "web"]).expect("imported");
+    let (module, notes) = load_imported_module(dir.path(), "web");
+    let farm = module.farm.expect("the module is a farm");
+    let ports: Vec<String> = farm
+        .balance
+        .iter()
+        .map(|rule| rule.ports.to_string())
+        .collect();
+    assert_eq!(ports, ["80", "443", "5000-5099", "1-65535"]);
+    assert_notes_contain(&notes, &["udp port 53 overlaps an earlier rule"]);
 }
 
 #[test]

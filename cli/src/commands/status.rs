@@ -457,5 +457,9 @@ fn describe_server_assigned_to_client(rule: &ClientAssignment) -> String {
             client's port (specify IP:PORT)"
             .into(),
     };
-    format!("{} ({} {}): {server}", rule.rule, rule.protocol, rule.port)
+    let ports = match rule.last_port {
+        Some(last_port) => format!("{}-{last_port}", rule.port),
+        None => rule.port.to_string(),
+    };
+    format!("{} ({} {ports}): {server}", rule.rule, rule.protocol)
 }

@@ -88,7 +88,7 @@ impl Module {
                 Protocol::Tcp => farm::Protocol::Tcp,
                 Protocol::Udp => farm::Protocol::Udp,
             },
-            port: balance.port,
+            ports: balance.ports,
             affinity: match balance.affinity {
                 Affinity::ClientIp => farm::Affinity::ClientIp,
                 Affinity::ClientPort => farm::Affinity::ClientPort,
@@ -338,8 +338,8 @@ pub struct BalanceRule {
     pub name: String,
     /// The transport protocol.
     pub protocol: Protocol,
-    /// The destination port.
-    pub port: u16,
+    /// The destination ports.
+    pub ports: farm::PortRange,
     /// Whether traffic is assigned to a server per client or per connection.
     pub affinity: Affinity,
 }

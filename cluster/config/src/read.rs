@@ -523,6 +523,10 @@ impl<'d> Value<'d> {
         )
     }
 
+    pub(super) fn is_integer(&self) -> bool {
+        matches!(self.value, DeValue::Integer(_))
+    }
+
     pub(super) fn is_table(&self) -> bool {
         self.value.is_table()
     }

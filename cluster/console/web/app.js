@@ -169,7 +169,7 @@ function conflictCopies(module, { node, reachable }) {
 function findServerDialog(module) {
   const lookUp = onSubmit(async ({ client }) => {
     const { rules } = await api(`/modules/${encodeURIComponent(module.name)}/whose?client=${encodeURIComponent(client)}`);
-    showDialog(client, h("ul", {}, rules.map((rule) => h("li", {}, `${rule.protocol} ${rule.port}: ${rule.server ?? t("no_server")}`))));
+    showDialog(client, h("ul", {}, rules.map((rule) => h("li", {}, `${rule.protocol} ${rule.port}${rule.last_port ? `-${rule.last_port}` : ""}: ${rule.server ?? t("no_server")}`))));
   });
   showDialog(t("find_server"), h("form", { onsubmit: lookUp }, field(t("client"), "client"), h("button", { class: "main" }, t("check"))));
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 use vip::announce::{self, conflict};
+use vip::farm::PortRange;
 use vip::farm::heartbeat::FarmHeartbeat;
 use vip::farm::membership::{Action, Membership};
 use vip::farm::settings::{Affinity, Protocol, Rule, Settings, VirtualAddress};
@@ -128,7 +129,7 @@ fn new_farm_member(member: u8) -> Membership {
     settings.rules.push(Rule {
         name: "http".into(),
         protocol: Protocol::Tcp,
-        port: 80,
+        ports: PortRange::single(80),
         affinity: Affinity::ClientIp,
     });
     let settings = settings.validate().expect("valid farm settings");

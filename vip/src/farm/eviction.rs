@@ -31,7 +31,7 @@ pub fn reset_connections_if_evicted(locals: &[LocalAddress], old: Option<&Plan>,
         let is_distributed = |port: u16| {
             rules
                 .iter()
-                .any(|rule| rule.protocol == Protocol::Tcp && rule.port == port)
+                .any(|rule| rule.protocol == Protocol::Tcp && rule.ports.contains(port))
         };
         for ip in ips {
             if let Err(err) = reset_connections_on_ports(ip, RESET_TIMEOUT, is_distributed) {

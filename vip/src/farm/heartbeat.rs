@@ -276,6 +276,7 @@ impl MembershipMap {
 
 #[cfg(test)]
 mod tests {
+    use super::super::ports::PortRange;
     use super::super::settings::{Affinity, Protocol, Rule};
     use super::super::share::Mode;
     use super::*;
@@ -289,7 +290,7 @@ mod tests {
         let rule = Rule {
             name: String::new(),
             protocol: Protocol::Tcp,
-            port: u16::MAX,
+            ports: PortRange::new(u16::MAX - 1, u16::MAX).unwrap(),
             affinity: Affinity::ClientPort,
         };
         let rules = vec![rule; limits::MAX_RULES];

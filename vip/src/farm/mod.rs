@@ -25,12 +25,14 @@ pub mod limits;
 pub mod membership;
 pub mod parameters;
 pub mod plan;
+mod ports;
 pub mod rules;
 mod runtime;
 pub mod settings;
 pub mod share;
 
 pub use filter::FarmError;
+pub use ports::PortRange;
 pub use runtime::{ClientAssignment, Farm, FarmStatus, ServerStatus};
 pub use settings::{Affinity, Protocol, Rule, Server, Settings, SettingsError, VirtualAddress};
 pub use share::Mode;

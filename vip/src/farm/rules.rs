@@ -511,7 +511,7 @@ impl RulesetBuilder<'_> {
             lines.push(format!(
                 "{} dport {} {verdict}",
                 rule.protocol.name(),
-                rule.port
+                rule.ports
             ));
         }
         if let Some(plan) = self.plan {

@@ -51,11 +51,14 @@ pub struct ClientAssignment {
     pub rule: String,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// The port of the service.
+    /// The port of the service, or the first port of a range.
     pub port: u16,
     /// The server that receives the client's new connections. Absent if no server is serving, or if
     /// the rule needs the client's port and none was given.
     pub server: Option<String>,
+    /// The last port of a range. Absent if the rule has a single port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_port: Option<u16>,
 }
 
 /// The status of one server in [`FarmStatus`].
@@ -419,8 +422,9 @@ impl Farm {
             .map(|rule| ClientAssignment {
                 rule: rule.name.clone(),
                 protocol: rule.protocol.name().to_owned(),
-                port: rule.port,
+                port: rule.ports.first(),
                 server: server(rule.affinity),
+                last_port: (!rule.ports.is_single()).then_some(rule.ports.last()),
             })
             .collect()
     }

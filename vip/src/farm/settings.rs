@@ -1,6 +1,7 @@
 //! The settings of a farm and their validation.
 
 use super::limits;
+use super::ports::PortRange;
 use super::share;
 use super::share::{Member, Members};
 use super::share::{Mode, Shares, scramble_bits};
@@ -54,15 +55,15 @@ pub struct VirtualAddress {
     pub interface: Option<String>,
 }
 
-/// A load-balancing rule: one port whose traffic is distributed.
+/// A load-balancing rule: a port or a range of ports whose traffic is distributed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
     /// The name of the rule in the configuration. It is not sent to other servers.
     #[serde(skip)]
     pub name: String,
     pub protocol: Protocol,
-    /// The destination port on the virtual address.
-    pub port: u16,
+    /// The destination ports on the virtual address.
+    pub ports: PortRange,
     /// Which traffic goes to the same server.
     pub affinity: Affinity,
 }
@@ -244,19 +245,22 @@ impl Settings {
                     .into(),
             ));
         }
-        let mut seen = BTreeSet::new();
-        for rule in &self.rules {
-            if rule.port == 0 {
+        for (index, rule) in self.rules.iter().enumerate() {
+            if rule.ports.first() == 0 {
                 return Err(self.make_settings_error(format!(
                     "the rule {} has the port 0; use a port from 1 to 65535",
                     rule.name
                 )));
             }
-            if !seen.insert((rule.protocol, rule.port)) {
+            let overlap = self.rules[..index]
+                .iter()
+                .filter(|earlier| earlier.protocol == rule.protocol)
+                .find_map(|earlier| earlier.ports.intersect(rule.ports));
+            if let Some(overlap) = overlap {
                 let reason = format!(
-                    "there are two rules for {} port {}; remove one",
+                    "there are two rules for {} {}; remove or narrow one",
                     rule.protocol.name(),
-                    rule.port
+                    overlap.describe()
                 );
                 return Err(self.make_settings_error(reason));
             }
@@ -397,7 +401,7 @@ mod tests {
         farm.rules.push(Rule {
             name: "http".into(),
             protocol: Protocol::Tcp,
-            port: 80,
+            ports: PortRange::single(80),
             affinity: Affinity::ClientIp,
         });
         farm
@@ -458,7 +462,17 @@ mod tests {
             validation_error_after_edit(|farm| farm.rules.push(farm.rules[0].clone()))
                 .contains("two rules for tcp port 80")
         );
-        assert!(validation_error_after_edit(|farm| farm.rules[0].port = 0).contains("port 0"));
+        assert!(
+            validation_error_after_edit(|farm| farm.rules[0].ports = PortRange::single(0))
+                .contains("port 0")
+        );
+        assert!(
+            validation_error_after_edit(|farm| farm.rules.push(Rule {
+                ports: PortRange::ALL,
+                ..farm.rules[0].clone()
+            }))
+            .contains("two rules for tcp port 80")
+        );
         assert!(
             validation_error_after_edit(|farm| farm.lost_after = Duration::from_millis(20))
                 .contains("300ms")

@@ -7,6 +7,7 @@
 mod changes;
 mod clients;
 mod nodes;
+mod protocols;
 
 use clients::{
     ConnectionStats, LongConnections, send_datagram, send_request, send_request_from_port,

@@ -77,7 +77,7 @@ pub fn build_farm_settings(servers: usize) -> Settings {
         farm.rules.push(Rule {
             name: format!("rule-{port}"),
             protocol,
-            port,
+            ports: vip::farm::PortRange::single(port),
             affinity,
         });
     }
@@ -91,6 +91,11 @@ impl Servers {
     /// Starts `servers` hosts that run the farm and the application, and adds `clients` further
     /// hosts. Server 1 is the ARP responder.
     pub fn start(servers: usize, clients: usize) -> Servers {
+        Servers::start_with_rules(servers, clients, build_farm_settings(servers).rules)
+    }
+
+    /// Like [`Servers::start`], but with the given load-balancing rules.
+    pub fn start_with_rules(servers: usize, clients: usize, rules: Vec<Rule>) -> Servers {
         let mut all = Servers {
             lan: Lan::new(servers + clients).unwrap(),
             settings: build_farm_settings(servers),
@@ -100,6 +105,7 @@ impl Servers {
             blocked_links: Arc::default(),
             start: Instant::now(),
         };
+        all.settings.rules = rules;
         // The first server to start becomes the ARP responder and keeps that role.
         all.boot_server(1);
         all.wait_converged(&[1]);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use testbed::net::Lan;
-use vip::farm::{Affinity, Farm, Protocol, Rule, Settings, VirtualAddress};
+use vip::farm::{Affinity, Farm, PortRange, Protocol, Rule, Settings, VirtualAddress};
 
 /// The farm's virtual address.
 pub const VIP: &str = "10.9.0.100";
@@ -60,7 +60,7 @@ fn build_farm_settings(servers: usize) -> Result<Settings> {
     farm.rules.push(Rule {
         name: "port".into(),
         protocol: Protocol::Tcp,
-        port: PORT,
+        ports: PortRange::single(PORT),
         affinity: Affinity::ClientPort,
     });
     Ok(farm)

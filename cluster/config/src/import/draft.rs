@@ -6,6 +6,7 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
+use vip::farm::PortRange;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Draft {
@@ -56,7 +57,8 @@ pub(super) struct VirtualIp {
 #[derive(Debug, Serialize)]
 pub(super) struct Balance {
     pub(super) protocol: String,
-    pub(super) port: u16,
+    #[serde(serialize_with = "serialize_port_range")]
+    pub(super) port: PortRange,
     pub(super) affinity: &'static str,
 }
 
@@ -207,4 +209,17 @@ fn serialize_module_kind<S: Serializer>(
         ModuleKind::Farm => "farm",
         ModuleKind::Service => "service",
     })
+}
+
+fn serialize_port_range<S: Serializer>(
+    ports: &PortRange,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    if ports.is_single() {
+        serializer.serialize_u16(ports.first())
+    } else if *ports == PortRange::ALL {
+        serializer.serialize_str("all")
+    } else {
+        serializer.serialize_str(&ports.to_string())
+    }
 }

@@ -10,6 +10,7 @@ use crate::{
     limits, load, parse,
 };
 use std::net::IpAddr;
+use vip::farm::PortRange;
 use vip::farm::limits::{DRAIN_TIMEOUT, LOST_AFTER_RANGE, MAX_WEIGHT};
 
 pub(super) fn read_virtual_ips(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<VirtualIp> {
@@ -262,20 +263,31 @@ fn read_balance_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<B
     let protocol = section.require("protocol", "tcp or udp");
     let protocol = protocol
         .and_then(|value| value.parse_keyword(&[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]));
-    let port = section
+    let ports = section
         .require("port", "the port whose traffic is balanced")
         .and_then(|value| {
-            let port = value.parse_integer(1, u16::MAX)?;
-            if earlier
+            let ports = read_port_range(&value)?;
+            let overlap = earlier
                 .iter()
-                .any(|rule| rule.port == port && Some(rule.protocol) == protocol)
-            {
-                value.report_problem(
-                    format!("port {port} already has a rule for this protocol"),
-                    "remove one of the rules",
-                );
+                .filter(|rule| Some(rule.protocol) == protocol)
+                .find_map(|rule| Some((rule, rule.ports.intersect(ports)?)));
+            match overlap {
+                Some((rule, _)) if rule.ports == ports && ports.is_single() => value
+                    .report_problem(
+                        format!("port {ports} already has a rule for this protocol"),
+                        "remove one of the rules",
+                    ),
+                Some((rule, shared)) => value.reject_value(
+                    &format!(
+                        "overlaps the rule \"{}\" in {}",
+                        rule.name,
+                        shared.describe()
+                    ),
+                    "change the rules so that each port has at most one rule per protocol",
+                ),
+                None => {}
             }
-            Some(port)
+            Some(ports)
         });
     let choices = [
         ("client-ip", Affinity::ClientIp),
@@ -292,12 +304,23 @@ fn read_balance_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<B
     section.report_unknown_keys();
     let name = match name {
         Some(given) => given?,
-        None => format!("port {}", port?),
+        None => ports?.describe(),
     };
     Some(BalanceRule {
         name,
         protocol: protocol?,
-        port: port?,
+        ports: ports?,
         affinity: affinity?,
     })
+}
+
+/// Parses a port number, or a string with a range or `all`.
+fn read_port_range(value: &Value<'_>) -> Option<PortRange> {
+    if value.is_integer() {
+        return value.parse_integer(1, u16::MAX).map(PortRange::single);
+    }
+    value.parse_with(
+        "a port, an ascending range within 1-65535 such as \"50000-50099\", or \"all\"",
+        PortRange::parse,
+    )
 }

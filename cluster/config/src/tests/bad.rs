@@ -494,6 +494,28 @@ fn invalid_farm_settings_are_rejected() {
 }
 
 #[test]
+fn invalid_and_overlapping_port_ranges_are_rejected() {
+    for (port, expected) in [
+        ("\"90-80\"", "an ascending range within 1-65535"),
+        ("\"1-65536\"", "an ascending range within 1-65535"),
+        ("[80, 90]", "an ascending range within 1-65535"),
+        ("0", "a whole number from 1 to 65535"),
+        ("20", "20 overlaps the rule \"ports 10-20\" in port 20"),
+        ("\"15-30\"", "the rule \"ports 10-20\" in ports 15-20"),
+        ("\"all\"", "the rule \"ports 10-20\" in ports 10-20"),
+    ] {
+        let problems = collect_module_problems(&format!(
+            "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n\
+             [[virtual_ip]]\naddress = \"10.0.0.100/24\"\n\
+             [[load_balancing]]\nprotocol = \"tcp\"\nport = \"10-20\"\n\
+             [[load_balancing]]\nprotocol = \"tcp\"\nport = {port}\n"
+        ))
+        .join("\n");
+        assert!(problems.contains(expected), "{port}: {problems}");
+    }
+}
+
+#[test]
 fn conflicts_between_modules_are_rejected() {
     let dir = TempConfigDir::new();
     dir.write_module(

@@ -299,7 +299,7 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
         BalanceRule {
             name: "web".into(),
             protocol: Protocol::Tcp,
-            port: 80,
+            ports: vip::farm::PortRange::single(80),
             affinity: Affinity::ClientIp
         }
     );
@@ -308,6 +308,40 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
         .map(str::to_owned)
         .to_vec();
     assert_eq!(module.application.unwrap().launch, Launch::Run(run));
+}
+
+#[test]
+fn farm_rules_accept_port_ranges() {
+    let dir = TempConfigDir::new();
+    dir.write_module(
+        "ftp",
+        r#"
+schema = 1
+kind = "farm"
+nodes = ["node1", "node2"]
+virtual_ip = [{ address = "10.0.0.100/24" }]
+load_balancing = [
+    { protocol = "tcp", port = 21 },
+    { protocol = "tcp", port = "50000-50099" },
+    { protocol = "udp", port = "all" },
+]
+"#,
+    );
+    let module = load_module(dir.path(), "ftp", &dir.load_cluster_config()).unwrap();
+    let farm = module.farm.unwrap();
+    let rules: Vec<(&str, u16, u16)> = farm
+        .balance
+        .iter()
+        .map(|rule| (rule.name.as_str(), rule.ports.first(), rule.ports.last()))
+        .collect();
+    assert_eq!(
+        rules,
+        [
+            ("port 21", 21, 21),
+            ("ports 50000-50099", 50000, 50099),
+            ("all ports", 1, 65535)
+        ]
+    );
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod changes;
 use super::super::limits::BUCKETS;
 use super::super::settings::{Affinity, Protocol, Rule, VirtualAddress};
 use super::*;
+use crate::farm::PortRange;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ fn build_settings(servers: usize) -> Settings {
     farm.rules.push(Rule {
         name: "http".into(),
         protocol: Protocol::Tcp,
-        port: 80,
+        ports: PortRange::single(80),
         affinity: Affinity::ClientIp,
     });
     farm.validate().unwrap()

@@ -5,6 +5,7 @@ use super::super::parameters::Parameters;
 use super::super::plan::PeerKnowledge;
 use super::super::settings::{Affinity, Rule};
 use super::*;
+use crate::farm::PortRange;
 use crate::farm::share::Members;
 use std::cmp::Reverse;
 
@@ -13,13 +14,13 @@ fn make_farm_settings() -> Settings {
     farm.rules.push(Rule {
         name: "http".into(),
         protocol: Protocol::Tcp,
-        port: 80,
+        ports: PortRange::single(80),
         affinity: Affinity::ClientIp,
     });
     farm.rules.push(Rule {
         name: "dns".into(),
         protocol: Protocol::Udp,
-        port: 53,
+        ports: PortRange::single(53),
         affinity: Affinity::ClientPort,
     });
     farm
@@ -122,6 +123,17 @@ fn rejoined_server_ipv6_not_answering_arp() {
         )
         .text
     );
+}
+
+#[test]
+fn port_ranges_are_matched_as_intervals() {
+    let mut farm = make_farm_settings();
+    farm.rules[0].ports = PortRange::new(5000, 5099).unwrap();
+    farm.rules[1].ports = PortRange::ALL;
+    let locals = [make_local_address("10.0.0.100", "10.0.0.1")];
+    let text = build_drop_all_ruleset(&farm, &locals).text;
+    assert!(text.contains("tcp dport 5000-5099 "), "{text}");
+    assert!(text.contains("udp dport 1-65535 "), "{text}");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use crate::import::ImportContext;
 use crate::import::draft::{Balance, Draft, Farm, VirtualIp, format_cidr};
 use roxmltree::Node;
 use std::net::{IpAddr, Ipv4Addr};
+use vip::farm::PortRange;
 
 pub(super) fn read_virtual_ips<'a>(
     reader: &mut Reader<'a>,
@@ -243,27 +244,36 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
             "on_ipid is not supported: clients are distinguished by address and port instead",
         );
     }
-    match port.parse::<u16>() {
-        Ok(port) if port > 0 && matches!(protocol.as_str(), "tcp" | "udp") => {
-            let same = |other: &Balance| other.port == port && other.protocol == protocol;
-            if draft.load_balancing.iter().any(same) {
+    let ports = match port.as_str() {
+        "*" => Some(PortRange::ALL),
+        text => PortRange::parse(text),
+    };
+    match ports {
+        Some(ports) if matches!(protocol.as_str(), "tcp" | "udp") => {
+            let overlaps = |other: &Balance| {
+                other.protocol == protocol && other.port.intersect(ports).is_some()
+            };
+            if draft.load_balancing.iter().any(overlaps) {
                 reader.notes.add_action_required_note(
                     line,
                     element,
-                    format!("{protocol} port {port} already has a rule: the first one is used"),
+                    format!(
+                        "{protocol} port {port} overlaps an earlier rule and was not imported. If \
+                         clients use further ports, add [[load_balancing]] with their ranges"
+                    ),
                 );
             } else {
                 draft.load_balancing.push(Balance {
                     protocol,
-                    port,
+                    port: ports,
                     affinity,
                 });
             }
         }
         _ => {
             let text = format!(
-                "{protocol} port {port}: each port needs its own rule. Add [[load_balancing]] \
-                 with protocol and port for those that clients use"
+                "{protocol} port {port}: a rule needs tcp or udp, and a port, a range or \"all\". \
+                 Add [[load_balancing]] for the ports that clients use"
             );
             reader.notes.add_action_required_note(line, element, text);
         }
