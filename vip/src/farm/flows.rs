@@ -99,6 +99,26 @@ impl FlowPolicy {
 }
 
 impl Plan {
+    /// Returns the plan for a packet that matches `first` or one of `others`, which is not known.
+    /// The owners are those of `first`, and the previous owners are those of all the rules.
+    pub fn adjust_for_any_rule(&self, first: &Rule, others: &[Rule]) -> Plan {
+        let mut plan = self.adjust_for_rule(first);
+        for other in others.iter().map(|rule| self.adjust_for_rule(rule)) {
+            for range in &mut plan.ranges {
+                let (from, to, owner) = (range.from, range.to, range.owner);
+                range.previous = other
+                    .ranges
+                    .iter()
+                    .filter(|theirs| theirs.from <= to && from <= theirs.to)
+                    .flat_map(|theirs| theirs.previous.iter())
+                    .chain(range.previous.iter())
+                    .filter(|member| Some(*member) != owner)
+                    .collect();
+            }
+        }
+        plan
+    }
+
     /// Returns the plan from which the chains of `rule` are generated. `rule` is an element of
     /// [`FlowPolicy::list_rules`].
     pub fn adjust_for_rule(&self, rule: &Rule) -> Plan {

@@ -66,6 +66,10 @@ pub const UDP_FLOW_TIMEOUT: &str = "3m";
 pub const FRAGMENT_TIMEOUT: &str = "30s";
 /// The maximum number of fragmented packets that are tracked per server.
 pub const MAX_FRAGMENTED_PACKETS: u32 = 65_536;
+/// The rate at which a server is given fragments that it probably does not need. Over
+/// [`FRAGMENT_TIMEOUT`], full-sized Ethernet frames fill less than half of the 4 MiB that Linux has
+/// for reassembly by default.
+pub const SPECULATIVE_FRAGMENT_RATE: &str = "20/second burst 200 packets";
 
 /// The timeout for one run of `nft`. The largest ruleset loads in 0.2 s.
 pub const NFT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -15,6 +15,7 @@
 //! - `update` on a full set ends the rule, so it must be the last statement of the rule.
 //! - Without an explicit hash seed, it chooses a random one.
 
+mod fragments;
 #[cfg(test)]
 mod tests;
 
@@ -349,6 +350,7 @@ impl RulesetBuilder<'_> {
                     );
                 }
             }
+            self.add_udp_client_sets(family);
             let packet = format!(
                 "typeof {}; flags dynamic,timeout",
                 fragment_key_expression(family)
@@ -391,11 +393,10 @@ impl RulesetBuilder<'_> {
         };
         let mut sets = Vec::new();
         for family in self.used_address_families() {
-            sets.extend(
-                servers
-                    .iter()
-                    .map(|member| flow_set_name(family, Protocol::Udp, member)),
-            );
+            for member in servers.iter() {
+                sets.push(flow_set_name(family, Protocol::Udp, member));
+                sets.extend(self.find_udp_client_set(family, member));
+            }
         }
         sets
     }
@@ -440,6 +441,9 @@ impl RulesetBuilder<'_> {
             lines.push(format!("{key} @{closing} return"));
         }
         lines.push(format!("update @{set} {{ {key} }}"));
+        if protocol == Protocol::Udp {
+            lines.extend(self.build_udp_client_tracking_rules(family, member));
+        }
         self.add_chain(&tracking_chain_name(family, protocol, member), &lines);
     }
 }
@@ -519,6 +523,7 @@ impl RulesetBuilder<'_> {
             let chain = tracking_chain_name(family, Protocol::Tcp, plan.local_member);
             lines.push(format!("meta l4proto tcp jump {chain}"));
         }
+        lines.extend(self.build_local_first_fragment_rule(family));
         self.add_chain(&format!("a{address_index}"), &lines);
         self.add_ingress_hook(address_index, &local);
     }
@@ -578,6 +583,7 @@ impl RulesetBuilder<'_> {
                 fragment_set_name(family, *member)
             ));
         }
+        lines.extend(self.add_early_fragment_chains(address_index, local, plan));
         lines.push("accept".to_owned());
         self.add_chain(&format!("a{address_index}_later"), &lines);
     }

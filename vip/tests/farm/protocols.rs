@@ -1,6 +1,6 @@
 //! Tests of traffic that one port number does not identify.
 
-use crate::nodes::{Servers, V4, V6, server_name, wait_until};
+use crate::nodes::{DATAGRAMS, Servers, V4, V6, server_name, wait_until};
 use crate::{acquire_test_lock, add_client_addresses};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -124,4 +124,49 @@ fn passive_ftp_works_for_every_client() {
         servers.with_farm(1, move |farm, _| farm.find_client_assignments(client, None));
     assert_eq!(assignments[0].last_port, None);
     assert_eq!(assignments[1].last_port, Some(50099));
+}
+
+/// Regression test: fragments that preceded the first fragment stayed on the ARP owner.
+#[test]
+fn reordered_fragments_reach_the_server_of_their_flow() {
+    let _lock = acquire_test_lock();
+    let servers = Servers::start_with_rules(3, 1, vec![build_client_ip_rule(Protocol::Udp, "all")]);
+    let clients = add_sorted_clients(&servers);
+    // The application binds its sockets some time after the addresses appear.
+    for host in &servers.lan.hosts[..3] {
+        wait_until("the application is listening", || {
+            let sockets = host.run_command_line("ss -Hlun", "").unwrap();
+            sockets.contains(V4) && sockets.contains(V6)
+        });
+    }
+    let send_from = |source_port: u16, packet_id: u16| -> Vec<String> {
+        let script = include_str!("protocols/fragment_client.py");
+        run_client_script(
+            &servers,
+            script,
+            &[DATAGRAMS, source_port, packet_id],
+            &clients,
+        )
+        .iter()
+        .map(|response| response.strip_suffix(" 3000").unwrap().to_owned())
+        .collect()
+    };
+    let before = predict_servers(&servers, &clients, 1);
+    assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), 3);
+    assert_eq!(send_from(4000, 1), before);
+
+    // Drain the ARP owner and another server, because their pins are followed by different rules.
+    for name in ["n1", "n2"] {
+        servers
+            .with_farm(1, move |farm, now| farm.set_server_drained(name, true, now))
+            .unwrap();
+    }
+    servers.wait_converged(&[3]);
+    let after = vec![server_name(3); clients.len()];
+    wait_until("the ARP owner has loaded the new rules", || {
+        predict_servers(&servers, &clients, 1) == after
+    });
+    assert_eq!(send_from(4000, 2), before, "pinned flows stay");
+    assert_eq!(send_from(4001, 3), after, "new flows move");
+    assert_eq!(send_from(4000, 4), before, "a client can have both");
 }

@@ -137,6 +137,29 @@ fn port_ranges_are_matched_as_intervals() {
 }
 
 #[test]
+fn early_fragments_are_routed_only_with_client_ip_udp_rule() {
+    let mut farm = make_farm_settings();
+    let history = [PastDistribution {
+        serving: Members::first_n(2),
+        epoch: 5,
+    }];
+    let plan = make_filter_plan(&farm, &[(0, 1), (1, 1), (2, 9)], 0, &history);
+    let locals = [make_local_address("10.0.0.100", "10.0.0.1")];
+    let build =
+        |farm: &Settings| build_ruleset(farm, &locals, &plan, Members::NONE, &BTreeSet::new()).text;
+    assert!(!build(&farm).contains("a0_early"));
+    farm.rules[1].affinity = Affinity::ClientIp;
+    let text = build(&farm);
+    for expected in [
+        "ip protocol udp jhash ip saddr mod",
+        "udp dport { 53 } update @udpclient4_1 { ip saddr . ip daddr }",
+        "ip saddr . ip daddr @udpclient4_1 ether daddr set 02:00:00:00:00:01",
+    ] {
+        assert!(text.contains(expected), "{expected}\n{text}");
+    }
+}
+
+#[test]
 fn module_names_are_escaped() {
     assert_eq!(table_name("web-shop_1"), "understudy_farm_web_2dshop_5f1");
     assert_eq!(table_name("a\"}; x"), "understudy_farm_a_22_7d_3b_20x");
