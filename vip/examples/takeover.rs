@@ -151,7 +151,8 @@ fn time_one_takeover(
         .release_addresses("pg")
         .expect("releasing the address should succeed");
     if !matches!(old_state, OldNodeState::Released) {
-        let output = old.run_ip(&format!("address del {address} dev eth0"));
+        let prefix = if address.ip.is_ipv4() { 32 } else { 128 };
+        let output = old.run_ip(&format!("address del {ip}/{prefix} dev eth0"));
         debug_assert!(output.is_empty());
     }
     if matches!(old_state, OldNodeState::Unplugged) {

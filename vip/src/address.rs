@@ -3,10 +3,9 @@
 //! Both operations are idempotent, because a caller may not know the current state after a crash.
 
 use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, is_errno, is_in_network};
+use crate::subnet::{self, host_prefix_len};
 use futures_util::TryStreamExt;
-use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
-};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo};
 use rtnetlink::packet_route::route::RouteType;
 use rtnetlink::{AddressMessageBuilder, RouteMessageBuilder};
 use rustix::io::Errno;
@@ -27,8 +26,18 @@ pub struct Address {
     pub interface: String,
 }
 
+/// Describes how a virtual address is added.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct AddOptions {
+    /// True if the address gets the lifetime of a [lease](crate::lease). Otherwise it is permanent.
+    pub(crate) is_leased: bool,
+    /// True if the node gets a route to the address's subnet, because it has no address there.
+    pub(crate) needs_subnet_route: bool,
+}
+
 impl Address {
-    /// Adds the address to its interface.
+    /// Adds the address to its interface as a host address (/32 or /128) without a route, so that
+    /// the node's own addresses and routes never depend on it. An existing address is converted.
     ///
     /// An IPv6 address skips duplicate address detection, which takes too long for a failover and
     /// fails while the kernel of a failed node still responds. It is also marked as deprecated, so
@@ -39,62 +48,104 @@ impl Address {
     pub async fn add(&self) -> Result<(), AddressError> {
         let netlink = Netlink::open()?;
         let index = netlink.lookup_interface_index(&self.interface).await?;
-        self.add_to_interface(&netlink, index).await
+        let snapshot = netlink.read_network_snapshot().await?;
+        self.add_to_interface(&netlink, index, &snapshot, AddOptions::default())
+            .await
     }
 
-    /// Removes the address from its interface.
+    /// Removes the address from its interface, whatever prefix length it has there.
     pub async fn remove(&self) -> Result<(), AddressError> {
         let netlink = Netlink::open()?;
         let index = netlink.lookup_interface_index(&self.interface).await?;
         self.remove_from_interface(&netlink, index).await
     }
 
+    /// Adds the address, or converts the assignments that `snapshot` lists for it.
     pub(crate) async fn add_to_interface(
         &self,
         netlink: &Netlink,
         index: u32,
+        snapshot: &Snapshot,
+        options: AddOptions,
     ) -> Result<(), AddressError> {
-        let mut request = netlink.handle.address().add(index, self.ip, self.prefix);
+        // The kernel does not remove an IPv6 route together with its source address, so such an
+        // address brings its own prefix route. IPv6 has no primary addresses that others depend on.
+        let has_prefix_route = self.ip.is_ipv6() && options.needs_subnet_route;
+        let prefix = if has_prefix_route {
+            self.prefix
+        } else {
+            host_prefix_len(self.ip)
+        };
+        let mut unsuitable = self.list_assignments(snapshot, index);
+        unsuitable.retain(|assigned| assigned.prefix != prefix);
+        // An IPv4 address can be assigned with two prefix lengths, so it is converted without a
+        // gap. An IPv6 address must be removed first.
         if self.ip.is_ipv6() {
-            let message = request.message_mut();
-            message.header.flags.insert(AddressHeaderFlags::Nodad);
-            let mut lifetime = CacheInfo::default();
-            lifetime.ifa_preferred = 0; // never chosen as a default source address
-            lifetime.ifa_valid = INFINITE_LIFETIME;
-            message
-                .attributes
-                .push(AddressAttribute::CacheInfo(lifetime));
+            for assigned in std::mem::take(&mut unsuitable) {
+                self.remove_assignment(netlink, assigned, snapshot).await?;
+            }
         }
-        ignore_errno(Errno::EXIST, request.execute().await)?;
+        let mut request = netlink
+            .handle
+            .address()
+            .add(index, self.ip, prefix)
+            .replace();
+        let attributes = &mut request.message_mut().attributes;
+        let mut lifetime = CacheInfo::default();
+        lifetime.ifa_preferred = 0; // marks the address as deprecated
+        lifetime.ifa_valid = if options.is_leased {
+            LIFETIME_SECS
+        } else {
+            INFINITE_LIFETIME
+        };
+        attributes.push(AddressAttribute::CacheInfo(lifetime));
+        if self.ip.is_ipv6() {
+            let mut flags = AddressFlags::Nodad;
+            flags.set(AddressFlags::Noprefixroute, !has_prefix_route);
+            attributes.push(AddressAttribute::Flags(flags));
+        }
+        request.execute().await?;
+        self.set_subnet_route(netlink, index, options.needs_subnet_route)
+            .await?;
+        for assigned in unsuitable {
+            self.remove_assignment(netlink, assigned, snapshot).await?;
+        }
         self.wait_for_local_route(netlink).await;
         Ok(())
     }
 
-    /// Adds the address with the lifetime of a [lease](crate::lease). An existing address is given
-    /// that lifetime.
-    pub(crate) async fn add_with_lifetime(
+    /// Adds or removes the route to the subnet of an assigned IPv4 address.
+    pub(crate) async fn set_subnet_route(
         &self,
         netlink: &Netlink,
         index: u32,
+        is_needed: bool,
     ) -> Result<(), AddressError> {
-        let mut request = netlink
-            .handle
-            .address()
-            .add(index, self.ip, self.prefix)
-            .replace();
-        let attributes = &mut request.message_mut().attributes;
-        let mut lifetime = CacheInfo::default();
-        lifetime.ifa_valid = LIFETIME_SECS;
-        if self.ip.is_ipv4() {
-            lifetime.ifa_preferred = LIFETIME_SECS;
-        } else {
-            let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
-            attributes.push(AddressAttribute::Flags(flags));
+        match self.ip {
+            IpAddr::V4(ip) if is_needed => subnet::add_route(netlink, ip, self.prefix, index).await,
+            IpAddr::V4(ip) if self.prefix < 32 => {
+                subnet::remove_route(netlink, ip, self.prefix, index).await
+            }
+            _ => Ok(()),
         }
-        attributes.push(AddressAttribute::CacheInfo(lifetime));
-        request.execute().await?;
-        self.wait_for_local_route(netlink).await;
-        Ok(())
+    }
+
+    /// Makes a host address the last one of its interface, by removing it and adding it again.
+    /// Connections survive this. An address that has disappeared is not added.
+    pub(crate) async fn move_to_end(
+        &self,
+        netlink: &Netlink,
+        index: u32,
+        options: AddOptions,
+    ) -> Result<(), AddressError> {
+        let message = self.build_netlink_message(index, host_prefix_len(self.ip));
+        match netlink.handle.address().del(message).execute().await {
+            Ok(()) => {
+                self.add_to_interface(netlink, index, &Snapshot::default(), options)
+                    .await
+            }
+            failure => ignore_errno(Errno::ADDRNOTAVAIL, failure),
+        }
     }
 
     /// Waits until the local route of an IPv6 address exists.
@@ -124,66 +175,74 @@ impl Address {
         );
     }
 
-    /// Removes the address and restores any secondary addresses that the kernel removes with it.
+    /// Removes the address, whatever prefix length it has on the interface.
     pub(crate) async fn remove_from_interface(
         &self,
         netlink: &Netlink,
         index: u32,
     ) -> Result<(), AddressError> {
         let before = netlink.read_network_snapshot().await?;
-        let message = self.build_netlink_message(index);
-        ignore_errno(
-            Errno::ADDRNOTAVAIL,
-            netlink.handle.address().del(message).execute().await,
-        )?;
-        for lost in self.find_addresses_removed_along_with_this_one(&before, index) {
-            restore_address(netlink, lost).await?;
+        for assigned in self.list_assignments(&before, index) {
+            self.remove_assignment(netlink, assigned, &before).await?;
         }
         Ok(())
     }
 
-    /// Returns the addresses that the kernel removes together with this one.
-    ///
-    /// Removing the primary IPv4 address of a subnet also removes its secondaries, unless
-    /// `promote_secondaries` is set. A virtual address becomes the primary one if the host's own
-    /// address is removed and added again.
-    fn find_addresses_removed_along_with_this_one<'a>(
-        &self,
-        before: &'a Snapshot,
-        index: u32,
-    ) -> Vec<&'a AssignedAddress> {
-        let on_interface = |other: &&AssignedAddress| other.index == index && other.ip.is_ipv4();
-        let is_primary = before
-            .addresses
-            .iter()
-            .filter(on_interface)
-            .any(|other| other.ip == self.ip && !other.secondary);
-        let in_same_subnet = |other: &&AssignedAddress| {
-            other.ip != self.ip
-                && other.prefix == self.prefix
-                && is_in_network(self.ip, other.ip, other.prefix)
-        };
-        if !is_primary {
-            return Vec::new();
-        }
-        before
-            .addresses
-            .iter()
-            .filter(on_interface)
-            .filter(in_same_subnet)
-            .filter(|other| other.secondary)
-            .collect()
+    fn list_assignments<'a>(&self, snapshot: &'a Snapshot, index: u32) -> Vec<&'a AssignedAddress> {
+        let is_this = |other: &&AssignedAddress| other.ip == self.ip && other.index == index;
+        snapshot.addresses.iter().filter(is_this).collect()
     }
 
-    fn build_netlink_message(&self, index: u32) -> AddressMessage {
+    /// Removes one assignment of the address, and keeps the other addresses of its subnet.
+    ///
+    /// Another program may have added the address as the primary IPv4 address of its subnet.
+    /// Unless `promote_secondaries` is set, the kernel then also removes the secondary addresses
+    /// and the routes that depend on them.
+    async fn remove_assignment(
+        &self,
+        netlink: &Netlink,
+        assigned: &AssignedAddress,
+        before: &Snapshot,
+    ) -> Result<(), AddressError> {
+        let is_dependent = |other: &&AssignedAddress| {
+            !assigned.secondary
+                && other.secondary
+                && other.index == assigned.index
+                && other.prefix == assigned.prefix
+                && is_in_network(assigned.ip, other.ip, other.prefix)
+        };
+        let dependents: Vec<&AssignedAddress> =
+            before.addresses.iter().filter(is_dependent).collect();
+        let setting = format!(
+            "/proc/sys/net/ipv4/conf/{}/promote_secondaries",
+            self.interface
+        );
+        let has_changed_setting = !dependents.is_empty()
+            && std::fs::read_to_string(&setting).is_ok_and(|value| value.trim() == "0")
+            && std::fs::write(&setting, "1").is_ok();
+        let message = self.build_netlink_message(assigned.index, assigned.prefix);
+        let removed = netlink.handle.address().del(message).execute().await;
+        if has_changed_setting && let Err(err) = std::fs::write(&setting, "0") {
+            tracing::warn!("failed to set {setting} back to 0: {err}");
+        }
+        ignore_errno(Errno::ADDRNOTAVAIL, removed)?;
+        // The setting may be read-only, as in a container. The addresses are then restored, but
+        // the routes that name them as their source are lost.
+        for dependent in dependents {
+            restore_address(netlink, dependent).await?;
+        }
+        Ok(())
+    }
+
+    fn build_netlink_message(&self, index: u32, prefix: u8) -> AddressMessage {
         match self.ip {
             IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new()
                 .index(index)
-                .address(ip, self.prefix)
+                .address(ip, prefix)
                 .build(),
             IpAddr::V6(ip) => AddressMessageBuilder::<Ipv6Addr>::new()
                 .index(index)
-                .address(ip, self.prefix)
+                .address(ip, prefix)
                 .build(),
         }
     }
@@ -223,6 +282,7 @@ fn ignore_errno(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rtnetlink::packet_route::address::AddressHeaderFlags;
     use rtnetlink::packet_route::link::LinkFlags;
     use rtnetlink::{LinkUnspec, LinkVeth};
     use std::process::Command;
@@ -270,15 +330,14 @@ mod tests {
             let found = find_address(&netlink, address.ip)
                 .await
                 .expect("the address was added");
-            assert_eq!(found.header.prefix_len, prefix);
+            assert_eq!(found.header.prefix_len, host_prefix_len(address.ip));
             assert!(
                 !found.header.flags.contains(AddressHeaderFlags::Tentative),
                 "{ip} is still tentative"
             );
-            assert_eq!(
+            assert!(
                 found.header.flags.contains(AddressHeaderFlags::Deprecated),
-                is_ipv6(address.ip),
-                "only IPv6 addresses must be deprecated"
+                "{ip} is not deprecated"
             );
             address.remove().await.unwrap();
             address.remove().await.unwrap();
@@ -321,12 +380,9 @@ mod tests {
         );
     }
 
-    fn is_ipv6(ip: IpAddr) -> bool {
-        ip.is_ipv6()
-    }
-
-    /// Checks that removing the virtual address keeps the host's address, which was added later. A
-    /// negative control first shows that the kernel would remove it.
+    /// Checks that removing a virtual address that another program has added with its prefix keeps
+    /// the host's address, which was added later. A negative control first shows that the kernel
+    /// would remove it.
     async fn check_vip_removal_keeps_host_address(netlink: &Netlink) {
         let virtual_ip = Address {
             ip: "10.0.0.100".parse().unwrap(),
@@ -339,12 +395,14 @@ mod tests {
         };
         let index = netlink.lookup_interface_index("v0").await.unwrap();
         std::fs::write("/proc/sys/net/ipv4/conf/v0/promote_secondaries", "0").unwrap();
-        virtual_ip.add().await.unwrap();
-        host_address.add().await.unwrap();
+        for ip in [virtual_ip.ip, host_address.ip] {
+            let request = netlink.handle.address().add(index, ip, 24);
+            request.execute().await.unwrap();
+        }
         netlink
             .handle
             .address()
-            .del(virtual_ip.build_netlink_message(index))
+            .del(virtual_ip.build_netlink_message(index, 24))
             .execute()
             .await
             .unwrap();
@@ -352,8 +410,10 @@ mod tests {
             find_address(netlink, host_address.ip).await.is_none(),
             "the kernel kept the secondary address, so this test proves nothing"
         );
-        virtual_ip.add().await.unwrap();
-        host_address.add().await.unwrap();
+        for ip in [virtual_ip.ip, host_address.ip] {
+            let request = netlink.handle.address().add(index, ip, 24);
+            request.execute().await.unwrap();
+        }
         virtual_ip.remove().await.unwrap();
         assert!(
             find_address(netlink, host_address.ip).await.is_some(),

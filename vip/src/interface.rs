@@ -43,6 +43,8 @@ pub struct AssignedAddress {
     pub secondary: bool,
     /// False while duplicate address detection is running, or if it has failed.
     pub usable: bool,
+    /// True if the preferred lifetime is zero, as it is for every virtual address.
+    pub deprecated: bool,
     /// The broadcast address (IPv4 only).
     pub broadcast: Option<Ipv4Addr>,
 }
@@ -357,6 +359,7 @@ fn parse_address_message(message: &AddressMessage) -> Option<AssignedAddress> {
         secondary: message.header.flags.contains(AddressHeaderFlags::Secondary)
             && address.is_some_and(|ip: IpAddr| ip.is_ipv4()),
         usable: !flags.intersects(AddressFlags::Tentative | AddressFlags::Dadfailed),
+        deprecated: flags.contains(AddressFlags::Deprecated),
         broadcast,
     })
 }
@@ -387,6 +390,7 @@ mod tests {
             index,
             secondary: false,
             usable: true,
+            deprecated: false,
             broadcast: None,
         }
     }

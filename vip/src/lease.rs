@@ -9,7 +9,7 @@
 
 use crate::address::Address;
 pub use crate::address::LIFETIME_SECS;
-use crate::interface::{AddressError, Netlink, Snapshot, is_in_network};
+use crate::interface::{AddressError, Netlink};
 use crate::reset::{RESET_TIMEOUT, reset_connections};
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -140,21 +140,6 @@ async fn remove_listed_addresses(
         removed.push(address);
     }
     Ok(removed)
-}
-
-/// Returns true if `address` can have a lifetime on the interface with this index.
-///
-/// The kernel applies the lifetime of an IPv6 address to its prefix route, which the node's own
-/// address shares. A leased IPv6 address therefore has no route, and another address must supply it.
-pub(crate) fn can_be_leased(address: &Address, index: u32, snapshot: &Snapshot) -> bool {
-    address.ip.is_ipv4()
-        || address.prefix == 128
-        || snapshot.addresses.iter().any(|other| {
-            other.index == index
-                && other.ip != address.ip
-                && other.prefix <= address.prefix
-                && is_in_network(address.ip, other.ip, other.prefix)
-        })
 }
 
 /// Returns true if a notification only reports the renewal of a leased address.
@@ -290,16 +275,16 @@ fn decode_address(body: &[u8], ips: &[IpAddr]) -> Option<LeasedAddress> {
 
 /// Encodes an address with a full lifetime, and with the flags that it was added with.
 fn encode_address(address: &LeasedAddress) -> Vec<u8> {
-    let (family, octets, preferred, flags) = match address.ip {
-        IpAddr::V4(ip) => (INET, ip.octets().to_vec(), LIFETIME_SECS, 0),
+    let (family, octets, flags) = match address.ip {
+        IpAddr::V4(ip) => (INET, ip.octets().to_vec(), 0),
         IpAddr::V6(ip) => (
             INET6,
             ip.octets().to_vec(),
-            0,
             IFA_F_NODAD | IFA_F_NOPREFIXROUTE,
         ),
     };
-    let cache_info = [preferred, LIFETIME_SECS, 0, 0].map(u32::to_ne_bytes);
+    // The preferred lifetime of zero keeps the address deprecated.
+    let cache_info = [0, LIFETIME_SECS, 0, 0].map(u32::to_ne_bytes);
     let mut body = vec![family, address.prefix, 0, 0];
     body.extend(address.index.to_ne_bytes());
     for (kind, value) in [

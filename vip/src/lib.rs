@@ -15,5 +15,6 @@ pub mod lease;
 pub mod manager;
 pub mod probe;
 mod reset;
+mod subnet;
 
 pub use interface::{AddressError, read_network_snapshot};

@@ -234,17 +234,17 @@ fn deleted_address_is_restored_or_reported() {
             ..parse_desired_address("10.0.0.101/24")
         });
         manager.manager.acquire_addresses("pg", &all).unwrap();
-        for (address, ip) in [("10.0.0.100/24", V4), ("fd00::64/64", V6)] {
+        for (address, ip) in [("10.0.0.100/32", V4), ("fd00::64/128", V6)] {
             node.run_ip(&format!("address del {address} dev eth0"));
             expect_address_lost_event(&mut manager, ip, LossReason::Deleted);
             expect_address_restored_event(&mut manager, ip);
             assert!(node.has_address(ip));
         }
-        node.run_ip("address del 10.0.0.101/24 dev eth0");
+        node.run_ip("address del 10.0.0.101/32 dev eth0");
         expect_address_lost_event(&mut manager, "10.0.0.101", LossReason::Deleted);
         // Lose and restore another address. That proves that the manager has checked 10.0.0.101
         // again too, and did not restore it.
-        node.run_ip("address del 10.0.0.100/24 dev eth0");
+        node.run_ip("address del 10.0.0.100/32 dev eth0");
         expect_address_lost_event(&mut manager, V4, LossReason::Deleted);
         expect_address_restored_event(&mut manager, V4);
         assert!(!node.has_address("10.0.0.101"));

@@ -477,6 +477,9 @@ impl FilterWorker<'_> {
     }
 
     fn handle_host_event(&mut self, event: &HostEvent) -> Option<JobResult> {
+        if !matches!(event, HostEvent::RulesChanged(_)) {
+            host::yield_to_own_addresses(self.locals);
+        }
         let is_intact = match event {
             HostEvent::RulesChanged(pids) => pids
                 .iter()

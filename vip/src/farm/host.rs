@@ -1,19 +1,19 @@
 //! Host networking for a farm: finding interfaces, adding the virtual addresses, announcing them
 //! and monitoring changes.
 //!
-//! An address is added with a full-length prefix (/32 or /128) and, for IPv6, as deprecated. The
-//! host therefore never selects it as the source of outgoing connections, whose responses would go
-//! to the server that responds to ARP.
+//! An address is added with a full-length prefix (/32 or /128), as deprecated, and after the host's
+//! own addresses. The host therefore does not select it as the source of outgoing connections,
+//! whose responses would go to the server that responds to ARP.
 
 use super::limits::{self, ANNOUNCE_AT, ANNOUNCE_EVERY};
 use super::rules::LocalAddress;
 use super::settings::VirtualAddress;
-use crate::address::Address;
+use crate::address::{AddOptions, Address};
 use crate::announce;
 use crate::interface::{AddressError, Netlink};
+use crate::subnet::{host_prefix_len, precedes_own_addresses};
 use pnet_base::MacAddr;
 use pnet_datalink::{Channel, Config, NetworkInterface};
-use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheInfo};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
@@ -187,11 +187,7 @@ pub fn add_address(local: &LocalAddress) -> Result<(), HostError> {
 
 /// Removes the address from its interface. Succeeds if it is not assigned.
 pub fn remove_address(local: &LocalAddress) -> Result<(), HostError> {
-    let address = Address {
-        ip: local.ip,
-        prefix: host_prefix_len(local.ip),
-        interface: local.interface.clone(),
-    };
+    let address = to_host_address(local);
     block_on_in_separate_thread(address.remove())?.map_err(|err| HostError::Remove {
         ip: local.ip,
         interface: local.interface.clone(),
@@ -199,28 +195,58 @@ pub fn remove_address(local: &LocalAddress) -> Result<(), HostError> {
     })
 }
 
-fn host_prefix_len(ip: IpAddr) -> u8 {
-    if ip.is_ipv4() { 32 } else { 128 }
+/// Moves the IPv4 addresses behind any of the host's own addresses that were added later. A failure
+/// is only logged, because the caller restores a missing address.
+pub fn yield_to_own_addresses(locals: &[LocalAddress]) {
+    let interfaces = pnet_datalink::interfaces();
+    let is_virtual = |ip: IpAddr| locals.iter().any(|local| local.ip == ip);
+    for local in locals.iter().filter(|local| local.ip.is_ipv4()) {
+        // This avoids a thread and a netlink query in the usual case.
+        let is_followed = interfaces
+            .iter()
+            .filter(|interface| interface.name == local.interface)
+            .flat_map(|interface| interface.ips.iter().map(|network| network.ip()))
+            .skip_while(|ip| *ip != local.ip)
+            .any(|ip| ip.is_ipv4() && !is_virtual(ip));
+        if !is_followed {
+            continue;
+        }
+        let err = match block_on_in_separate_thread(move_behind_own_addresses(local)) {
+            Ok(Ok(())) => continue,
+            Ok(Err(err)) => err.to_string(),
+            Err(err) => err.to_string(),
+        };
+        tracing::warn!(
+            "failed to adapt {} to this node's own addresses: {err}",
+            local.ip
+        );
+    }
+}
+
+async fn move_behind_own_addresses(local: &LocalAddress) -> Result<(), AddressError> {
+    let netlink = Netlink::open()?;
+    let index = netlink.lookup_interface_index(&local.interface).await?;
+    let snapshot = netlink.read_network_snapshot().await?;
+    if !precedes_own_addresses(local.ip, index, &snapshot) {
+        return Ok(());
+    }
+    let address = to_host_address(local);
+    address
+        .move_to_end(&netlink, index, AddOptions::default())
+        .await
+}
+
+fn to_host_address(local: &LocalAddress) -> Address {
+    Address {
+        ip: local.ip,
+        prefix: host_prefix_len(local.ip),
+        interface: local.interface.clone(),
+    }
 }
 
 async fn add_via_netlink(local: &LocalAddress) -> Result<(), AddressError> {
-    let netlink = Netlink::open()?;
-    let index = netlink.lookup_interface_index(&local.interface).await?;
-    let mut request = netlink
-        .handle
-        .address()
-        .add(index, local.ip, host_prefix_len(local.ip))
-        .replace();
-    if local.ip.is_ipv6() {
-        let message = request.message_mut();
-        message.header.flags.insert(AddressHeaderFlags::Nodad);
-        let mut lifetimes = CacheInfo::default();
-        (lifetimes.ifa_preferred, lifetimes.ifa_valid) = (0, u32::MAX);
-        message
-            .attributes
-            .push(AddressAttribute::CacheInfo(lifetimes));
-    }
-    Ok(request.execute().await?)
+    let address = to_host_address(local);
+    address.add().await
 }
 
 /// Runs a future to completion on a separate thread, so that it can also be called from within an

@@ -5,12 +5,13 @@ use super::desired::{
     self, AddressStatus, DesiredAddress, LossPolicy, LossReason, RecordedAddress,
 };
 use super::{Event, PROBE_TIMEOUT, RestoreError, VipError};
-use crate::address::Address;
+use crate::address::{AddOptions, Address};
 use crate::announce::holders::HolderTable;
 use crate::announce::{AddressConflict, Announcer};
 use crate::interface::{AddressError, Interface, Netlink, Snapshot};
-use crate::lease::{Lease, Renewer, can_be_leased, is_renewal};
+use crate::lease::{Lease, Renewer, is_renewal};
 use crate::reset;
+use crate::subnet::{is_foreign_subnet, precedes_own_addresses};
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
 use std::collections::BTreeMap;
@@ -62,6 +63,9 @@ struct HeldAddress {
     restore_failure_reported: bool,
     /// `None` if the address is permanent.
     lease: Option<Lease>,
+    /// True if the node has had no address of its own in the subnet since the acquisition. An own
+    /// address that is only missing during a restart of the network therefore causes no route.
+    needs_subnet_route: bool,
 }
 
 /// Maps each address to its module, for the threads that detect address conflicts.
@@ -133,12 +137,55 @@ struct Placement {
 }
 
 impl HeldAddress {
-    async fn add(&self, netlink: &Netlink, index: u32) -> Result<(), AddressError> {
-        if self.lease.is_some() {
-            self.address.add_with_lifetime(netlink, index).await
-        } else {
-            self.address.add_to_interface(netlink, index).await
+    fn add_options(&self) -> AddOptions {
+        AddOptions {
+            is_leased: self.lease.is_some(),
+            needs_subnet_route: self.needs_subnet_route,
         }
+    }
+
+    async fn add(
+        &self,
+        netlink: &Netlink,
+        index: u32,
+        snapshot: &Snapshot,
+    ) -> Result<(), AddressError> {
+        self.address
+            .add_to_interface(netlink, index, snapshot, self.add_options())
+            .await
+    }
+
+    /// Gives precedence to own addresses that were added after this one.
+    async fn yield_to_own_addresses(
+        &mut self,
+        netlink: &Netlink,
+        snapshot: &Snapshot,
+    ) -> Result<(), AddressError> {
+        let (ip, prefix) = (self.address.ip, self.address.prefix);
+        let Some(index) = snapshot
+            .interface_by_name(&self.address.interface)
+            .filter(|interface| interface.up && snapshot.has_address(ip, interface.index))
+            .map(|interface| interface.index)
+        else {
+            return Ok(());
+        };
+        if self.needs_subnet_route {
+            // A route that is still needed is added again, because the kernel removes it when the
+            // interface goes down, however briefly.
+            let is_needed = is_foreign_subnet(ip, prefix, index, snapshot, &[]);
+            self.address
+                .set_subnet_route(netlink, index, is_needed)
+                .await?;
+            self.needs_subnet_route = is_needed;
+        }
+        if precedes_own_addresses(ip, index, snapshot)
+            && self.lease.as_ref().is_none_or(|lease| (lease.may_serve)())
+        {
+            self.address
+                .move_to_end(netlink, index, self.add_options())
+                .await?;
+        }
+        Ok(())
     }
 
     fn status(&self) -> AddressStatus {
@@ -260,7 +307,11 @@ impl Worker {
             self.track_address(module, placement);
             let (ip, index) = (placement.desired.ip, placement.interface.index);
             if let Some(entry) = self.entries.iter_mut().find(|entry| entry.address.ip == ip) {
-                let is_leasable = can_be_leased(&entry.address, index, &snapshot);
+                entry.needs_subnet_route = placement.desired.interface.is_some()
+                    && is_foreign_subnet(ip, entry.address.prefix, index, &snapshot, &new_ips);
+                // The kernel would apply the lifetime of an IPv6 address to its prefix route, which
+                // other addresses may share.
+                let is_leasable = ip.is_ipv4() || !entry.needs_subnet_route;
                 entry.lease = lease
                     .clone()
                     .filter(|lease| is_leasable && lease.ips.contains(&ip));
@@ -268,7 +319,7 @@ impl Worker {
         }
         let outcome =
             match self.open_sockets_and_probe_for_conflicts(&placements, &snapshot, &new_ips) {
-                Ok(()) => self.add_and_announce(&placements).await,
+                Ok(()) => self.add_and_announce(&placements, &snapshot).await,
                 Err(err) => Err(err),
             };
         if let Err(err) = outcome {
@@ -348,6 +399,7 @@ impl Worker {
             watched,
             restore_failure_reported: false,
             lease: None,
+            needs_subnet_route: false,
         };
         match self
             .entries
@@ -355,8 +407,8 @@ impl Worker {
             .find(|existing| existing.address.ip == desired.ip)
         {
             Some(existing) => {
-                // Keep the existing interface and prefix, because they describe the address as it
-                // was added.
+                // Keep the existing interface and prefix, because they describe the address and its
+                // route as they were added.
                 let address = existing.address.clone();
                 *existing = HeldAddress { address, ..entry };
             }
@@ -406,7 +458,11 @@ impl Worker {
         Ok(())
     }
 
-    async fn add_and_announce(&mut self, placements: &[Placement]) -> Result<(), VipError> {
+    async fn add_and_announce(
+        &mut self,
+        placements: &[Placement],
+        snapshot: &Snapshot,
+    ) -> Result<(), VipError> {
         for placement in placements {
             let Some(entry) = self
                 .entries
@@ -415,7 +471,9 @@ impl Worker {
             else {
                 continue;
             };
-            let added = entry.add(&self.netlink, placement.interface.index).await;
+            let added = entry
+                .add(&self.netlink, placement.interface.index, snapshot)
+                .await;
             added.map_err(|err| VipError::Address {
                 operation: "add",
                 ip: placement.desired.ip,
@@ -648,6 +706,12 @@ impl Worker {
             let next = self.check_address(position, &snapshot).await;
             recheck_at = [recheck_at, next].into_iter().flatten().min();
         }
+        for entry in &mut self.entries {
+            if let Err(err) = entry.yield_to_own_addresses(&self.netlink, &snapshot).await {
+                let ip = entry.address.ip;
+                tracing::warn!("failed to adapt {ip} to this node's own addresses: {err}");
+            }
+        }
         recheck_at
     }
 
@@ -718,7 +782,7 @@ impl Worker {
         self.ensure_announcer(interface, snapshot)
             .map_err(RestoreError::Announce)?;
         self.entries[position]
-            .add(&self.netlink, interface.index)
+            .add(&self.netlink, interface.index, snapshot)
             .await?;
         if let Some(announcer) = self.announcers.get(&interface.index) {
             announcer.announce(address.ip);
@@ -1015,6 +1079,7 @@ mod tests {
             index: 2,
             secondary: true,
             usable: true,
+            deprecated: false,
             broadcast: None,
         };
         let mut node = Snapshot {

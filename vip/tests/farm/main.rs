@@ -401,6 +401,26 @@ fn externally_removed_rules_and_addresses_are_restored() {
     );
 }
 
+/// Regression test: a virtual IP that preceded the host's own address was the source for routes
+/// without a gateway.
+#[test]
+fn virtual_ip_yields_to_own_address_that_is_added_later() {
+    let _lock = acquire_test_lock();
+    let servers = Servers::start(2, 0);
+    let host = &servers.lan.hosts[1];
+    host.run_ip_commands(
+        "address del 10.9.0.2/16 dev eth0\n\
+         address add 10.9.0.2/16 dev eth0\n\
+         route add 192.0.2.0/24 dev eth0",
+    )
+    .unwrap();
+    wait_until("the host's own address is the source", || {
+        let route = host.run_ip_commands("route get 192.0.2.1").unwrap();
+        let addresses = host.run_command_line("ip -o address", "").unwrap();
+        route.contains("src 10.9.0.2 ") && addresses.contains(V4)
+    });
+}
+
 #[test]
 fn missing_nft_or_interface_fails_without_changes() {
     let _lock = acquire_test_lock();
