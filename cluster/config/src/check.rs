@@ -248,6 +248,7 @@ fn check_node_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut Con
             (false, ports.http, "http"),
         ];
         required_ports.extend((ports.console != 0).then_some((false, ports.console, "console")));
+        required_ports.extend((ports.health != 0).then_some((false, ports.health, "health")));
         if network.heartbeat {
             required_ports.push((true, ports.heartbeat, "heartbeat"));
         }

@@ -165,6 +165,9 @@ pub struct Ports {
     pub control: u16,
     /// The TCP port for health checks and metrics.
     pub http: u16,
+    /// The TCP port that serves only health checks, on every address of the host, or 0 to disable
+    /// it.
+    pub health: u16,
     /// The TCP port of the console, or 0 to disable it.
     pub console: u16,
 }
@@ -175,6 +178,7 @@ impl Default for Ports {
             heartbeat: 7400,
             control: 7400,
             http: 7480,
+            health: 0,
             console: 7482,
         }
     }

@@ -249,6 +249,7 @@ const TEMPLATE_OPTIONAL_TABLES: &str = "
 # heartbeat = 7400       # UDP
 # control = 7400         # TCP: control and replication
 # http = 7480            # TCP: health checks
+# health = 7483          # TCP: health checks only, on every address; off by default
 # console = 7482         # TCP: web console (`understudy console`); 0 disables it
 
 # A fence agent powers off the node named in UNDERSTUDY_NODE before its modules are taken over.

@@ -12,6 +12,7 @@ mod both_power_cut;
 mod cache_loss;
 mod check_fails;
 mod client_network;
+mod cloud_probes;
 mod common;
 mod conflict_copy;
 mod connection_flood;

@@ -496,11 +496,19 @@ fn read_ports(section: &Section<'_>) -> Option<Ports> {
         .map_or(Some(default.console), |value| {
             value.parse_integer(0, u16::MAX)
         });
+    let health = section.get("health").map_or(Some(default.health), |value| {
+        let port = value.parse_integer(0, u16::MAX)?;
+        if port != 0 && [control, http, console].contains(&Some(port)) {
+            value.reject_value("is already used in [ports]", "choose another port");
+        }
+        Some(port)
+    });
     section.report_unknown_keys();
     let ports = Ports {
         heartbeat: heartbeat?,
         control: control?,
         http: http?,
+        health: health?,
         console: console?,
     };
     if ports.control == ports.http || [ports.control, ports.http].contains(&ports.console) {
@@ -519,7 +527,9 @@ fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<
     let port = section.require_key_with_hint("tls_port", keys);
     let port = port.and_then(|value| {
         let port = value.parse_integer(1, u16::MAX)?;
-        if ports.is_some_and(|ports| [ports.http, ports.control, ports.console].contains(&port)) {
+        if ports.is_some_and(|ports| {
+            [ports.http, ports.health, ports.control, ports.console].contains(&port)
+        }) {
             value.reject_value("is already used in [ports]", "choose another port");
         }
         Some(port)

@@ -181,6 +181,14 @@ fn conflicting_or_zero_ports_are_rejected() {
 }
 
 #[test]
+fn health_port_must_differ_from_the_other_ports() {
+    let problems = collect_cluster_problems(&format!("{CLUSTER}[ports]\nhealth = 7480\n"));
+    let expected =
+        "cluster.toml:19: ports.health: 7480 is already used in [ports]; choose another port";
+    assert_eq!(problems, [expected]);
+}
+
+#[test]
 fn all_module_errors_are_reported_together() {
     let problems = collect_module_problems(
         r#"schema = 1

@@ -23,6 +23,7 @@ fn reference_cluster_loads() {
             heartbeat: 7400,
             control: 7400,
             http: 7480,
+            health: 0,
             console: 7482
         }
     );
@@ -196,6 +197,7 @@ http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file =
             heartbeat: 7500,
             control: 7400,
             http: 8080,
+            health: 0,
             console: 7482
         }
     );

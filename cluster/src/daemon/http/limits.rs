@@ -15,6 +15,8 @@ pub const PROTECTED_PER_CLIENT: usize = 16;
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a request head in bytes.
 pub const HEAD_BYTES: usize = 16 << 10;
+/// The maximum size of a PROXY protocol header in bytes. It has its own [`HEAD_TIMEOUT`].
+pub const PROXY_HEADER_BYTES: usize = 4 << 10;
 /// The timeout of the TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a metrics or status request, which has to query the engines or modules.

@@ -5,12 +5,14 @@
 //! mod.rs      listeners, connection deadlines, and the daemon as the data source
 //! routes.rs   routing and access control    metrics.rs  metrics and their encoding
 //! tls.rs      certificate and token         limits.rs   all limits
+//! proxy_protocol.rs   the header that load balancers may send
 //! ```
 //!
 //! The web console runs on the same runtime, on a separate port. See [`super::console`].
 
 pub mod limits;
 pub mod metrics;
+mod proxy_protocol;
 mod routes;
 #[cfg(test)]
 mod tests;
@@ -22,7 +24,8 @@ pub use tls::TlsEndpoint;
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use super::operator;
-use axum::Router;
+use axum::extract::ConnectInfo;
+use axum::{Extension, Router};
 use axum_server::Server;
 use axum_server::accept::Accept;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
@@ -34,8 +37,9 @@ use fsrepl_net::connection_limiter::{PortSlot, PortSlots};
 use fsrepl_types::report::Failure;
 use hyper_util::rt::TokioTimer;
 use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
-use routes::{Access, HttpShared, build_router};
+use routes::{Access, HttpShared, build_health_only_router, build_router};
 use serde_json::Value;
+use socket2::{Domain, Socket, Type};
 use std::future::{Future, Ready, ready};
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -45,12 +49,27 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Sleep, sleep, timeout};
 use vip::manager::AddressStatus;
 
 /// A running HTTP server. It stops when dropped.
 pub struct HttpServer {
     runtime: Option<tokio::runtime::Runtime>,
+}
+
+impl HttpServer {
+    /// Additionally serves the health URLs, and nothing else, on `listeners`. Their connections
+    /// occupy the slots of the public port.
+    fn serve_health_only(
+        &self,
+        listeners: Vec<TcpListener>,
+        source: Arc<dyn ResponseSource>,
+        port_slots: &ConnectionSlots,
+    ) -> io::Result<()> {
+        let _entered = self.runtime.as_ref().map(|runtime| runtime.enter());
+        let routes = build_health_only_router(HttpShared::new(source));
+        spawn_plain_servers(listeners, &routes, &routes, port_slots)
+    }
 }
 
 impl Drop for HttpServer {
@@ -91,7 +110,8 @@ impl ConnectionSlots {
     }
 }
 
-/// Starts serving on all of the node's addresses and on loopback.
+/// Starts serving on all of the node's addresses and on loopback. The health port, if there is one,
+/// also accepts connections to any other address that the host treats as local.
 ///
 /// # Errors
 /// Fails if an address cannot be bound. The error names the address.
@@ -118,11 +138,15 @@ pub(super) fn start_http_server(
         })
         .transpose()?;
     let port_slots = ConnectionSlots::default();
-    let source = NodeSource {
+    let source: Arc<dyn ResponseSource> = Arc::new(NodeSource {
         node: node.clone(),
         port_slots: port_slots.clone(),
-    };
-    let http = serve_plain_and_tls(public, protected, Arc::new(source), &port_slots)?;
+    });
+    let http = serve_plain_and_tls(public, protected, source.clone(), &port_slots)?;
+    let health_port = node.config.cluster.ports.health;
+    if health_port != 0 {
+        http.serve_health_only(bind_all_addresses(health_port)?, source, &port_slots)?;
+    }
     // A failure of the console does not affect the other servers.
     if let Err(err) = start_console(node, console, &addresses, http.runtime.as_ref()) {
         tracing::error!(
@@ -168,6 +192,62 @@ fn bind_listeners(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener
     Ok(listeners)
 }
 
+/// Binds `port` on the wildcard addresses of IPv4 and IPv6, in that order.
+fn bind_all_addresses(port: u16) -> io::Result<Vec<TcpListener>> {
+    let bind = |address: SocketAddr| -> io::Result<TcpListener> {
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        if address.is_ipv6() {
+            // The socket would otherwise conflict with the one for IPv4.
+            socket.set_only_v6(true)?;
+        }
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(limits::PUBLIC_CONNECTIONS as i32)?;
+        Ok(socket.into())
+    };
+    let mut listeners = Vec::new();
+    for ip in [
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+    ] {
+        let address = SocketAddr::new(ip, port);
+        match bind(address) {
+            Ok(listener) => listeners.push(listener),
+            // A host without IPv6 is not an error.
+            Err(err) if ip.is_ipv6() && err.kind() != io::ErrorKind::AddrInUse => {}
+            Err(err) => {
+                let text = format!("cannot listen for health checks on {address}: {err}");
+                return Err(io::Error::new(err.kind(), text));
+            }
+        }
+    }
+    Ok(listeners)
+}
+
+/// Serves `routes` in plain text, or `health_routes` on a connection that begins with a PROXY
+/// protocol header. Must be called within a Tokio runtime.
+fn spawn_plain_servers(
+    listeners: Vec<TcpListener>,
+    routes: &Router,
+    health_routes: &Router,
+    port_slots: &ConnectionSlots,
+) -> io::Result<()> {
+    for listener in listeners {
+        let address = listener.local_addr()?;
+        let acceptor = ProxyAwareAcceptor {
+            limiter: LimitingAcceptor {
+                slots: port_slots.public.clone(),
+                trust_on_response: true,
+            },
+            health_routes: health_routes.clone(),
+        };
+        let server = build_server(listener, acceptor)?;
+        let serving = server.serve(routes.clone().into_make_service());
+        tokio::spawn(run_server_and_exit_on_panic(address, serving));
+    }
+    Ok(())
+}
+
 /// Serves `source` in plain text on `public`, and over TLS on the listeners of `protected`.
 ///
 /// # Errors
@@ -184,20 +264,12 @@ pub fn serve_plain_and_tls(
     let service = |access| {
         build_router(shared.clone(), access).into_make_service_with_connect_info::<SocketAddr>()
     };
-    for listener in public {
-        let address = listener.local_addr()?;
-        let server = build_server(
-            listener,
-            LimitingAcceptor {
-                slots: port_slots.public.clone(),
-                trust_on_response: true,
-            },
-        )?;
-        runtime.spawn(run_server_and_exit_on_panic(
-            address,
-            server.serve(service(Access::Loopback)),
-        ));
-    }
+    spawn_plain_servers(
+        public,
+        &build_router(shared.clone(), Access::Loopback),
+        &build_health_only_router(shared.clone()),
+        port_slots,
+    )?;
     if let Some((listeners, protected)) = protected {
         for listener in listeners {
             let address = listener.local_addr()?;
@@ -344,9 +416,47 @@ impl<S> Accept<TcpStream, S> for LimitingAcceptor {
                 deadline: Box::pin(sleep(limits::CONNECTION_LIFETIME)),
                 skip_trust: !self.trust_on_response,
                 slot,
+                unread: Vec::new(),
             })
         });
         ready(guarded.map(|guarded| (guarded, service)))
+    }
+}
+
+/// Admits connections like [`LimitingAcceptor`], and skips a PROXY protocol header.
+#[derive(Clone)]
+struct ProxyAwareAcceptor {
+    limiter: LimitingAcceptor,
+    /// The routes of a connection that has a header. Its peer may be a proxy on this host, which
+    /// must not pass the privileges of loopback on to its clients.
+    health_routes: Router,
+}
+
+impl Accept<TcpStream, Router> for ProxyAwareAcceptor {
+    type Stream = DeadlineStream;
+    type Service = Router;
+    type Future = Pin<Box<dyn Future<Output = io::Result<(DeadlineStream, Router)>> + Send>>;
+
+    fn accept(&self, stream: TcpStream, routes: Router) -> Self::Future {
+        let admitted = self.limiter.accept(stream, ()).into_inner();
+        Box::pin(select_routes(admitted, routes, self.health_routes.clone()))
+    }
+}
+
+async fn select_routes(
+    admitted: io::Result<(DeadlineStream, ())>,
+    routes: Router,
+    health_routes: Router,
+) -> io::Result<(DeadlineStream, Router)> {
+    let (mut stream, ()) = admitted?;
+    let peer = stream.stream.peer_addr()?;
+    let reading = proxy_protocol::read_preamble(&mut stream);
+    let preamble = timeout(limits::HEAD_TIMEOUT, reading).await??;
+    stream.unread = preamble.request_start;
+    if preamble.has_proxy_header {
+        Ok((stream, health_routes))
+    } else {
+        Ok((stream, routes.layer(Extension(ConnectInfo(peer)))))
     }
 }
 
@@ -356,6 +466,8 @@ struct DeadlineStream {
     deadline: Pin<Box<Sleep>>,
     skip_trust: bool,
     slot: PortSlot,
+    /// The bytes that were read in search of a PROXY protocol header, but belong to the request.
+    unread: Vec<u8>,
 }
 
 impl DeadlineStream {
@@ -389,6 +501,12 @@ impl AsyncRead for DeadlineStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.unread.is_empty() {
+            let count = self.unread.len().min(buffer.remaining());
+            buffer.put_slice(&self.unread[..count]);
+            self.unread.drain(..count);
+            return Poll::Ready(Ok(()));
+        }
         self.stream_or_timeout_error(context)?
             .poll_read(context, buffer)
     }

@@ -61,6 +61,15 @@ pub fn build_router(shared: HttpShared, access: Access) -> Router {
         .route("/metrics", get(handle_metrics))
         .route("/api/v1/status", get(handle_status))
         .layer(from_fn_with_state(access, authorize_request));
+    add_public_routes(private, shared)
+}
+
+/// Returns the routes of the health URLs alone.
+pub fn build_health_only_router(shared: HttpShared) -> Router {
+    add_public_routes(Router::new(), shared)
+}
+
+fn add_public_routes(private: Router<HttpShared>, shared: HttpShared) -> Router {
     Router::new()
         .route("/health/{module}", build_health_routes())
         .route("/var/modules/{module}/ready.txt", build_health_routes())

@@ -1,5 +1,6 @@
 //! Tests of both HTTP ports on the loopback interface, with a fake data source.
 
+mod balancers;
 mod bounds;
 mod page;
 mod protected;
