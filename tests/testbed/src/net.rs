@@ -152,6 +152,18 @@ impl Lan {
             .map(drop)
     }
 
+    /// Gives host `n` a new interface on the switch. It is up and has no addresses.
+    pub fn add_interface(&self, n: usize, name: &str) -> io::Result<()> {
+        let host = &self.hosts[n - 1];
+        let path = format!("/proc/{}/fd/{}", std::process::id(), host.0.as_raw_fd());
+        self.switch.run_ip_commands(&format!(
+            "link add p{n}{name} type veth peer name {name} netns {path}\n\
+             link set p{n}{name} master br0 up"
+        ))?;
+        host.run_ip_commands(&format!("link set {name} up"))
+            .map(drop)
+    }
+
     /// Disconnects or reconnects host `n`.
     pub fn set_cable_connected(&self, n: usize, plugged: bool) -> io::Result<()> {
         self.switch

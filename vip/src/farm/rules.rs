@@ -16,6 +16,7 @@
 //! - Without an explicit hash seed, it chooses a random one.
 
 mod fragments;
+mod guard;
 #[cfg(test)]
 mod tests;
 
@@ -53,7 +54,7 @@ pub struct Ruleset {
 }
 
 /// The nftables families in which a module has a table.
-const FAMILIES: [&str; 3] = ["netdev", "arp", "ip6"];
+const FAMILIES: [&str; 4] = ["netdev", "arp", "ip6", "ip"];
 /// The common prefix of all table names.
 pub const TABLE_PREFIX: &str = "understudy_farm_";
 
@@ -212,6 +213,7 @@ impl<'a> RulesetBuilder<'a> {
             let _ = writeln!(text, "flush set netdev {table} {set}");
         }
         text.push_str(&self.build_source_rewrite_rules(&table));
+        text.push_str(&guard::build_guard_rules(&table, self.locals));
         if self.plan.is_some_and(|plan| plan.answers_arp) {
             text.push_str(&build_arp_lease_renewal_script(self.settings));
         }
@@ -247,10 +249,10 @@ impl<'a> RulesetBuilder<'a> {
                 let (interface, ip, node_ip) = (&local.interface, local.ip, local.node_ip);
                 let _ = match family {
                     Family::V4 => {
+                        // Unlike IPv6, IPv4 uses the address as a source on every interface.
                         writeln!(
                             lines,
-                            "    oifname \"{interface}\" arp operation request arp saddr ip {ip} \
-                             arp saddr ip set {node_ip}"
+                            "    arp operation request arp saddr ip {ip} arp saddr ip set {node_ip}"
                         )
                     }
                     Family::V6 => {

@@ -1,0 +1,98 @@
+//! The clients' view when a server has several interfaces, or when its interface changes.
+
+use crate::nodes::{Servers, V4, V6, wait_until};
+use crate::{acquire_test_lock, assert_new_connections_served, virtual_endpoints};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, TcpStream};
+use std::time::Duration;
+use vip::interface::Interface;
+use vip::probe::{Delivery, MacAddr, NetworkReader, Observation, Probe, Prober};
+
+/// The number of the client host, which follows the three servers.
+const CLIENT: usize = 4;
+
+fn run_ip(servers: &Servers, host: usize, lines: &str) -> String {
+    servers.lan.hosts[host - 1].run_ip_commands(lines).unwrap()
+}
+
+fn read_interface(servers: &Servers, host: usize, name: &str) -> Interface {
+    let snapshot = servers.lan.hosts[host - 1]
+        .run_in_namespace(|| NetworkReader::open().unwrap().read_snapshot().unwrap())
+        .unwrap();
+    snapshot.interface_by_name(name).unwrap().clone()
+}
+
+fn read_mac(servers: &Servers, host: usize, name: &str) -> MacAddr {
+    read_interface(servers, host, name).mac.unwrap()
+}
+
+/// Asserts that the client's requests for both virtual IPs are answered only by `expected`.
+fn assert_only_responder(servers: &Servers, expected: MacAddr) {
+    let interface = read_interface(servers, CLIENT, "eth0");
+    let client_mac = interface.mac.unwrap();
+    for (target, source) in [(V4, "10.9.0.4"), (V6, "fd09::4")] {
+        let target: IpAddr = target.parse().unwrap();
+        let prober = servers.lan.hosts[CLIENT - 1]
+            .run_in_namespace(|| Prober::open(&interface).unwrap())
+            .unwrap();
+        let mut responders = Vec::new();
+        wait_until("the virtual IP is resolved repeatedly", || {
+            let probe = Probe {
+                target,
+                delivery: Delivery::Resolve,
+            };
+            let source = source.parse().unwrap();
+            prober.send(probe, client_mac, Some(source)).unwrap();
+            for observation in prober.receive(client_mac).observations {
+                if let Observation::Response { ip, mac } = observation
+                    && ip == target
+                {
+                    responders.push(mac);
+                }
+            }
+            responders.len() >= 10
+        });
+        assert_eq!(
+            BTreeSet::from_iter(responders),
+            BTreeSet::from([expected]),
+            "{target}"
+        );
+    }
+}
+
+/// Regression test: every second interface responded to ARP, and its traffic bypassed the filter.
+#[test]
+fn second_interface_neither_responds_nor_accepts_clients() {
+    let _lock = acquire_test_lock();
+    let servers = Servers::start(3, 1);
+    for number in [1, 2] {
+        servers.lan.add_interface(number, "eth1").unwrap();
+        servers.lan.hosts[number - 1]
+            .run_in_namespace(|| std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "2"))
+            .unwrap()
+            .unwrap();
+        // The host route makes replies, and the ARP requests for them, leave through eth1.
+        let lines = format!(
+            "address add 10.9.1.{number}/16 dev eth1\nroute add 10.9.0.{CLIENT}/32 dev eth1"
+        );
+        run_ip(&servers, number, &lines);
+    }
+    assert_new_connections_served(&servers, 3, CLIENT);
+    let owner = read_mac(&servers, 1, "eth0");
+    assert_only_responder(&servers, owner);
+    let entry = run_ip(&servers, CLIENT, &format!("neighbour show {V4}"));
+    assert!(entry.contains(&owner.to_string()), "{entry}");
+
+    let bypass = read_mac(&servers, 2, "eth1");
+    for endpoint in virtual_endpoints() {
+        let line = format!(
+            "neighbour replace {} lladdr {bypass} dev eth0",
+            endpoint.ip()
+        );
+        run_ip(&servers, CLIENT, &line);
+        let connected = servers.lan.hosts[CLIENT - 1]
+            .run_in_namespace(|| TcpStream::connect_timeout(&endpoint, Duration::from_millis(500)))
+            .unwrap();
+        assert!(connected.is_err(), "{endpoint} is reachable through eth1");
+    }
+}
