@@ -7,6 +7,7 @@
 use super::heartbeat::HeartbeatError;
 use super::host::{self, HostError, HostEvent};
 use super::limits;
+use super::placement::Placement;
 use super::plan::Plan;
 use super::rules::{self, LocalAddress, Ruleset};
 use super::settings::{Settings, SettingsError};
@@ -312,6 +313,8 @@ pub enum JobResult {
     /// The result of restoring rules or addresses that another program removed or changed. A
     /// repeated error is reported only once.
     Repaired(Result<(), FarmError>),
+    /// The interface of a virtual address has changed. The rules are being adapted.
+    PlacementChanged(Placement),
 }
 
 /// A handle to the filter thread. At most one job of each kind is in flight.
@@ -380,7 +383,7 @@ impl Loader {
         match &results {
             Some(JobResult::Loaded(..)) => self.loading = false,
             Some(JobResult::Renewed) => self.renewing = false,
-            Some(JobResult::Repaired(_)) | None => {}
+            Some(JobResult::Repaired(_) | JobResult::PlacementChanged(_)) | None => {}
         }
         results
     }
@@ -403,7 +406,9 @@ fn run_worker(
     let mut worker = FilterWorker {
         filter,
         settings,
-        locals,
+        locals: locals.to_vec(),
+        applied_locals: locals.to_vec(),
+        interface_fault: None,
         tracked_runs: BTreeMap::new(),
         plan: None,
         repair_error: None,
@@ -411,7 +416,11 @@ fn run_worker(
     };
     loop {
         let job = match worker.repair_error {
-            Some(_) => inbox.recv_timeout(limits::RETRY_DELAY),
+            // Count from the last attempt, or the lease renewals would postpone the next one.
+            Some(_) => {
+                let elapsed = worker.last_repair.map_or(Duration::ZERO, |at| at.elapsed());
+                inbox.recv_timeout(limits::RETRY_DELAY.saturating_sub(elapsed))
+            }
             None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         let done = match job {
@@ -427,7 +436,14 @@ fn run_worker(
                 }
                 repaired
             }
-            Ok(Job::HostChanged(event)) => worker.handle_host_event(&event),
+            Ok(Job::HostChanged(event)) => {
+                if let Some(placement) = worker.follow_interfaces(&event)
+                    && outbox.send(JobResult::PlacementChanged(placement)).is_err()
+                {
+                    break;
+                }
+                worker.handle_host_event(&event)
+            }
             Err(RecvTimeoutError::Timeout) => worker.restore_rules_and_addresses(),
             Ok(Job::Stop) | Err(RecvTimeoutError::Disconnected) => break,
         };
@@ -442,7 +458,11 @@ fn run_worker(
 struct FilterWorker<'a> {
     filter: Filter,
     settings: &'a Settings,
-    locals: &'a [LocalAddress],
+    locals: Vec<LocalAddress>,
+    /// The value of `locals` when the rules were last restored.
+    applied_locals: Vec<LocalAddress>,
+    /// The reason why one of `locals` cannot be served.
+    interface_fault: Option<String>,
     /// For each server, the membership epoch in which it joined the farm after its latest start.
     /// The nftables sets track only the connections that it has accepted since then.
     tracked_runs: BTreeMap<Member, u64>,
@@ -464,7 +484,7 @@ impl FilterWorker<'_> {
         let fresh = plan.joined.iter().filter_map(other_run).collect();
         let loaded = self.filter.load_ruleset(rules::build_ruleset(
             self.settings,
-            self.locals,
+            &self.locals,
             &plan,
             fresh,
             self.filter.chains(),
@@ -476,11 +496,52 @@ impl FilterWorker<'_> {
         JobResult::Loaded(plan, loaded)
     }
 
+    /// Resolves the virtual addresses again if `event` may affect them. Returns the result if it
+    /// has changed.
+    fn follow_interfaces(&mut self, event: &HostEvent) -> Option<Placement> {
+        let is_relevant = matches!(event, HostEvent::AddressesChanged | HostEvent::Tick)
+            || (*event == HostEvent::AddressAdded && self.interface_fault.is_some());
+        if !is_relevant {
+            return None;
+        }
+        let interfaces = pnet_datalink::interfaces();
+        // Every host has a loopback interface, so an empty list means that the query has failed.
+        if interfaces.is_empty() {
+            return None;
+        }
+        let placement = Placement::resolve(&self.settings.addresses, &self.locals, &interfaces);
+        if placement.locals == self.locals && placement.fault == self.interface_fault {
+            return None;
+        }
+        self.locals.clone_from(&placement.locals);
+        self.interface_fault.clone_from(&placement.fault);
+        Some(placement)
+    }
+
+    /// Returns the script that detaches the rules from interfaces that are no longer used.
+    fn build_stale_hook_removal_script(&self) -> String {
+        (self.locals.iter().zip(&self.applied_locals).enumerate())
+            .filter(|(_, (new, old))| {
+                new.interface != old.interface || new.interface_index != old.interface_index
+            })
+            .map(|(index, _)| rules::build_hook_removal_script(self.filter.table(), index))
+            .collect()
+    }
+
     fn handle_host_event(&mut self, event: &HostEvent) -> Option<JobResult> {
         if !matches!(event, HostEvent::RulesChanged(_)) {
-            host::yield_to_own_addresses(self.locals);
+            host::yield_to_own_addresses(&self.locals);
+        }
+        if self.locals != self.applied_locals
+            && self.repair_error.as_deref().is_none_or(str::is_empty)
+        {
+            // Adapting the rules is no repair, so only a failure is reported.
+            return self
+                .restore_rules_and_addresses()
+                .filter(|result| !matches!(result, JobResult::Repaired(Ok(()))));
         }
         let is_intact = match event {
+            HostEvent::AddressAdded => true,
             HostEvent::RulesChanged(pids) => pids
                 .iter()
                 .all(|process| self.filter.was_nft_process_started_by_this_filter(*process)),
@@ -522,13 +583,23 @@ impl FilterWorker<'_> {
     fn restore_rules_and_addresses(&mut self) -> Option<JobResult> {
         self.last_repair = Some(Instant::now());
         let none = BTreeSet::new();
-        let same = match &self.plan {
+        let mut same = match &self.plan {
             Some(plan) => {
-                rules::build_ruleset(self.settings, self.locals, plan, Members::NONE, &none)
+                rules::build_ruleset(self.settings, &self.locals, plan, Members::NONE, &none)
             }
-            None => rules::build_drop_all_ruleset(self.settings, self.locals),
+            None => rules::build_drop_all_ruleset(self.settings, &self.locals),
         };
+        same.text
+            .insert_str(0, &self.build_stale_hook_removal_script());
         let repaired = self.filter.load_ruleset(same).map_err(FarmError::from);
+        if repaired.is_ok() {
+            self.applied_locals.clone_from(&self.locals);
+        }
+        let repaired = repaired.and_then(|()| {
+            (self.locals.iter())
+                .try_for_each(host::remove_stray_address)
+                .map_err(FarmError::from)
+        });
         let mut missing = self.locals.iter().filter(|local| !host::is_assigned(local));
         let repaired = repaired.and_then(|()| {
             missing

@@ -3,6 +3,7 @@
 
 use super::limits;
 use super::parameters::{Parameters, PastRules};
+use super::reachability::NetworkState;
 use super::share::{Member, Members, Shares};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -109,6 +110,8 @@ pub struct FarmHeartbeat {
     pub leaving: bool,
     /// True if the sender's application is ready and open to clients.
     pub up: bool,
+    /// The sender's access to the clients' network.
+    pub network: NetworkState,
     /// The servers from which the sender receives heartbeats.
     pub hears: Members,
     /// The lowest-numbered server that has finished joining, among the sender and the servers that
@@ -304,6 +307,7 @@ mod tests {
             joining: false,
             leaving: false,
             up: true,
+            network: NetworkState::Suspect,
             hears: all_servers,
             lowest: Some(0),
             loaded: MapVersion {

@@ -138,6 +138,7 @@ pub fn resolve_local_address(
     Ok(LocalAddress {
         ip: address.ip,
         interface: interface.name.clone(),
+        interface_index: Some(interface.index),
         mac: mac.octets(),
         node_ip,
     })
@@ -149,12 +150,15 @@ fn list_host_addresses(
     ip: IpAddr,
     virtual_ips: &[IpAddr],
 ) -> Vec<IpAddr> {
-    let all = interface.ips.iter().map(|network| network.ip());
+    // An address with a full-length prefix may be the virtual address of another farm.
+    let mut networks = interface.ips.clone();
+    networks.sort_by_key(|network| network.prefix() == host_prefix_len(network.ip()));
+    let all = networks.iter().map(|network| network.ip());
     all.filter(|host_ip| host_ip.is_ipv4() == ip.is_ipv4() && !virtual_ips.contains(host_ip))
         .collect()
 }
 
-fn is_same_subnet(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
+pub(super) fn is_same_subnet(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
     let bits = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => u128::from(u32::from(ip)) << 96,
         IpAddr::V6(ip) => u128::from(ip),
@@ -167,8 +171,11 @@ fn is_same_subnet(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
     a.is_ipv4() == b.is_ipv4() && bits(a) & mask == bits(b) & mask
 }
 
-/// Returns true if the address is assigned to its interface.
+/// Returns true if the address is assigned to its interface, or has no interface to be added to.
 pub fn is_assigned(local: &LocalAddress) -> bool {
+    if local.interface_index.is_none() {
+        return true;
+    }
     let interfaces = pnet_datalink::interfaces();
     interfaces.iter().any(|interface| {
         interface.name == local.interface
@@ -185,14 +192,37 @@ pub fn add_address(local: &LocalAddress) -> Result<(), HostError> {
     })
 }
 
-/// Removes the address from its interface. Succeeds if it is not assigned.
+/// Removes the address from whichever interface has it, because its own may have been renamed.
+/// Succeeds if it is not assigned.
 pub fn remove_address(local: &LocalAddress) -> Result<(), HostError> {
-    let address = to_host_address(local);
-    block_on_in_separate_thread(address.remove())?.map_err(|err| HostError::Remove {
-        ip: local.ip,
-        interface: local.interface.clone(),
-        err,
-    })
+    remove_from_interfaces_except(local.ip, None)
+}
+
+/// Removes the address from all interfaces except its own, since they have no filter.
+pub fn remove_stray_address(local: &LocalAddress) -> Result<(), HostError> {
+    remove_from_interfaces_except(local.ip, local.interface_index)
+}
+
+fn remove_from_interfaces_except(ip: IpAddr, kept_index: Option<u32>) -> Result<(), HostError> {
+    let prefix = host_prefix_len(ip);
+    for interface in pnet_datalink::interfaces() {
+        let has_address =
+            (interface.ips.iter()).any(|network| network.ip() == ip && network.prefix() == prefix);
+        if !has_address || interface.is_loopback() || Some(interface.index) == kept_index {
+            continue;
+        }
+        let address = Address {
+            ip,
+            prefix,
+            interface: interface.name.clone(),
+        };
+        block_on_in_separate_thread(address.remove())?.map_err(|err| HostError::Remove {
+            ip,
+            interface: interface.name,
+            err,
+        })?;
+    }
+    Ok(())
 }
 
 /// Moves the IPv4 addresses behind any of the host's own addresses that were added later. A failure
@@ -346,9 +376,9 @@ impl FarmSchedule {
 const NFTABLES_GROUP: u32 = 1 << 6;
 /// The bits of the multicast groups for link, IPv4 address and IPv6 address events.
 const LINK_ADDRESS_GROUPS: u32 = 1 | 1 << 4 | 1 << 8;
-/// `RTM_NEWLINK`, `RTM_DELLINK` and `RTM_DELADDR`. New addresses are ignored, because the farm adds
-/// them itself.
+/// `RTM_NEWLINK`, `RTM_DELLINK` and `RTM_DELADDR`.
 const LINK_ADDRESS_EVENTS: [u16; 3] = [16, 17, 21];
+const RTM_NEWADDR: u16 = 20;
 /// The nftables subsystem ID, which is the high byte of a netlink message type.
 /// `SET_ELEMENT_EVENTS` are its message types for set elements, which change during normal
 /// operation.
@@ -372,6 +402,9 @@ pub enum HostEvent {
     RulesChanged(BTreeSet<u32>),
     /// An address or an interface has changed.
     AddressesChanged,
+    /// An address was added or its lifetime was renewed. This is frequent, and matters only while a
+    /// host address is missing.
+    AddressAdded,
     /// A periodic tick, every [`limits::CHECK_INTERVAL`], to detect changes that the kernel did not
     /// report.
     Tick,
@@ -405,12 +438,15 @@ pub fn watch_host_changes(table: &str, mut on_event: impl FnMut(HostEvent) -> bo
         drain_messages(rules.as_ref(), &mut buffer, |message| {
             changed_by.extend(parse_pid_that_changed_nft_table(message, table))
         });
+        let mut address_added = false;
         drain_messages(addresses.as_ref(), &mut buffer, |message| {
+            address_added |= message.kind == RTM_NEWADDR;
             addresses_changed |= LINK_ADDRESS_EVENTS.contains(&message.kind)
         });
         let events = [
             (!changed_by.is_empty()).then_some(HostEvent::RulesChanged(changed_by)),
             addresses_changed.then_some(HostEvent::AddressesChanged),
+            address_added.then_some(HostEvent::AddressAdded),
             due.then_some(HostEvent::Tick),
         ];
         if !events.into_iter().flatten().all(&mut on_event) {

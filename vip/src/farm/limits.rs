@@ -89,6 +89,10 @@ pub const RECENT_NFT_PIDS: usize = 64;
 /// The maximum number of characters retained from the error output of `nft`.
 pub const MAX_NFT_ERROR_LEN: usize = 2_000;
 
+/// The time after which a missing interface or host address excludes a server. A quicker restart of
+/// the network keeps the server's connections.
+pub const INTERFACE_FAULT_GRACE: Duration = Duration::from_millis(1_500);
+
 /// The announcement times, relative to the moment that an address moved to this server. Afterwards
 /// it is announced every [`ANNOUNCE_EVERY`].
 pub const ANNOUNCE_AT: [Duration; 5] = [

@@ -10,6 +10,8 @@
 //! - A server never accepts new connections in a hash bucket that another live server might still
 //!   accept. The old owner releases the bucket before the new owner takes it.
 //! - A server that has just started accepts nothing until it is in a membership map.
+//! - A server that cannot reach the clients' network is omitted from the map like a lost one (see
+//!   [`super::reachability`]). It still exchanges heartbeats, and may be the coordinator.
 //! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
 //! - A server that receives heartbeats from an incompatible farm does not start a second one.
 
@@ -24,6 +26,7 @@ use super::heartbeat::{
 use super::limits;
 use super::parameters::{Parameters, PastRules, record_past_rules, select_past_rules};
 use super::plan::{PeerKnowledge, Plan, record_past_client_assignments};
+use super::reachability::{NetworkState, select_members};
 use super::settings::Settings;
 use super::share::{Member, Members};
 use conflict::Conflict;
@@ -54,6 +57,7 @@ struct Peer {
     joining: bool,
     leaving: bool,
     up: bool,
+    network: NetworkState,
     reachable: Members,
     lowest: Option<Member>,
     loaded: MapVersion,
@@ -117,6 +121,7 @@ pub struct Membership {
     /// This server does not respond to ARP before this time, because an incompatible farm does.
     yields_until: Duration,
     up: bool,
+    network: NetworkState,
     joining: bool,
     leaving: bool,
     started: Duration,
@@ -170,6 +175,7 @@ impl Membership {
             conflicts: BTreeMap::new(),
             yields_until: Duration::ZERO,
             up: false,
+            network: NetworkState::Up,
             joining: true,
             leaving: false,
             started: now,
@@ -272,6 +278,26 @@ impl Membership {
         }
     }
 
+    /// Returns this server's access to the clients' network.
+    pub fn network_state(&self) -> NetworkState {
+        self.network
+    }
+
+    /// Sets this server's access to the clients' network. Without it, the server is omitted from
+    /// the membership map, provided that another server has access.
+    pub fn set_network_state(&mut self, network: NetworkState, now: Duration) {
+        if self.network != network {
+            self.network = network;
+            self.next_heartbeat = now;
+        }
+    }
+
+    /// Sets this server's MAC address for each virtual address.
+    pub fn set_macs(&mut self, macs: Vec<Mac>, now: Duration) {
+        self.macs = macs;
+        self.next_heartbeat = now;
+    }
+
     /// Drains or undrains `member` on behalf of the operator. Heartbeats propagate the command to
     /// all servers.
     pub fn set_drained(&mut self, member: Member, drained: bool, now: Duration) {
@@ -310,8 +336,11 @@ impl Membership {
     }
 
     /// Returns the state of `member` as seen from this server, with the reason if its heartbeats
-    /// are rejected.
+    /// are rejected or it cannot reach the clients.
     pub fn member_state(&self, member: Member, now: Duration) -> (View, Option<&str>) {
+        if self.is_excluded_for_network(member, now) {
+            return (View::Lost, Some("it cannot reach the clients' network"));
+        }
         if member == self.me {
             let is_listed = self.map.as_ref().is_some_and(|map| self.is_in_map(map));
             return (
@@ -344,6 +373,29 @@ impl Membership {
             _ => View::Joining,
         };
         (view, None)
+    }
+
+    /// Returns the access of `member` to the clients' network, as it last reported it.
+    fn network_state_of(&self, member: Member) -> NetworkState {
+        let peer = self.peers.get(&member);
+        peer.map_or(self.network, |peer| peer.network)
+    }
+
+    fn is_excluded_for_network(&self, member: Member, now: Duration) -> bool {
+        (member == self.me || self.is_connected(member, now))
+            && self.network_state_of(member) != NetworkState::Up
+            && (self.map.as_ref()).is_some_and(|map| map.find_member_entry(member).is_none())
+    }
+
+    /// Returns the `connected` servers that may be members, given their access to the clients'
+    /// network.
+    fn select_by_network_state(&self, connected: Members) -> Members {
+        let servers: Vec<(Member, NetworkState)> = connected
+            .iter()
+            .map(|member| (member, self.network_state_of(member)))
+            .collect();
+        let current = self.map.as_ref().map(MembershipMap::live_members);
+        select_members(&servers, current.unwrap_or(Members::NONE))
     }
 
     fn is_reachable(&self, member: Member, now: Duration) -> bool {
@@ -519,7 +571,9 @@ impl Membership {
             .keys()
             .copied()
             .filter(|member| self.find_presumed_alive_member(*member, now).is_some());
-        let live: Members = connected.iter().chain(presumed).collect();
+        let selected = self.select_by_network_state(connected);
+        let presumed = presumed.filter(|member| !connected.contains(*member));
+        let live: Members = selected.iter().chain(presumed).collect();
         let find_liveness_presumption = |member: Member| {
             self.find_presumed_alive_member(member, now)
                 .filter(|_| !connected.contains(member))
@@ -648,6 +702,7 @@ impl Membership {
         if self.is_in_map(map)
             || !self.map.as_ref().is_some_and(|map| self.is_in_map(map))
             || self.is_coordinator(now)
+            || self.network == NetworkState::Down
         {
             return false;
         }
@@ -713,6 +768,7 @@ impl Membership {
             joining: self.joining,
             leaving: self.leaving,
             up: self.up,
+            network: self.network,
             hears: self
                 .peers
                 .keys()
@@ -760,6 +816,7 @@ impl Peer {
         self.joining = heartbeat.joining;
         self.leaving = heartbeat.leaving;
         self.up = heartbeat.up;
+        self.network = heartbeat.network;
         self.reachable = heartbeat.hears;
         self.lowest = heartbeat.lowest;
         self.loaded = heartbeat.loaded;

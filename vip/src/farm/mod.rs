@@ -10,6 +10,8 @@
 //! - [`membership`] and [`plan`] track the live servers and their duties.
 //! - [`parameters`] holds the settings that can change while the farm runs.
 //! - [`flows`] determines where established flows may stay.
+//! - [`reachability`] selects the servers that can reach the clients.
+//! - `placement` follows changes of the host's interfaces.
 //! - [`rules`] generates the nftables ruleset.
 //! - [`heartbeat`] defines the messages between servers.
 //!
@@ -24,8 +26,10 @@ mod host;
 pub mod limits;
 pub mod membership;
 pub mod parameters;
+mod placement;
 pub mod plan;
 mod ports;
+pub mod reachability;
 pub mod rules;
 mod runtime;
 pub mod settings;
@@ -33,6 +37,7 @@ pub mod share;
 
 pub use filter::FarmError;
 pub use ports::PortRange;
+pub use reachability::NetworkState;
 pub use runtime::{ClientAssignment, Farm, FarmStatus, ServerStatus};
 pub use settings::{Affinity, Protocol, Rule, Server, Settings, SettingsError, VirtualAddress};
 pub use share::Mode;

@@ -36,6 +36,8 @@ pub struct LocalAddress {
     pub ip: IpAddr,
     /// The interface that carries it.
     pub interface: String,
+    /// The index of that interface, or `None` while it does not exist.
+    pub interface_index: Option<u32>,
     /// The MAC address of that interface.
     pub mac: Mac,
     /// The node's own address of the same family on that interface. It is the source of the node's
@@ -82,6 +84,16 @@ pub fn build_removal_script(table: &str) -> String {
         .iter()
         .map(|family| format!("table {family} {table} {{\n}}\ndelete table {family} {table}\n"))
         .collect()
+}
+
+/// Returns a script that deletes the ingress hook of a virtual address, if it exists. It must
+/// precede a ruleset for another interface: depending on its version, the kernel would reject the
+/// changed hook or attach it to both interfaces.
+pub fn build_hook_removal_script(table: &str, address_index: usize) -> String {
+    format!(
+        "table netdev {table} {{\n  chain a{address_index}_in {{\n  }}\n}}\n\
+         delete chain netdev {table} a{address_index}_in\n"
+    )
 }
 
 /// Returns a script that renews the ARP lease.
@@ -191,7 +203,10 @@ impl<'a> RulesetBuilder<'a> {
             self.add_flow_tracking_chains();
         }
         for address_index in 0..self.locals.len() {
-            self.add_chains_for_virtual_ip(address_index);
+            // nft rejects rules that name a missing interface.
+            if self.locals[address_index].interface_index.is_some() {
+                self.add_chains_for_virtual_ip(address_index);
+            }
         }
         let table = table_name(&self.settings.module);
         let mut text = String::new();

@@ -9,7 +9,9 @@ use super::host;
 use super::host::FarmSchedule;
 use super::limits;
 use super::membership::{Action, Membership, View};
+use super::placement::Placement;
 use super::plan::Plan;
+use super::reachability::NetworkState;
 use super::rules::{self, LocalAddress};
 use super::settings::{Affinity, Settings};
 use super::share;
@@ -40,6 +42,12 @@ pub struct Farm {
     /// kernel.
     renew_at: Duration,
     last_error: Option<String>,
+    /// The error of the last announcement, while this node responds to ARP.
+    announce_error: Option<String>,
+    /// The state of the clients' network, as the caller has measured it.
+    measured_network: NetworkState,
+    /// The reason why a virtual address has no usable interface, and the time since when.
+    interface_fault: Option<(String, Duration)>,
     /// Messages for the operator that have not been collected yet.
     notices: Vec<String>,
     stopped: bool,
@@ -78,7 +86,7 @@ pub struct ServerStatus {
     pub share: f64,
     /// Whether the server responds to ARP requests for the virtual addresses.
     pub answers_arp: bool,
-    /// The reason why the server's heartbeats are rejected, if they are.
+    /// The reason why the server is excluded from the farm, if one is known.
     pub reason: Option<String>,
     /// For a server that is drained or has weight 0, the seconds until its remaining flows move.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -144,6 +152,9 @@ impl Farm {
             retry_at: now,
             renew_at: now,
             last_error: None,
+            announce_error: None,
+            measured_network: NetworkState::Up,
+            interface_fault: None,
             notices: Vec::new(),
             stopped: false,
         };
@@ -237,6 +248,7 @@ impl Farm {
     /// once per [`limits::HEARTBEAT_INTERVAL`].
     pub fn tick(&mut self, now: Duration) -> Vec<Vec<u8>> {
         let mut heartbeats = Vec::new();
+        self.update_network_state(now);
         // Loading new filter rules changes the state to report to the other servers, which may
         // cause further actions.
         for _ in 0..2 {
@@ -277,6 +289,7 @@ impl Farm {
                     self.retry_at = now + limits::RETRY_DELAY;
                 }
                 JobResult::Renewed => {}
+                JobResult::PlacementChanged(placement) => self.apply_placement(placement, now),
                 JobResult::Repaired(Ok(())) => {
                     self.last_error = None;
                     if !self.notices.iter().any(|notice| notice == REPAIRED_NOTICE) {
@@ -344,6 +357,7 @@ impl Farm {
             self.schedule.start(now);
         } else if !plan.answers_arp {
             self.schedule.stop();
+            self.announce_error = None;
         }
         if old.is_none_or(|old| old.stamp != plan.stamp) {
             info!(
@@ -355,11 +369,69 @@ impl Farm {
     }
 
     fn announce_addresses(&mut self) {
+        self.announce_error = None;
         for local in &self.locals {
             if let Err(err) = host::announce_address(local) {
                 warn!(module = self.settings.module, "{err}");
-                self.last_error = Some(err.to_string());
+                self.announce_error = Some(err.to_string());
             }
+        }
+    }
+
+    /// Records the measured state of the clients' network. A node without access gives up its share
+    /// and stops responding to ARP, provided that another server has access.
+    pub fn set_measured_network_state(&mut self, state: NetworkState) {
+        self.measured_network = state;
+    }
+
+    /// Returns the worse of the measured state and the state that [`Farm::interface_fault`]
+    /// implies, as of the last [`Farm::tick`].
+    pub fn network_state(&self) -> NetworkState {
+        self.membership.network_state()
+    }
+
+    /// Returns the reason why a virtual address has no usable interface, if any.
+    pub fn interface_fault(&self) -> Option<&str> {
+        let (reason, _) = self.interface_fault.as_ref()?;
+        Some(reason.as_str())
+    }
+
+    fn update_network_state(&mut self, now: Duration) {
+        let interface_state = match &self.interface_fault {
+            None => NetworkState::Up,
+            Some((_, since)) if now < *since + limits::INTERFACE_FAULT_GRACE => {
+                NetworkState::Suspect
+            }
+            Some(_) => NetworkState::Down,
+        };
+        let state = self.measured_network.max(interface_state);
+        if state < self.membership.network_state() {
+            // Announcements during the fault were lost, and the switch may have restarted.
+            self.restart_announcements(now);
+        }
+        self.membership.set_network_state(state, now);
+    }
+
+    /// Makes a change of this node's interfaces known to the other servers and to the clients.
+    fn apply_placement(&mut self, placement: Placement, now: Duration) {
+        let since = (self.interface_fault.as_ref()).map_or(now, |(_, since)| *since);
+        self.interface_fault = placement.fault.map(|reason| (reason, since));
+        if placement.locals != self.locals {
+            info!(
+                module = self.settings.module,
+                "the interface of a virtual IP has changed; adapting the farm's rules"
+            );
+            self.locals = placement.locals;
+            let macs = self.locals.iter().map(|local| local.mac).collect();
+            self.membership.set_macs(macs, now);
+            self.restart_announcements(now);
+        }
+        self.update_network_state(now);
+    }
+
+    fn restart_announcements(&mut self, now: Duration) {
+        if (self.membership.loaded_plan()).is_some_and(|plan| plan.answers_arp) {
+            self.schedule.start(now);
         }
     }
 
@@ -450,7 +522,7 @@ impl Farm {
                 .map_or(0, |map| map.stamp.epoch),
             serving: self.is_serving(),
             servers,
-            trouble: self.last_error.clone(),
+            trouble: (self.last_error.clone()).or_else(|| self.announce_error.clone()),
             conflicts: self
                 .membership
                 .list_conflicts()

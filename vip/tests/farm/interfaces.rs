@@ -1,7 +1,11 @@
 //! The clients' view when a server has several interfaces, or when its interface changes.
 
+use crate::clients::LongConnections;
 use crate::nodes::{Servers, V4, V6, wait_until};
-use crate::{acquire_test_lock, assert_new_connections_served, virtual_endpoints};
+use crate::{
+    acquire_test_lock, assert_connections_survived, assert_new_connections_served,
+    virtual_endpoints,
+};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
@@ -95,4 +99,66 @@ fn second_interface_neither_responds_nor_accepts_clients() {
             .unwrap();
         assert!(connected.is_err(), "{endpoint} is reachable through eth1");
     }
+}
+
+fn wait_for_neighbor_entries(servers: &Servers, mac: MacAddr) {
+    wait_until("the client has learnt the MAC address", || {
+        [V4, V6].iter().all(|ip| {
+            run_ip(servers, CLIENT, &format!("neighbour show {ip}")).contains(&mac.to_string())
+        })
+    });
+}
+
+/// Regression test: the farm read its interface only once, at start.
+#[test]
+fn servers_follow_changes_of_their_interface() {
+    let _lock = acquire_test_lock();
+    let servers = Servers::start(3, 1);
+    let connections =
+        LongConnections::start(&servers.lan.hosts[CLIENT - 1], &virtual_endpoints(), 10);
+    for number in [1, 2] {
+        let line = format!("link set eth0 address 02:00:00:00:77:0{number}");
+        run_ip(&servers, number, &line);
+        wait_for_neighbor_entries(&servers, read_mac(&servers, 1, "eth0"));
+        connections.wait_for_responses();
+    }
+    assert_connections_survived(&connections.stop(), &[]);
+    assert_new_connections_served(&servers, 3, CLIENT);
+
+    // Each fault hits the ARP responder of the moment.
+    let faults = [
+        (1, "link del eth0", [2, 3], "eth0"),
+        (
+            2,
+            "link set eth0 down\nlink set eth0 name lan0",
+            [1, 3],
+            "lan0",
+        ),
+        (1, "address del 10.9.0.1/16 dev eth0", [2, 3], "eth0"),
+    ];
+    let mut names = ["eth0"; 3];
+    for (number, fault, others, name) in faults {
+        names[number - 1] = name;
+        run_ip(&servers, number, fault);
+        servers.wait_converged(&others);
+        assert!(servers.with_farm(number, |farm, _| farm.interface_fault().is_some()));
+        wait_for_neighbor_entries(
+            &servers,
+            read_mac(&servers, others[0], names[others[0] - 1]),
+        );
+        assert_new_connections_served(&servers, 3, CLIENT);
+
+        if fault == "link del eth0" {
+            servers.lan.add_interface(number, name).unwrap();
+        }
+        let lines = format!(
+            "link set {name} up\n\
+             address replace 10.9.0.{number}/16 dev {name}\n\
+             address replace fd09::{number}/64 dev {name} nodad"
+        );
+        run_ip(&servers, number, &lines);
+        servers.wait_converged(&[1, 2, 3]);
+        assert_new_connections_served(&servers, 3, CLIENT);
+    }
+    assert_only_responder(&servers, read_mac(&servers, 2, "lan0"));
 }

@@ -314,6 +314,57 @@ fn crashed_server_is_replaced_within_deadline() {
     }
 }
 
+fn set_network_state(farm: &mut SimFarm, member: Member, state: NetworkState) {
+    let now = farm.now;
+    let node = farm.nodes[usize::from(member)].as_mut().unwrap();
+    node.set_network_state(state, now);
+}
+
+/// Regression test: an ARP responder whose heartbeats used another network kept its role.
+#[test]
+fn server_without_client_network_gives_up_its_share_and_arp() {
+    let mut farm = SimFarm::new(3);
+    farm.run_for(SETTLE_TIME);
+    // As in a partition, the server's buckets move at once, because no client reaches it.
+    farm.check_overlap = false;
+    // The first server is also the coordinator.
+    for (cut_off, others) in [(0, [1, 2]), (1, [0, 2])] {
+        assert_eq!(farm.arp_responders(), [cut_off]);
+        for state in [NetworkState::Down, NetworkState::Suspect] {
+            set_network_state(&mut farm, cut_off, state);
+            farm.run_for(LOSS);
+            farm.assert_converged(&others);
+            assert_eq!(farm.arp_responders(), [others[0]]);
+            for node in farm.live_nodes() {
+                assert!(node.member_state(cut_off, farm.now).1.is_some());
+            }
+        }
+        set_network_state(&mut farm, cut_off, NetworkState::Up);
+        farm.run_for(SETTLE_TIME);
+        farm.assert_converged(&[0, 1, 2]);
+    }
+}
+
+#[test]
+fn client_network_fault_of_all_servers_keeps_the_map() {
+    let mut farm = SimFarm::new(3);
+    farm.run_for(SETTLE_TIME);
+    let read_map = |farm: &SimFarm| farm.nodes[0].as_ref().unwrap().membership_map().cloned();
+    let before = read_map(&farm);
+    for state in [
+        NetworkState::Suspect,
+        NetworkState::Down,
+        NetworkState::Suspect,
+        NetworkState::Up,
+    ] {
+        for member in 0..3 {
+            set_network_state(&mut farm, member, state);
+            farm.run_for(LOSS);
+        }
+    }
+    assert_eq!(read_map(&farm), before);
+}
+
 #[test]
 fn leaving_server_is_replaced_immediately() {
     let mut farm = SimFarm::new(3);

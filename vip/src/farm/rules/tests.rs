@@ -30,6 +30,7 @@ fn make_local_address(ip: &str, node: &str) -> LocalAddress {
     LocalAddress {
         ip: ip.parse().unwrap(),
         interface: "eth0".into(),
+        interface_index: Some(2),
         mac: [2, 0, 0, 0, 0, 0],
         node_ip: node.parse().unwrap(),
     }
