@@ -84,6 +84,8 @@ cases! {
     Waits
     // Services and farms, which have no replicated data.
     Up
+    ServerCutOff
+    AllServersCutOff
     Drained
     AllDrained
     PartlyUp
@@ -498,6 +500,21 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is running on {nodes}.",
             "",
             "",
+        ),
+        Case::ServerCutOff => (
+            Warning,
+            HealthCode::NodeSuspect,
+            "{module} is running, but not all of its servers can reach the clients' network: \
+             {why}.",
+            "",
+            "Check the network of {node}. If the fault lasts, the servers without one take over.",
+        ),
+        Case::AllServersCutOff => (
+            Critical,
+            HealthCode::NodeFailed,
+            "No server that is ready for the clients of {module} can reach their network: {why}.",
+            "",
+            "Repair the network. The farm then recovers automatically.",
         ),
         Case::Drained => (
             Warning,

@@ -5,6 +5,7 @@
 //! affects failover decisions. The message templates are in `messages.rs`.
 
 mod evidence;
+mod farm_network;
 pub mod incidents;
 mod messages;
 pub mod notify;
@@ -34,7 +35,8 @@ pub fn evaluate_module_health(
     let (case, node, peer) = if module.is_mirror() {
         classify_mirror_health(module)
     } else {
-        classify_service_or_farm_health(module)
+        farm_network::classify_network_faults(module)
+            .unwrap_or_else(|| classify_service_or_farm_health(module))
     };
     let renderer = MessageRenderer {
         module,
@@ -491,6 +493,9 @@ impl MessageRenderer<'_> {
             ) =>
             {
                 return node_status.health.reason().to_owned();
+            }
+            _ if matches!(case, Case::ServerCutOff | Case::AllServersCutOff) => {
+                return farm_network::describe_network_faults(self.module);
             }
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
                 return self.describe_nodes_not_serving();

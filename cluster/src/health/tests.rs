@@ -566,6 +566,26 @@ fn absence_of_data_loss_is_stated_only_if_it_is_known() {
 }
 
 #[test]
+fn farm_server_without_client_network_is_named_with_the_cause() {
+    let cut_off = json!({
+        "state": "UP", "health": { "level": "failed", "reason": "interface eth0 has no carrier" },
+    });
+    let mut farm = override_node_status_fields(make_healthy_status(), 0, &json!({ "state": "UP" }));
+    farm["kind"] = json!("farm");
+    let farm = override_node_status_fields(farm, 1, &cut_off);
+    let summary = evaluate_status_json(&farm);
+    assert_eq!(summary.level, Level::Warning);
+    assert!(
+        summary
+            .situation
+            .ends_with(": node2: interface eth0 has no carrier."),
+        "{summary}"
+    );
+    let farm = override_node_status_fields(farm, 0, &cut_off);
+    assert_eq!(evaluate_status_json(&farm).level, Level::Critical);
+}
+
+#[test]
 fn failed_server_is_reported_while_another_is_drained() {
     let up = json!({ "state": "UP" });
     let drained = json!({ "state": "UP", "readiness": "transient", "reason_code": "drained" });

@@ -8,7 +8,7 @@ use tests::lab::run_scenario;
 
 /// Waits until both nodes have probed the hub, which runs the clients, often enough to rely on it.
 /// Each probe recreates the node's entry in the hub's neighbour table.
-fn wait_until_hub_is_probed(site: &Site) {
+pub fn wait_until_hub_is_probed(site: &Site) {
     let addresses = [1, 2].map(|host| site.host_address(host).to_string());
     for _ in 0..6 {
         for address in &addresses {

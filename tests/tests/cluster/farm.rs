@@ -3,6 +3,8 @@
 //! Each client of the shared address must be served by the node that the farm's client hash
 //! selects, also when a server is drained, stopped or dead.
 
+mod network;
+
 use crate::SCENARIO_TIMEOUT;
 use crate::console::{Browser, ENTER};
 use serde_json::json;
@@ -63,7 +65,11 @@ fn create_module(node: &Node, address: Ipv4Addr, file: &str) {
 
 /// Starts an nginx farm on both nodes and returns the site and the farm's address.
 fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
-    let mut site = Site::create_without_starting(lab, Setup::default());
+    start_farm_with_setup(lab, Setup::default())
+}
+
+fn start_farm_with_setup(lab: &std::sync::Arc<Lab>, setup: Setup) -> (Site, Ipv4Addr) {
+    let mut site = Site::create_without_starting(lab, setup);
     let address = site.host_address(101);
     let file = write_nginx_config(lab);
     for node in &mut site.nodes {

@@ -1,7 +1,9 @@
-//! Monitors the interfaces that carry, or would carry, the virtual IPs of mirror modules, and
+//! Monitors the interfaces that carry, or would carry, the virtual IPs of mirrors and farms, and
 //! reports their condition to the modules. One thread serves the whole node, and each interface is
-//! probed once for all its modules. `state` makes the decisions; this file performs the I/O.
+//! probed once for all its modules. `state` and `routes` make the decisions; this file performs the
+//! I/O.
 
+mod routes;
 mod state;
 
 use super::mailbox::ModuleMessage;
@@ -10,6 +12,7 @@ use cluster_config::{Cluster, ModuleKind, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::node_health::{Component, Condition};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
+use routes::RouteState;
 use state::{InterfaceState, Link, Role, TICK, Timing};
 use std::collections::BTreeMap;
 use std::io;
@@ -53,8 +56,7 @@ pub fn spawn_monitor(node: &Arc<Node>) -> io::Result<MonitorGuard> {
 struct Monitor {
     node: Arc<Node>,
     reader: NetworkReader,
-    /// All modules, by name. The virtual IPs of other kinds than mirrors are only excluded from
-    /// probing.
+    /// All modules, by name. The virtual IPs of services are only excluded from probing.
     modules: BTreeMap<String, WatchedModule>,
     interfaces: BTreeMap<String, WatchedInterface>,
     ticks_until_refresh: u32,
@@ -65,6 +67,8 @@ struct WatchedModule {
     handle: ModuleHandle,
     /// The name of the interface of each monitored virtual IP, or `None` if none was ever found.
     placements: BTreeMap<IpAddr, Option<String>>,
+    /// The state of the routes to remote clients. It is updated only for farms.
+    routes: RouteState,
     /// The last condition that the module's current thread has been sent.
     reported: Option<Condition>,
 }
@@ -73,7 +77,9 @@ impl Monitor {
     fn tick(&mut self) {
         let have_modules_changed = self.update_modules();
         self.ticks_until_refresh = self.ticks_until_refresh.saturating_sub(1);
-        if self.reader.take_link_change() || have_modules_changed {
+        // A route that is restored quickly must be noticed before it counts as a failure.
+        let is_route_suspect = (self.modules.values()).any(|module| module.routes.is_suspect());
+        if self.reader.take_link_change() || have_modules_changed || is_route_suspect {
             self.ticks_until_refresh = 0;
         }
         if self.ticks_until_refresh == 0 {
@@ -90,7 +96,8 @@ impl Monitor {
             interface.tick();
         }
         for module in self.modules.values_mut() {
-            if module.handle.module.kind == ModuleKind::Mirror {
+            module.routes.tick();
+            if module.handle.module.kind != ModuleKind::Service {
                 module.report_condition(&self.interfaces);
             }
         }
@@ -114,6 +121,7 @@ impl Monitor {
                 .or_insert_with(|| WatchedModule {
                     handle: handle.clone(),
                     placements: BTreeMap::new(),
+                    routes: RouteState::default(),
                     reported: None,
                 });
         }
@@ -133,13 +141,15 @@ impl Monitor {
         for watched in self.modules.values_mut() {
             let module = &watched.handle.module;
             for address in &module.virtual_ips {
-                if module.kind != ModuleKind::Mirror || address.script.is_some() {
+                if module.kind == ModuleKind::Service || address.script.is_some() {
                     continue;
                 }
                 let placement = watched.placements.entry(address.address).or_default();
                 // Keep the previous interface otherwise: its addresses may have been removed
                 // because its link failed.
-                if let Some(name) = find_interface_name(&snapshot, address, &virtual_ips) {
+                if let Some(name) =
+                    find_interface_name(&snapshot, module.kind, address, &virtual_ips)
+                {
                     *placement = Some(name);
                 }
                 if let Some(name) = placement {
@@ -152,7 +162,13 @@ impl Monitor {
         if subnets.is_empty() {
             return Ok(());
         }
-        let known_hosts = self.reader.read_known_hosts().unwrap_or_else(|err| {
+        let known_hosts = self.reader.read_known_hosts();
+        if let Ok(hosts) = &known_hosts {
+            for watched in self.modules.values_mut() {
+                watched.update_routes(&snapshot, hosts);
+            }
+        }
+        let known_hosts = known_hosts.unwrap_or_else(|err| {
             tracing::debug!(%err, "failed to read the routes and neighbours");
             Vec::new()
         });
@@ -180,6 +196,17 @@ impl Monitor {
 }
 
 impl WatchedModule {
+    fn update_routes(&mut self, snapshot: &Snapshot, hosts: &[KnownHost]) {
+        if self.handle.module.kind != ModuleKind::Farm {
+            return;
+        }
+        let placed = self.placements.iter().filter_map(|(ip, name)| {
+            let interface = snapshot.interface_by_name(name.as_deref()?)?;
+            Some((*ip, interface.index))
+        });
+        self.routes.update(placed, hosts);
+    }
+
     /// Sends the worst condition of the module's interfaces, if it has changed.
     fn report_condition(&mut self, interfaces: &BTreeMap<String, WatchedInterface>) {
         let to_condition = |(ip, name): (&IpAddr, &Option<String>)| match name
@@ -189,10 +216,9 @@ impl WatchedModule {
             Some(interface) => interface.state.condition().clone(),
             None => Condition::Suspect(format!("no interface can be selected for {ip}")),
         };
-        let condition = self
-            .placements
-            .iter()
-            .map(to_condition)
+        // The last of equal conditions wins, so a link fault is named instead of the lost route.
+        let condition = std::iter::once(self.routes.condition())
+            .chain(self.placements.iter().map(to_condition))
             .max_by_key(Condition::level)
             .unwrap_or(Condition::Healthy);
         if self.reported.as_ref() == Some(&condition) {
@@ -209,6 +235,7 @@ impl WatchedModule {
 /// Returns the interface that has `address`, or else the one to which it would be added.
 fn find_interface_name(
     snapshot: &Snapshot,
+    kind: ModuleKind,
     address: &VirtualIp,
     virtual_ips: &[IpAddr],
 ) -> Option<String> {
@@ -226,6 +253,8 @@ fn find_interface_name(
     match snapshot.select_interface(ip, None, virtual_ips) {
         Ok(interface) => Some(interface.name.clone()),
         Err(FindError::Down(name)) => Some(name),
+        // Unlike a mirror, a farm uses the first of several matching interfaces.
+        Err(FindError::Ambiguous(names)) if kind == ModuleKind::Farm => names.into_iter().next(),
         Err(_) => None,
     }
 }

@@ -4,6 +4,7 @@
 //! servers of a farm keep serving meanwhile.
 
 mod heartbeat_parts;
+mod network;
 mod table;
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
@@ -18,8 +19,10 @@ use crate::module::checks::{CheckEvent, Checks};
 use cluster_config::{FailurePolicy, Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
+use cluster_core::node_health::Component;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use heartbeat_parts::{Reassembly, split_heartbeat};
+use network::NetworkHealth;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -47,6 +50,7 @@ pub struct Standalone {
     farm: Option<Arc<FarmMembership>>,
     last_logged: Option<(ReasonCode, String)>,
     next_attempt: NextAttempt,
+    network: NetworkHealth,
 }
 
 impl Standalone {
@@ -81,6 +85,7 @@ impl Standalone {
             farm,
             last_logged: None,
             next_attempt: NextAttempt::default(),
+            network: NetworkHealth::default(),
         })
     }
 
@@ -98,6 +103,7 @@ impl Standalone {
                 Err(RecvTimeoutError::Timeout) => {}
             }
             self.handle_service_event(ServiceEvent::Tick);
+            self.update_network_health();
             if let Some(farm) = &self.farm {
                 farm.tick(
                     self.machine.is_active() && self.replaced.is_none(),
@@ -177,6 +183,9 @@ impl Standalone {
                 if let Some(farm) = &self.farm {
                     farm.handle_heartbeat(from, &bytes);
                 }
+            }
+            ModuleMessage::Health(Component::ClientNetwork, condition) => {
+                self.network.measured = condition
             }
             ModuleMessage::Replaced(message) => {
                 self.replaced = Some(message.clone());
@@ -327,6 +336,7 @@ impl Standalone {
             collect_check_statuses(&self.checks)
         };
         snapshot.checks_on = self.checks_on;
+        snapshot.here.health = self.network.published.clone();
         snapshot.next_attempt = self.next_attempt.format(
             self.machine.next_attempt(),
             self.node.time_since_daemon_start(),

@@ -1,0 +1,66 @@
+//! Passes the measured condition of the client network to a farm, and derives the condition that
+//! `status` shows.
+//!
+//! The application's readiness does not change. The farm moves the clients, and modules that depend
+//! on this one must not be stopped by a network fault that may affect all servers.
+
+use super::Standalone;
+use cluster_core::failover::ReasonCode;
+use cluster_core::node_health::Condition;
+use vip::farm::{Farm, NetworkState};
+
+/// A farm server's access to the clients' network.
+#[derive(Default)]
+pub(super) struct NetworkHealth {
+    /// The last report of the client network monitor.
+    pub(super) measured: Condition,
+    /// The worse of `measured` and the farm's own finding. It is healthy while the module is
+    /// stopped.
+    pub(super) published: Condition,
+}
+
+impl Standalone {
+    /// Updates the farm and the published condition, and logs a change.
+    pub(super) fn update_network_health(&mut self) {
+        let Some(membership) = &self.farm else {
+            return;
+        };
+        let measured = &self.network.measured;
+        let condition = match membership.farm.lock().as_mut() {
+            Some(farm) => exchange_condition(farm, measured),
+            // The fault may be the reason why the farm cannot start.
+            None if self.machine.is_active() => measured.clone(),
+            None => Condition::Healthy,
+        };
+        if condition == self.network.published {
+            return;
+        }
+        if self.machine.is_active() {
+            let text = match &condition {
+                Condition::Healthy => "the client network works again",
+                fault => fault.reason(),
+            };
+            (self.status_store).log_notice(&self.module.name, text, ReasonCode::NodeHealth);
+        }
+        self.network.published = condition;
+    }
+}
+
+/// Passes `measured` to the farm, and returns the worse of it and the farm's interface fault.
+fn exchange_condition(farm: &mut Farm, measured: &Condition) -> Condition {
+    farm.set_measured_network_state(match measured {
+        Condition::Healthy => NetworkState::Up,
+        Condition::Suspect(_) => NetworkState::Suspect,
+        Condition::Failed(_) => NetworkState::Down,
+    });
+    match farm.interface_fault() {
+        Some(reason) if !measured.has_failed() => {
+            if farm.network_state() == NetworkState::Down {
+                Condition::Failed(reason.to_owned())
+            } else {
+                Condition::Suspect(reason.to_owned())
+            }
+        }
+        _ => measured.clone(),
+    }
+}
