@@ -9,11 +9,16 @@ use crate::{
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
+use testbed::SlowSuite;
 use vip::interface::Interface;
 use vip::probe::{Delivery, MacAddr, NetworkReader, Observation, Probe, Prober};
 
 /// The number of the client host, which follows the three servers.
 const CLIENT: usize = 4;
+const INTERFACE_FAULTS: SlowSuite = SlowSuite {
+    name: "deleted, renamed and unconfigured interfaces of a farm",
+    files: &[],
+};
 
 fn run_ip(servers: &Servers, host: usize, lines: &str) -> String {
     servers.lan.hosts[host - 1].run_ip_commands(lines).unwrap()
@@ -109,9 +114,9 @@ fn wait_for_neighbor_entries(servers: &Servers, mac: MacAddr) {
     });
 }
 
-/// Regression test: the farm read its interface only once, at start.
+/// Regression test: announcements and forwarded frames kept using the old MAC address.
 #[test]
-fn servers_follow_changes_of_their_interface() {
+fn connections_survive_changes_of_mac_addresses() {
     let _lock = acquire_test_lock();
     let servers = Servers::start(3, 1);
     let connections =
@@ -124,7 +129,17 @@ fn servers_follow_changes_of_their_interface() {
     }
     assert_connections_survived(&connections.stop(), &[]);
     assert_new_connections_served(&servers, 3, CLIENT);
+}
 
+/// Regression test: the farm read its interface only once, at start.
+#[test]
+fn servers_follow_changes_of_their_interface() {
+    if !INTERFACE_FAULTS.should_run() {
+        return;
+    }
+    let _lock = acquire_test_lock();
+    let servers = Servers::start(3, 1);
+    assert_new_connections_served(&servers, 3, CLIENT);
     // Each fault hits the ARP responder of the moment.
     let faults = [
         (1, "link del eth0", [2, 3], "eth0"),
