@@ -4,9 +4,11 @@
 //! sends no heartbeats meanwhile would be considered lost. The same thread automatically restores
 //! rules and addresses that other programs have changed.
 
+use super::flush_guard::FlushGuard;
 use super::heartbeat::HeartbeatError;
 use super::host::{self, HostError, HostEvent};
 use super::limits;
+use super::local_flows::build_pin_scripts;
 use super::placement::Placement;
 use super::plan::Plan;
 use super::rules::{self, LocalAddress, Ruleset};
@@ -413,7 +415,9 @@ fn run_worker(
         plan: None,
         repair_error: None,
         last_repair: None,
+        flush_guard: FlushGuard::default(),
     };
+    worker.install_flush_guard();
     loop {
         let job = match worker.repair_error {
             // Count from the last attempt, or the lease renewals would postpone the next one.
@@ -474,9 +478,35 @@ struct FilterWorker<'a> {
     repair_error: Option<String>,
     /// The time at which the rules and addresses were last restored.
     last_repair: Option<Instant>,
+    flush_guard: FlushGuard,
 }
 
 impl FilterWorker<'_> {
+    fn install_flush_guard(&mut self) {
+        let installed = self.flush_guard.install(&self.settings.module, self.locals);
+        if let Err(err) = installed {
+            tracing::warn!(
+                module = self.settings.module,
+                "failed to protect the farm against `nft flush ruleset`, which needs Linux 5.12 or \
+                 later; reload the firewall without that command, or connections are reset: {err}"
+            );
+        }
+    }
+
+    /// Restores the pins of this server's connections after its sets may have been emptied.
+    fn restore_local_pins(&mut self) {
+        let Some(plan) = &self.plan else { return };
+        for script in build_pin_scripts(self.settings, self.locals, plan.local_member) {
+            if let Err(err) = self.filter.run_nft_set_element_script(&script) {
+                tracing::warn!(
+                    module = self.settings.module,
+                    "failed to pin this server's connections, so some of them may stall: {err}"
+                );
+                return;
+            }
+        }
+    }
+
     fn load_filter_plan(&mut self, plan: Plan) -> JobResult {
         let other_run = |(member, joined): (&Member, &u64)| {
             (self.tracked_runs.get(member) != Some(joined)).then_some(*member)
@@ -606,6 +636,11 @@ impl FilterWorker<'_> {
                 .try_for_each(host::add_address)
                 .map_err(FarmError::from)
         });
+        if repaired.is_ok() {
+            self.restore_local_pins();
+            // The guard's chain is lost if its interface was deleted and recreated.
+            self.install_flush_guard();
+        }
         let repair_error = repaired.as_ref().err().map(ToString::to_string);
         let should_report = repair_error.is_none() || repair_error != self.repair_error;
         self.repair_error = repair_error;

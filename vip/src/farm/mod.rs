@@ -21,9 +21,11 @@
 mod eviction;
 pub mod filter;
 pub mod flows;
+mod flush_guard;
 pub mod heartbeat;
 mod host;
 pub mod limits;
+mod local_flows;
 pub mod membership;
 pub mod parameters;
 mod placement;

@@ -64,6 +64,11 @@ pub const TABLE_PREFIX: &str = "understudy_farm_";
 /// resolution requests. Its elements are the protocols (ARP, IPv6) for which they may be answered.
 const ARP_LEASE_SET: &str = "alive";
 
+/// The major number of the packet priority (a traffic control class) that the rules assign to every
+/// packet for a virtual address. The flush guard drops packets without it. Unlike the packet mark,
+/// the priority of an incoming packet is not used by firewalls or policy routing.
+pub(super) const FILTERED_PRIORITY: u16 = 0x7573;
+
 /// Returns the table name for `module`. Letters and digits are unchanged; other bytes become `_`
 /// and two hexadecimal digits.
 pub fn table_name(module: &str) -> String {
@@ -470,6 +475,11 @@ fn flow_set_name(family: Family, protocol: Protocol, member: Member) -> String {
     format!("{}{}_{member}", protocol.name(), family.nft_set_suffix())
 }
 
+/// Returns the name of the set that tracks the TCP connections of `member` on the address `ip`.
+pub(super) fn tcp_flow_set_name(ip: IpAddr, member: Member) -> String {
+    flow_set_name(Family::from_ip(ip), Protocol::Tcp, member)
+}
+
 /// Returns the name of the chain that adds connections to the tracking set of `member`.
 fn tracking_chain_name(family: Family, protocol: Protocol, member: Member) -> String {
     format!("note_{}", flow_set_name(family, protocol, member))
@@ -558,6 +568,11 @@ impl RulesetBuilder<'_> {
         } else {
             lines.extend([format!("{request} drop"), format!("{announcement} drop")]);
         }
+        lines.push(format!(
+            "{} daddr {} meta priority set {FILTERED_PRIORITY:x}:0",
+            Family::from_ip(local.ip).nft_keyword(),
+            local.ip
+        ));
         lines.push("meta pkttype != host accept".to_owned());
         lines.push(format!(
             "{} daddr {} goto a{address_index}",

@@ -628,7 +628,7 @@ impl Drop for Farm {
 /// restart of the firewall service, which flushes all rules.
 const REPAIRED_NOTICE: &str = "another program removed or changed the farm's rules or addresses \
      on this server (`nft flush ruleset`, a firewall restart, `ip addr flush`); they were \
-     restored, but active connections may have been reset";
+     restored, but active connections may have been interrupted";
 
 fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> {
     settings

@@ -6,6 +6,7 @@
 
 mod changes;
 mod clients;
+mod firewall;
 mod interfaces;
 mod nodes;
 mod protocols;

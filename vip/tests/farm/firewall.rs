@@ -1,0 +1,31 @@
+//! Tests firewall reloads under long-lived connections.
+
+use crate::clients::LongConnections;
+use crate::nodes::{Servers, server_name, wait_until};
+use crate::{acquire_test_lock, assert_connections_survived, virtual_endpoints};
+
+/// Regression test: `nft flush ruleset` made the ARP responder reset the other servers'
+/// connections, and the connections of any other server stalled because their pins were lost.
+#[test]
+fn flushing_the_ruleset_resets_no_connection() {
+    let _lock = acquire_test_lock();
+    let servers = Servers::start(3, 1);
+    assert_eq!(servers.arp_responder(2), server_name(1));
+    let connections = LongConnections::start(&servers.lan.hosts[3], &virtual_endpoints(), 30);
+    // Repairs are rate-limited, so the rules can stay missing for longer after the second flush.
+    for number in [1, 1, 2] {
+        servers.lan.hosts[number - 1]
+            .run_command_line("nft flush ruleset", "")
+            .unwrap();
+        wait_until("the rules are restored", || {
+            !servers
+                .with_farm(number, |farm, _| farm.take_operator_messages())
+                .is_empty()
+        });
+        connections.wait_for_responses();
+    }
+    let stats = connections.stop();
+    let reset = stats.iter().filter(|stats| stats.error.is_some()).count();
+    eprintln!("{reset} of {} connections were reset", stats.len());
+    assert_connections_survived(&stats, &[]);
+}
