@@ -172,6 +172,14 @@ impl Family {
     fn nft_keyword(self) -> &'static str {
         if self == Family::V4 { "ip" } else { "ip6" }
     }
+
+    /// Returns the expression for the TTL or hop limit.
+    fn hop_limit_field(self) -> &'static str {
+        match self {
+            Family::V4 => "ip ttl",
+            Family::V6 => "ip6 hoplimit",
+        }
+    }
 }
 
 /// Builds the text of a ruleset.
@@ -514,6 +522,11 @@ fn fragment_key_expression(family: Family) -> &'static str {
 // so that clients with a stale ARP entry are served too. A frame from another live server has
 // already been distributed and is never forwarded again, which prevents loops.
 
+/// The hop limit that identifies a packet that was sent to every server that might have its
+/// connection. Such a copy never causes a reset, even if the receiver's rules are outdated and list
+/// no other owner. Clients start at 64, 128 or 255, so their packets do not arrive with this value.
+const COPY_HOP_LIMIT: u8 = 200;
+
 const IS_SYN: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 
 impl RulesetBuilder<'_> {
@@ -759,6 +772,10 @@ impl RulesetBuilder<'_> {
                 self.add_chain(&format!("{name}_new"), &new_connection_rules);
                 lines.push(format!("{IS_SYN} goto {name}_new"));
                 lines.push(established_rule);
+                lines.push(format!(
+                    "{} {COPY_HOP_LIMIT} drop",
+                    family.hop_limit_field()
+                ));
                 // Pass a packet of an untracked connection to the kernel only in buckets where no
                 // other server can have its connection; a reset is correct there. This must be an
                 // allow list: with a deny list, a lookup that finds nothing during a rule change
@@ -844,6 +861,7 @@ fn build_rules_for_reassigned_clients(
     }
     let others: Vec<Member> = candidates.without(plan.local_member).iter().collect();
     if let Some((last, rest)) = others.split_last() {
+        lines.push(format!("{} set {COPY_HOP_LIMIT}", family.hop_limit_field()));
         lines.extend(rest.iter().map(|member| {
             build_rule_to_duplicate_frame_to_server(address_index, *member, local, plan)
         }));
