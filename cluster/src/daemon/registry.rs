@@ -81,8 +81,9 @@ pub fn start_all_modules(node: &Arc<Node>) {
             Err(problems) => not_loaded(&name, &format_config_problems(&problems)),
         }
     }
+    let adoptable = standalone::leftover_farms::remove_unconfigured_farms(node, &modules);
     if modules.iter().any(|module| module.kind == ModuleKind::Farm) {
-        remove_stale_farm_rules();
+        remove_stale_farm_rules(&adoptable);
     }
     for module in modules {
         let name = module.name.clone();
@@ -92,10 +93,11 @@ pub fn start_all_modules(node: &Arc<Node>) {
     }
 }
 
-/// Removes farm rules left by a killed daemon. They would keep sharing traffic with servers that
-/// are no longer monitored.
-fn remove_stale_farm_rules() {
-    match vip::farm::filter::remove_stale_tables("nft", &[]) {
+/// Removes farm rules left by a previous daemon, except those of the `adoptable` modules. They
+/// would keep sharing traffic with servers that are no longer monitored.
+fn remove_stale_farm_rules(adoptable: &[String]) {
+    let keep: Vec<&str> = adoptable.iter().map(String::as_str).collect();
+    match vip::farm::filter::remove_stale_tables("nft", &keep) {
         Ok(removed) if removed.is_empty() => {}
         Ok(removed) => tracing::warn!(
             nftables_tables = removed.join(", "),

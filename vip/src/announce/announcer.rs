@@ -427,12 +427,17 @@ impl Shared {
     }
 }
 
+/// The EtherType of a farm server's response to a probe.
+pub(crate) const FARM_PROBE_RESPONSE_TYPE: u16 = 0x88b6;
+
 /// The protocol of a packet socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Arp,
     /// IPv6. Only neighbour solicitations and advertisements are received.
     Neighbor,
+    /// The responses of farm servers to probes.
+    FarmProbe,
 }
 
 /// A packet socket. It does not receive the frames that this node sends.
@@ -488,6 +493,7 @@ fn bind_packet_socket(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Re
     let protocol = match kind {
         Kind::Arp => 0x0806,
         Kind::Neighbor => 0x86dd,
+        Kind::FarmProbe => FARM_PROBE_RESPONSE_TYPE,
     };
     let target = NetworkInterface {
         name: interface.name.clone(),

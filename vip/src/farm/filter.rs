@@ -7,6 +7,7 @@
 use super::flush_guard::FlushGuard;
 use super::heartbeat::HeartbeatError;
 use super::host::{self, HostError, HostEvent};
+use super::host_probe;
 use super::limits;
 use super::local_flows::build_pin_scripts;
 use super::placement::Placement;
@@ -65,6 +66,10 @@ pub struct Filter {
     /// The PIDs of the most recent `nft` runs of this filter. The kernel reports their changes like
     /// any others.
     recent_pids: VecDeque<u32>,
+    /// The ID of this server's run, for which the rules respond to probes.
+    run: u64,
+    /// The initial value of `FilterWorker::tracked_runs`.
+    adopted_runs: BTreeMap<Member, u64>,
 }
 
 impl Filter {
@@ -75,7 +80,26 @@ impl Filter {
             table: rules::table_name(module),
             chains: BTreeSet::new(),
             recent_pids: VecDeque::new(),
+            run: 0,
+            adopted_runs: BTreeMap::new(),
         }
+    }
+
+    /// Sets the ID of this server's run. `adopted_runs` contains the join epoch of each server
+    /// whose connections a previous daemon has pinned, so that those pins are kept.
+    pub(super) fn set_run(&mut self, run: u64, adopted_runs: BTreeMap<Member, u64>) {
+        self.run = run;
+        self.adopted_runs = adopted_runs;
+    }
+
+    /// Like [`Filter::load_ruleset`], but adds the rule that responds to probes.
+    fn load_ruleset_with_responder(
+        &mut self,
+        mut rules: Ruleset,
+        locals: &[LocalAddress],
+    ) -> Result<(), FilterError> {
+        host_probe::append_responder(&mut rules, &self.table, locals, self.run);
+        self.load_ruleset(rules)
     }
 
     pub fn table(&self) -> &str {
@@ -417,6 +441,7 @@ fn run_worker(
         last_repair: None,
         flush_guard: FlushGuard::default(),
     };
+    worker.tracked_runs = std::mem::take(&mut worker.filter.adopted_runs);
     worker.install_flush_guard();
     loop {
         let job = match worker.repair_error {
@@ -483,7 +508,9 @@ struct FilterWorker<'a> {
 
 impl FilterWorker<'_> {
     fn install_flush_guard(&mut self) {
-        let installed = self.flush_guard.install(&self.settings.module, self.locals);
+        let installed = self
+            .flush_guard
+            .install(&self.settings.module, &self.locals);
         if let Err(err) = installed {
             tracing::warn!(
                 module = self.settings.module,
@@ -496,7 +523,7 @@ impl FilterWorker<'_> {
     /// Restores the pins of this server's connections after its sets may have been emptied.
     fn restore_local_pins(&mut self) {
         let Some(plan) = &self.plan else { return };
-        for script in build_pin_scripts(self.settings, self.locals, plan.local_member) {
+        for script in build_pin_scripts(self.settings, &self.locals, plan.local_member) {
             if let Err(err) = self.filter.run_nft_set_element_script(&script) {
                 tracing::warn!(
                     module = self.settings.module,
@@ -511,17 +538,25 @@ impl FilterWorker<'_> {
         let other_run = |(member, joined): (&Member, &u64)| {
             (self.tracked_runs.get(member) != Some(joined)).then_some(*member)
         };
-        let fresh = plan.joined.iter().filter_map(other_run).collect();
-        let loaded = self.filter.load_ruleset(rules::build_ruleset(
+        let fresh: Members = plan.joined.iter().filter_map(other_run).collect();
+        // The sets of an adopted farm may have been removed while no daemon was running.
+        let may_lack_local_pins = self.plan.is_none() || fresh.contains(plan.local_member);
+        let ruleset = rules::build_ruleset(
             self.settings,
             &self.locals,
             &plan,
             fresh,
             self.filter.chains(),
-        ));
+        );
+        let loaded = self
+            .filter
+            .load_ruleset_with_responder(ruleset, &self.locals);
         if loaded.is_ok() {
             self.tracked_runs.extend(&plan.joined);
             self.plan = Some(plan.clone());
+            if may_lack_local_pins {
+                self.restore_local_pins();
+            }
         }
         JobResult::Loaded(plan, loaded)
     }
@@ -621,7 +656,10 @@ impl FilterWorker<'_> {
         };
         same.text
             .insert_str(0, &self.build_stale_hook_removal_script());
-        let repaired = self.filter.load_ruleset(same).map_err(FarmError::from);
+        let repaired = self
+            .filter
+            .load_ruleset_with_responder(same, &self.locals)
+            .map_err(FarmError::from);
         if repaired.is_ok() {
             self.applied_locals.clone_from(&self.locals);
         }

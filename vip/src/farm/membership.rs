@@ -19,6 +19,10 @@ mod conflict;
 mod drain;
 mod reconfigure;
 
+mod detached;
+
+pub use detached::{ProbeTarget, SavedMembership};
+
 use super::heartbeat::{
     DrainCommand, FarmHeartbeat, HeartbeatError, Mac, MapEntry, MapVersion, MembershipMap,
     PastDistribution, VERSION,
@@ -64,6 +68,9 @@ struct Peer {
     macs: Vec<Mac>,
     /// The digest of the parameters in its configuration.
     configured: u64,
+    /// The run for which the server's kernel last responded to a probe, and the time of the
+    /// response.
+    probe_response: Option<(u64, Duration)>,
 }
 
 /// A server that is presumed alive because it appears in another server's membership map.
@@ -124,6 +131,8 @@ pub struct Membership {
     network: NetworkState,
     joining: bool,
     leaving: bool,
+    /// True while `map` is that of the previous daemon and may be outdated.
+    is_resuming: bool,
     started: Duration,
     last_tick: Duration,
     next_heartbeat: Duration,
@@ -178,6 +187,7 @@ impl Membership {
             network: NetworkState::Up,
             joining: true,
             leaving: false,
+            is_resuming: false,
             started: now,
             last_tick: now,
             next_heartbeat: now,
@@ -220,11 +230,22 @@ impl Membership {
         for drain in &heartbeat.drains {
             self.merge_drain_command(*drain, now);
         }
+        let is_unconfirmed = detached::has_unconfirmed_map(&heartbeat);
         if let Some(map) = heartbeat.map.filter(|_| connected) {
-            if !was_connected {
+            if !was_connected && !is_unconfirmed {
                 self.presume_listed_servers_alive_after_reconnect(&map, now);
             }
+            let stamp = map.stamp;
             self.adopt_membership_map(map, now);
+            if !heartbeat.joining && self.map.as_ref().is_some_and(|map| map.stamp == stamp) {
+                if self.is_resuming
+                    && let Some(map) = self.map.clone()
+                {
+                    // The first heartbeats of the other servers may still be in flight.
+                    self.presume_listed_servers_alive_after_reconnect(&map, now);
+                }
+                self.is_resuming = false;
+            }
         }
         if is_new_run || connected != was_connected {
             self.next_heartbeat = now;
@@ -509,6 +530,7 @@ impl Membership {
             }
             // A starting server has not listened for other servers during the pause.
             self.started += pause;
+            self.extend_detachment_timeouts(pause);
         }
         self.last_tick = now;
     }
@@ -524,9 +546,10 @@ impl Membership {
         };
         let waited = now.saturating_sub(self.started) >= self.settings.lost_after;
         if self.joining
-            && (self.map.as_ref().is_some_and(|map| self.is_in_map(map))
+            && (!self.is_resuming && self.map.as_ref().is_some_and(|map| self.is_in_map(map))
                 || waited && has_no_joined_peer() && !self.must_wait_for_incompatible_peer())
         {
+            self.is_resuming = false;
             self.joining = false;
             self.next_heartbeat = now;
         }
@@ -605,7 +628,10 @@ impl Membership {
                 joined: self.joined.get(&(member, run)).copied().unwrap_or(epoch),
             }
         };
-        let seats: Vec<MapEntry> = live.iter().map(entry).collect();
+        // A server whose daemon is not running still has its connections.
+        let responding = self.find_responding_hosts(now);
+        let seated: Members = live.iter().chain(responding.iter()).collect();
+        let seats: Vec<MapEntry> = seated.iter().map(entry).collect();
         let is_down = |member: &Member| {
             if connected.contains(*member) {
                 !self.is_application_up(*member)
@@ -711,7 +737,7 @@ impl Membership {
     }
 
     fn compute_current_filter_plan(&mut self, now: Duration) -> Option<&Plan> {
-        let map = self.map.as_ref()?;
+        let map = self.map.as_ref().filter(|_| !self.is_resuming)?;
         let known = self.collect_filter_plan_inputs(map, now);
         let has_same_inputs =
             |cached_plan: &&(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)| {
@@ -741,6 +767,7 @@ impl Membership {
         // A server in the membership map may be unreachable from here, but it is reachable from the
         // coordinator that created the map. After `lost_after`, assume that it has loaded the map.
         let overdue = now.saturating_sub(self.adopted_at) >= self.settings.lost_after;
+        let responding = self.find_responding_hosts(now);
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let peer = self
                 .peers
@@ -750,7 +777,11 @@ impl Membership {
                 known.macs.insert(entry.member, peer.macs.clone());
             }
             let loaded = peer.is_some_and(|peer| peer.loaded >= map.stamp);
-            if loaded || overdue && !self.is_reachable(entry.member, now) {
+            // A server without a daemon cannot load the map, so its share moves at once.
+            let is_detached = responding.contains(entry.member)
+                && !map.serving.contains(entry.member)
+                && !self.is_connected(entry.member, now);
+            if loaded || is_detached || overdue && !self.is_reachable(entry.member, now) {
                 known.released = known.released.with(entry.member);
             }
         }

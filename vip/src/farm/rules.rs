@@ -25,12 +25,13 @@ use super::limits::{self, BUCKETS};
 use super::plan::Plan;
 use super::settings::{Affinity, Protocol, Rule, Settings};
 use super::share::{Member, Members};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
 /// A virtual address, resolved for this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalAddress {
     /// The virtual address.
     pub ip: IpAddr,
@@ -340,7 +341,7 @@ impl<'a> RulesetBuilder<'a> {
     }
 }
 
-fn format_mac(mac: Mac) -> String {
+pub(super) fn format_mac(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 

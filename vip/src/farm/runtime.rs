@@ -1,12 +1,15 @@
 //! The blocking interface through which the daemon runs a farm. It connects membership, filter and
 //! addresses.
 
+pub(super) mod adoption;
+
 use super::eviction::reset_connections_if_evicted;
 use super::filter::Filter;
 use super::filter::{FarmError, JobResult, Loader};
 use super::heartbeat::{HeartbeatError, Mac};
 use super::host;
 use super::host::FarmSchedule;
+use super::host_probe::HostProber;
 use super::limits;
 use super::membership::{Action, Membership, View};
 use super::placement::Placement;
@@ -18,8 +21,10 @@ use super::share;
 use super::share::Member;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher};
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tracing::{info, warn};
 
@@ -51,6 +56,9 @@ pub struct Farm {
     /// Messages for the operator that have not been collected yet.
     notices: Vec<String>,
     stopped: bool,
+    /// The file from which the next daemon adopts this farm, or `None` if it is not recorded.
+    record_path: Option<PathBuf>,
+    prober: HostProber,
 }
 
 /// The server that handles a client under one load-balancing rule.
@@ -123,6 +131,23 @@ impl Farm {
     /// The settings are invalid or do not list `node`, an address has no interface, or the kernel
     /// rejects the rules or addresses.
     pub fn new(settings: Settings, node: &str, now: Duration) -> Result<Farm, FarmError> {
+        Farm::start_or_adopt(settings, node, now, None)
+    }
+
+    /// Like [`Farm::new`], but keeps a record of the farm in `record_directory`, if given. If the
+    /// record of a previous daemon matches the settings, its addresses, rules and connections are
+    /// adopted instead of removed.
+    ///
+    /// # Errors
+    /// See [`Farm::new`].
+    pub fn start_or_adopt(
+        settings: Settings,
+        node: &str,
+        now: Duration,
+        record_directory: Option<&Path>,
+    ) -> Result<Farm, FarmError> {
+        let record_path = record_directory
+            .map(|directory| adoption::build_record_path(directory, &settings.module));
         let settings = settings.validate()?;
         let local_member = member_by_name(&settings, node)?;
         let virtual_ips: Vec<IpAddr> = settings
@@ -157,8 +182,10 @@ impl Farm {
             interface_fault: None,
             notices: Vec::new(),
             stopped: false,
+            record_path,
+            prober: HostProber::default(),
         };
-        if let Err(err) = farm.install_rules_and_addresses() {
+        if let Err(err) = farm.adopt_or_install(now) {
             if let Err(err) = farm.remove_addresses_and_rules() {
                 warn!(
                     module = farm.settings.module,
@@ -184,6 +211,11 @@ impl Farm {
         for local in &self.locals {
             host::add_address(local)?;
         }
+        filter.set_run(self.membership.run_id(), BTreeMap::new());
+        self.start_loader(filter)
+    }
+
+    fn start_loader(&mut self, filter: Filter) -> Result<(), FarmError> {
         self.loader = Some(
             Loader::start(filter, self.settings.clone(), self.locals.clone())
                 .map_err(FarmError::Thread)?,
@@ -196,6 +228,9 @@ impl Farm {
     fn remove_addresses_and_rules(&mut self) -> Result<(), FarmError> {
         if self.locals.is_empty() {
             return Ok(());
+        }
+        if let Some(path) = &self.record_path {
+            adoption::remove_record(path);
         }
         let filter = self.loader.take().and_then(Loader::stop);
         let mut filter =
@@ -249,6 +284,7 @@ impl Farm {
     pub fn tick(&mut self, now: Duration) -> Vec<Vec<u8>> {
         let mut heartbeats = Vec::new();
         self.update_network_state(now);
+        self.probe_silent_servers(now);
         // Loading new filter rules changes the state to report to the other servers, which may
         // cause further actions.
         for _ in 0..2 {
@@ -323,6 +359,7 @@ impl Farm {
         self.update_announcements(&plan, now);
         reset_connections_if_evicted(&self.locals, self.membership.loaded_plan(), &plan);
         self.membership.record_loaded_filter_plan(plan, now);
+        self.save_record();
     }
 
     fn renew_arp_responder_lease(&mut self, now: Duration) {

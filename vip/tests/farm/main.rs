@@ -10,6 +10,7 @@ mod firewall;
 mod interfaces;
 mod nodes;
 mod protocols;
+mod restart;
 
 use clients::{
     ConnectionStats, LongConnections, send_datagram, send_request, send_request_from_port,
@@ -262,9 +263,8 @@ fn partitioned_farm_heals_without_breaking_connections() {
     assert_new_connections_served(&servers, 2, 4);
 }
 
-/// A daemon that stops cleanly removes its rules and addresses, and the next daemon removes those
-/// of a killed one. Rules of other programs are not touched. Clients are still served while a
-/// daemon is dead.
+/// Stopping the farm removes its rules and addresses, including those adopted from a killed daemon.
+/// Rules of other programs are not touched. Clients are still served while a daemon is dead.
 #[test]
 fn stopped_or_killed_daemon_leaves_no_rules() {
     let _lock = acquire_test_lock();

@@ -49,6 +49,8 @@ pub struct Servers {
     peers: Peers,
     blocked_links: BlockedLinks,
     start: Instant,
+    /// Contains one directory for the record of each server.
+    records: tempfile::TempDir,
 }
 
 pub fn server_name(number: usize) -> String {
@@ -104,6 +106,7 @@ impl Servers {
             peers: Arc::new(Mutex::new(vec![None; servers])),
             blocked_links: Arc::default(),
             start: Instant::now(),
+            records: tempfile::tempdir().unwrap(),
         };
         all.settings.rules = rules;
         // The first server to start becomes the ARP responder and keeps that role.
@@ -121,22 +124,19 @@ impl Servers {
         let index = number - 1;
         let (events, inbox) = channel();
         self.peers.lock().unwrap()[index] = Some(events.clone());
-        let (host, mut settings) = (self.lan.hosts[index].clone(), self.settings.clone());
+        let (host, settings) = (self.lan.hosts[index].clone(), self.settings.clone());
         let (peers, blocked_links, start) =
             (self.peers.clone(), self.blocked_links.clone(), self.start);
+        let records = self.records.path().join(server_name(number));
         let daemon = std::thread::spawn(move || {
             host.enter().unwrap();
-            // The threads of a farm that is "killed" in this process keep running, and would
-            // restore its old rules over its successor's. Give each farm its own symlink to `nft`,
-            // which disappears when the farm is killed.
-            let tools = tempfile::tempdir().unwrap();
-            let nft = std::env::split_paths(&std::env::var_os("PATH").unwrap())
-                .map(|directory| directory.join("nft"))
-                .find(|nft| nft.exists());
-            settings.nft = tools.path().join("nft").display().to_string();
-            std::os::unix::fs::symlink(nft.expect("nft is installed"), &settings.nft).unwrap();
-            let mut farm = Farm::new(settings, &server_name(number), start.elapsed())
-                .expect("the farm starts");
+            let mut farm = Farm::start_or_adopt(
+                settings,
+                &server_name(number),
+                start.elapsed(),
+                Some(records.as_path()),
+            )
+            .expect("the farm starts");
             farm.set_application_ready(true, start.elapsed());
             run_daemon(farm, number, &inbox, &peers, &blocked_links, start);
         });
@@ -175,6 +175,7 @@ impl Servers {
         self.lan.set_cable_connected(number, false).unwrap();
         self.kill_daemon(number);
         self.stop_app(number);
+        std::fs::remove_dir_all(self.records.path().join(server_name(number))).unwrap();
     }
 
     /// Restarts a server with no state in memory. The addresses and rules of its previous daemon
@@ -344,7 +345,7 @@ fn run_daemon(
                 );
                 return farm.stop().expect("the farm stops");
             }
-            Ok(Event::Kill) => return std::mem::forget(farm),
+            Ok(Event::Kill) => return farm.detach(),
             Err(RecvTimeoutError::Timeout) => {}
         }
         for heartbeat in farm.tick(start.elapsed()) {

@@ -4,6 +4,7 @@
 //! servers of a farm keep serving meanwhile.
 
 mod heartbeat_parts;
+pub mod leftover_farms;
 mod network;
 mod table;
 
@@ -113,7 +114,7 @@ impl Standalone {
             self.publish_status();
         }
         if let Some(farm) = &self.farm {
-            farm.leave();
+            farm.detach();
         }
     }
 
@@ -380,6 +381,9 @@ struct FarmMembership {
     unlisted_senders: Mutex<BTreeMap<NodeId, Duration>>,
     /// The incomplete heartbeat of each sender.
     reassemblies: Mutex<BTreeMap<NodeId, Reassembly>>,
+    /// The time at which the farm of a previous daemon is removed if the module is stopped. `None`
+    /// once that has been done.
+    adoption_deadline: Mutex<Option<Duration>>,
 }
 
 impl FarmMembership {
@@ -387,6 +391,7 @@ impl FarmMembership {
     pub fn new(node: &Arc<Node>, module: &Arc<Module>) -> Option<Arc<FarmMembership>> {
         let settings = module.build_farm_settings(&node.config.cluster)?;
         let drained = Mutex::new(node.status_store.desired_state(&module.name).drained);
+        let adoption_deadline = node.time_since_daemon_start() + leftover_farms::ADOPTION_TIMEOUT;
         let (node, module) = (node.clone(), module.clone());
         let membership = Arc::new(FarmMembership {
             node,
@@ -398,6 +403,7 @@ impl FarmMembership {
             heartbeat_serial: AtomicU8::new(0),
             unlisted_senders: Mutex::default(),
             reassemblies: Mutex::default(),
+            adoption_deadline: Mutex::new(Some(adoption_deadline)),
         });
         membership
             .node
@@ -419,6 +425,10 @@ impl FarmMembership {
             drop(slot);
             return self.stop_farm(farm);
         }
+        if !runs {
+            drop(slot);
+            return self.remove_unadopted_farm();
+        }
         let Some(farm) = slot.as_mut() else { return };
         let now = self.node.time_since_daemon_start();
         farm.set_application_ready(serves, now);
@@ -436,10 +446,12 @@ impl FarmMembership {
     }
 
     fn start_farm(&self) -> Option<Farm> {
-        let created = Farm::new(
+        let record_directory = leftover_farms::farm_record_directory(&self.node);
+        let created = Farm::start_or_adopt(
             self.settings.lock().clone(),
             self.node.name(),
             self.node.time_since_daemon_start(),
+            Some(record_directory.as_path()),
         );
         match created {
             Ok(mut farm) => {
@@ -481,11 +493,22 @@ impl FarmMembership {
         }
     }
 
-    /// Leaves the farm when the daemon exits. The other servers take over this node's share of the
-    /// traffic, and its load-balancing rules are removed.
-    pub fn leave(&self) {
+    /// Leaves the farm's addresses, rules and connections to the next daemon.
+    pub fn detach(&self) {
         if let Some(farm) = self.farm.lock().take() {
-            self.stop_farm(farm);
+            farm.detach();
+        }
+    }
+
+    /// Removes the farm of a previous daemon if the module has stayed stopped.
+    fn remove_unadopted_farm(&self) {
+        let now = self.node.time_since_daemon_start();
+        let expired = self
+            .adoption_deadline
+            .lock()
+            .take_if(|deadline| now >= *deadline);
+        if expired.is_some() {
+            leftover_farms::remove_leftover_farm(&self.node, &self.module.name);
         }
     }
 

@@ -3,6 +3,7 @@
 //! filter rules accept, not the state machines' own view.
 
 mod changes;
+mod restart;
 
 use super::super::limits::BUCKETS;
 use super::super::settings::{Affinity, Protocol, Rule, VirtualAddress};

@@ -1,0 +1,142 @@
+//! Membership across a restart of the daemon (ADR 78).
+//!
+//! A run identifies the connections and rules in a server's kernel, so it outlasts the daemon. A
+//! server is *detached* while its daemon is silent and its kernel still responds to probes for that
+//! run. It loses its share and the ARP role like a lost server, but keeps its entry in the map, so
+//! the packets of its connections still reach it.
+
+use super::super::heartbeat::{FarmHeartbeat, Mac, MembershipMap, PastDistribution};
+use super::super::share::{Member, Members};
+use super::Membership;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The amount by which a resumed run advances its heartbeat number. It exceeds the number of
+/// heartbeats that the previous daemon can have sent since it saved its state.
+const HEARTBEAT_NUMBER_GAP: u64 = 1 << 36;
+
+/// The state from which the next daemon resumes a run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedMembership {
+    run: u64,
+    heartbeat_number: u64,
+    map: Option<MembershipMap>,
+    past_distributions: Vec<PastDistribution>,
+    /// The number, run ID and MAC addresses of the other servers in `map`.
+    peers: Vec<(Member, u64, Vec<Mac>)>,
+}
+
+/// A silent server whose kernel must be probed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProbeTarget {
+    pub run: u64,
+    /// The server's MAC address for the first virtual address.
+    pub mac: Mac,
+}
+
+impl Membership {
+    /// Returns the ID of this server's run.
+    pub fn run_id(&self) -> u64 {
+        self.run
+    }
+
+    /// Returns the state that [`Membership::resume`] needs.
+    pub fn save(&self) -> SavedMembership {
+        let seats = self.map.iter().flat_map(|map| &map.seats);
+        let peers = seats.filter_map(|seat| {
+            let peer = self.peers.get(&seat.member)?;
+            (peer.run == seat.run).then(|| (seat.member, peer.run, peer.macs.clone()))
+        });
+        SavedMembership {
+            run: self.run,
+            heartbeat_number: self.heartbeat_number,
+            map: self.map.clone(),
+            past_distributions: self.past_distributions.clone(),
+            peers: peers.collect(),
+        }
+    }
+
+    /// Continues the run of a previous daemon with the same settings. Call it before the first
+    /// tick, and save the state again before sending a heartbeat.
+    ///
+    /// The saved map may be outdated. No rules are loaded from it until a running server has
+    /// confirmed or replaced it, or none has responded for twice `lost_after`.
+    pub fn resume(&mut self, saved: SavedMembership, now: Duration) {
+        self.run = saved.run;
+        self.heartbeat_number = saved.heartbeat_number.saturating_add(HEARTBEAT_NUMBER_GAP);
+        self.past_distributions = saved.past_distributions;
+        for (member, run, macs) in saved.peers {
+            if let Some(peer) = self.peers.get_mut(&member) {
+                peer.run = run;
+                peer.macs = macs;
+                // Report the peer as reachable from the first heartbeat on. Otherwise it would see
+                // a one-way link and exclude this server.
+                peer.last_seen = Some(now);
+            }
+        }
+        if let Some(map) = saved.map {
+            self.adopt_membership_map(map, now);
+            self.presumed.clear();
+        }
+        self.is_resuming = true;
+        // A starting daemon needs some time before it receives heartbeats.
+        self.started = now + self.settings.lost_after;
+    }
+
+    /// Returns the servers in the map whose heartbeats are late. Probing starts well before
+    /// `lost_after`, so that it does not delay the replacement of a dead server.
+    pub fn list_probe_targets(&self, now: Duration) -> Vec<ProbeTarget> {
+        let is_late = |seen: Duration| now.saturating_sub(seen) >= self.settings.lost_after / 3;
+        let seats = self.map.iter().flat_map(|map| &map.seats);
+        seats
+            .filter_map(|seat| {
+                let peer = self.peers.get(&seat.member)?;
+                let mac = *peer.macs.first()?;
+                (peer.run == seat.run && !peer.leaving && peer.last_seen.is_some_and(is_late))
+                    .then_some(ProbeTarget { run: seat.run, mac })
+            })
+            .collect()
+    }
+
+    /// Records that a server's kernel has responded to a probe for `run`.
+    pub fn record_probe_response(&mut self, run: u64, now: Duration) {
+        for peer in self.peers.values_mut().filter(|peer| peer.run == run) {
+            peer.probe_response = Some((run, now));
+        }
+    }
+
+    /// Returns the servers in the map whose kernel has responded within `lost_after`.
+    pub(super) fn find_responding_hosts(&self, now: Duration) -> Members {
+        let seats = self.map.iter().flat_map(|map| &map.seats);
+        seats
+            .filter_map(|seat| {
+                let peer = self.peers.get(&seat.member)?;
+                let (run, received) = peer.probe_response?;
+                let is_recent = now.saturating_sub(received) < self.settings.lost_after;
+                (is_recent && run == seat.run && run == peer.run && !peer.leaving)
+                    .then_some(seat.member)
+            })
+            .collect()
+    }
+
+    /// Excludes a pause of this process, during which it sent no probes and received no
+    /// heartbeats, from the timeouts of this module.
+    pub(super) fn extend_detachment_timeouts(&mut self, pause: Duration) {
+        for peer in self.peers.values_mut() {
+            if let Some((_, received)) = &mut peer.probe_response {
+                *received += pause;
+            }
+        }
+        if self.is_resuming {
+            self.started += pause;
+        }
+    }
+}
+
+/// Returns true if the heartbeat's map is a saved one that has not been confirmed. In all other
+/// cases, a server stops joining as soon as its map lists it.
+pub(super) fn has_unconfirmed_map(heartbeat: &FarmHeartbeat) -> bool {
+    let map = heartbeat.map.as_ref();
+    let seat = map.and_then(|map| map.find_member_entry(heartbeat.from));
+    heartbeat.joining && seat.is_some_and(|seat| seat.run == heartbeat.run)
+}
