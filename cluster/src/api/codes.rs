@@ -82,6 +82,8 @@ pub enum HealthCode {
     ChecksOff,
     CopiesDiffer,
     DiskFull,
+    #[strum(serialize = "farm_trouble")]
+    FarmFailure,
     FlushFailed,
     RequestsBlocked,
     #[strum(serialize = "unreached")]

@@ -253,6 +253,9 @@ pub struct ModuleState {
     /// On a primary, the reason why writes are not known to work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub write_problem: Option<OpenEnum<FindingCode>>,
+    /// On a farm member, the reason why it is not known to serve its clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub farm_problem: Option<String>,
     /// True if the `ack` mode, a crash or a forced promotion may have cost acknowledged writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_lack_writes: bool,

@@ -19,6 +19,7 @@ pub(super) fn describe_problem(code: HealthCode) -> Option<&'static str> {
         HealthCode::ChecksOff => "its checks are disabled",
         HealthCode::CopiesDiffer => "its copies differ",
         HealthCode::DiskFull => "its disk is full",
+        HealthCode::FarmFailure => "some clients may not be served",
         HealthCode::FlushFailed => "a flush of its disk has failed",
         HealthCode::RequestsBlocked => "its file system requests are blocked",
         HealthCode::WritesUnconfirmed => "its writes may be blocked",
@@ -42,7 +43,7 @@ pub(super) fn select_finding_for_summary(
         .min_by_key(|(finding, _)| std::cmp::Reverse(finding.level))
 }
 
-/// Returns a warning for each measurement that a served mirror lacks.
+/// Returns a warning for each measurement that a served mirror or farm lacks.
 pub(super) fn list_missing_evidence(module: &ModuleStatus) -> Vec<Finding> {
     let name = &module.name;
     let mut findings = Vec::new();
@@ -77,12 +78,16 @@ pub(super) fn list_missing_evidence(module: &ModuleStatus) -> Vec<Finding> {
             Some(_) => "has failed its last run or is hanging",
             None => "has not passed yet",
         };
+        let location = match &check.node {
+            Some(node) if !module.is_mirror() => format!(" on {node}"),
+            _ => String::new(),
+        };
         findings.push(Finding {
             level: Level::Warning,
             code: FindingCode::CheckUnconfirmed.into(),
             module: name.clone(),
             text: format!(
-                "check {} of {name} {state}; if this lasts, see `understudy log {name}`",
+                "check {} of {name}{location} {state}; if this lasts, see `understudy log {name}`",
                 check.name
             ),
         });

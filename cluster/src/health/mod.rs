@@ -5,6 +5,7 @@
 //! affects failover decisions. The message templates are in `messages.rs`.
 
 mod evidence;
+mod farm_evidence;
 mod farm_network;
 pub mod incidents;
 mod messages;
@@ -17,7 +18,7 @@ mod tests;
 use crate::api::codes::{FailoverReason, FindingCode};
 use crate::api::status::{ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus};
 pub use crate::api::status::{Finding, HealthSummary, Level};
-use cluster_config::QuorumBackend;
+use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{FailedComponent, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
 use fsrepl::engine::control::api::{ResyncFailure, group_conflict_copies};
@@ -46,7 +47,7 @@ pub fn evaluate_module_health(
         now,
     };
     let summary = renderer.render(case);
-    if !module.is_mirror() {
+    if !module.is_mirror() && module.kind != ModuleKind::Farm {
         return summary;
     }
     let mut findings = Findings::default();
@@ -56,8 +57,12 @@ pub fn evaluate_module_health(
     else {
         return summary;
     };
-    let running =
-        renderer.expand_placeholders("{module} is running on {node}{since}{before}", case);
+    let template = if module.is_mirror() {
+        "{module} is running on {node}{since}{before}"
+    } else {
+        "{module} is running on {nodes}"
+    };
+    let running = renderer.expand_placeholders(template, case);
     // These findings cast doubt on the data, so the summary must not state that it is complete.
     let is_data_in_doubt = matches!(
         finding.code.known(),
@@ -643,8 +648,8 @@ impl Findings {
     }
 }
 
-/// Returns all problems of the cluster that the modules' states do not show. A mirror's health
-/// summary may repeat one of them, with the same code.
+/// Returns all problems of the cluster that the modules' states do not show. The health summary of
+/// a mirror or a farm may repeat one of them, with the same code.
 pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
     let mut found = Findings::default();
     for module in &status.modules {
@@ -792,9 +797,10 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
             ),
         );
     }
-    if module.is_mirror() {
+    if module.is_mirror() || module.kind == ModuleKind::Farm {
         found.found.extend(evidence::list_missing_evidence(module));
     }
+    (found.found).extend(farm_evidence::list_unconfirmed_members(module));
     let snapshots = [&module.consistent, &module.peer_consistent];
     if let Some(reason) = snapshots
         .into_iter()

@@ -33,6 +33,7 @@ mod placement;
 pub mod plan;
 mod ports;
 pub mod reachability;
+pub mod responders;
 pub mod rules;
 mod runtime;
 pub mod settings;

@@ -4,6 +4,7 @@ mod commands;
 mod config;
 pub mod create;
 mod engine;
+mod farm_checks;
 mod first_start;
 pub mod status;
 

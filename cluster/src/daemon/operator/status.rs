@@ -365,6 +365,16 @@ fn build_module_status(
             )
             .collect();
     }
+    if module.kind == ModuleKind::Farm {
+        for &id in module.nodes.iter().filter(|&&id| is_reachable(node, id)) {
+            if let Some(other) = node.status_store.remote_status(id)
+                && let Some(shown) = other.modules.get(&module.name)
+            {
+                let name = node.config.cluster.node_name(id);
+                super::farm_checks::add_checks_of_member(&mut value, name, &shown.snapshot);
+            }
+        }
+    }
     if value.can_fail_over.reason_code == FailoverReason::OtherConfiguration {
         for on in value
             .nodes
@@ -518,6 +528,8 @@ fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> V
                 .remote_status(id)
                 .as_deref()
                 .is_some_and(addressed)
+                // A farm replaces an unreachable ARP owner, whose last report is then outdated.
+                && (handle.module.kind != ModuleKind::Farm || is_reachable(node, id))
         })
     };
     let missing = match holder {

@@ -3,6 +3,7 @@
 //! The application is started, restarted with a backoff when it fails, and stopped. The other
 //! servers of a farm keep serving meanwhile.
 
+mod evidence;
 mod heartbeat_parts;
 pub mod leftover_farms;
 mod network;
@@ -52,6 +53,7 @@ pub struct Standalone {
     last_logged: Option<(ReasonCode, String)>,
     next_attempt: NextAttempt,
     network: NetworkHealth,
+    farm_evidence: evidence::FarmEvidence,
 }
 
 impl Standalone {
@@ -87,6 +89,7 @@ impl Standalone {
             last_logged: None,
             next_attempt: NextAttempt::default(),
             network: NetworkHealth::default(),
+            farm_evidence: evidence::FarmEvidence::default(),
         })
     }
 
@@ -343,6 +346,9 @@ impl Standalone {
             self.node.time_since_daemon_start(),
         );
         snapshot.addressed = self.farm.as_ref().is_some_and(|farm| farm.answers_arp());
+        if let Some(farm) = &self.farm {
+            self.farm_evidence.add_to_snapshot(farm, &mut snapshot);
+        }
         self.node
             .publish_module_status(&self.module.name, snapshot, None);
     }

@@ -1,0 +1,78 @@
+//! Adds the conclusions about this node's part in a farm to the status that it publishes (ADR 75).
+
+use super::FarmMembership;
+use crate::api::status::FarmOnNode;
+use crate::daemon::mailbox::ModuleSnapshot;
+use crate::daemon::node::LocalFarm;
+use std::net::IpAddr;
+use vip::farm::Farm;
+use vip::farm::responders::{ResponderMonitor, ResponderReport};
+
+/// The measurements of one farm member.
+#[derive(Default)]
+pub(super) struct FarmEvidence {
+    /// `None` while the farm is not running on this node.
+    monitor: Option<ResponderMonitor>,
+}
+
+impl FarmEvidence {
+    /// Completes `snapshot`, whose `addressed` must already be set.
+    pub(super) fn add_to_snapshot(&mut self, farm: &FarmMembership, snapshot: &mut ModuleSnapshot) {
+        let status = LocalFarm::status(farm);
+        let report = if status.runs {
+            let start = || {
+                let settings = farm.module.build_farm_settings(&farm.node.config.cluster);
+                ResponderMonitor::start(settings.map_or_else(Vec::new, |found| found.addresses))
+            };
+            (self.monitor.get_or_insert_with(start)).evaluate(snapshot.addressed)
+        } else {
+            self.monitor = None;
+            ResponderReport::default()
+        };
+        // The state of a node that is not serving already explains why.
+        if snapshot.serves {
+            let has_current_rules =
+                (farm.farm.lock().as_ref()).is_some_and(Farm::accepts_all_assigned_buckets);
+            snapshot.farm_problem =
+                describe_problem(&status, has_current_rules, &report.unconfirmed);
+        }
+        for (ip, macs) in report.other_holders {
+            let macs = macs.iter().map(ToString::to_string).collect();
+            snapshot.other_address_holders.insert(ip.to_string(), macs);
+        }
+    }
+}
+
+/// Returns the reason why a member whose application is up is not known to serve its clients.
+fn describe_problem(
+    status: &FarmOnNode,
+    has_current_rules: bool,
+    unconfirmed: &[IpAddr],
+) -> Option<String> {
+    if status.trouble.is_some() {
+        status.trouble.clone()
+    } else if !has_current_rules {
+        Some("the rules for the current distribution of clients are not in effect yet".to_owned())
+    } else {
+        let ip = unconfirmed.first()?;
+        Some(format!(
+            "no recent probe shows that the ARP owner answers for {ip}"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_has_a_problem_without_rules_or_an_arp_reply() {
+        let mut status = FarmOnNode::default();
+        assert_eq!(describe_problem(&status, true, &[]), None);
+        assert!(describe_problem(&status, false, &[]).is_some());
+        let problem = describe_problem(&status, true, &[IpAddr::from([10, 0, 0, 100])]);
+        assert!(problem.unwrap().contains("10.0.0.100"));
+        status.trouble = Some("nft is missing".to_owned());
+        assert_eq!(describe_problem(&status, false, &[]), status.trouble);
+    }
+}

@@ -1,0 +1,115 @@
+//! The findings that contradict an OK summary of a farm (ADR 75).
+
+use crate::api::codes::FindingCode;
+use crate::api::status::{Finding, Level, ModuleOnNode, ModuleStatus};
+use vip::farm::membership::View;
+
+/// Returns a warning for each member whose application is up, but which is not known to serve its
+/// share of the clients. The summary already reports the other members.
+pub(super) fn list_unconfirmed_members(module: &ModuleStatus) -> Vec<Finding> {
+    let Some(farm) = &module.farm else {
+        return Vec::new();
+    };
+    let name = &module.name;
+    let find_problem = |member: &ModuleOnNode| -> Option<String> {
+        // An error of the responding node has its own finding.
+        if member.node == module.node && farm.trouble.is_some() {
+            return None;
+        }
+        member.farm_problem.clone().or_else(|| {
+            let servers = &farm.map.as_ref()?.servers;
+            let server = servers.iter().find(|server| server.name == member.node)?;
+            // A server with weight 0 is configured to have no share.
+            let is_as_configured =
+                server.view == View::Member && (server.serving || server.weight == 0);
+            (!is_as_configured)
+                .then(|| format!("{} does not count it as a serving member", module.node))
+        })
+    };
+    let serving = module.nodes.iter().filter(|member| member.is_serving());
+    serving
+        .filter_map(|member| {
+            let (node, problem) = (&member.node, find_problem(member)?);
+            Some(Finding {
+                level: Level::Warning,
+                code: FindingCode::FarmFailure.into(),
+                module: name.clone(),
+                text: format!(
+                    "{name} is not confirmed to serve clients on {node}: {problem}. If this \
+                     lasts, see `understudy log {name} --node {node}`"
+                ),
+            })
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::api::status::{Level, ModuleStatus, QuorumStatus};
+    use crate::health::evaluate_module_health;
+    use serde_json::{Value, json};
+    use std::time::SystemTime;
+
+    fn make_healthy_farm() -> Value {
+        let node = |name: &str| {
+            json!({
+                "node": name, "state": "UP", "readiness": "ready", "reachable": true,
+            })
+        };
+        let server =
+            |name: &str| json!({ "name": name, "view": "member", "serving": true, "weight": 1 });
+        json!({
+            "name": "web", "kind": "farm", "node": "a", "checks_on": true,
+            "nodes": [node("a"), node("b")],
+            "virtual_ips": [{ "address": "10.0.0.100/24", "node": "a" }],
+            "farm": { "runs": true, "map": { "servers": [server("a"), server("b")] } },
+        })
+    }
+
+    /// Returns the level and code of a healthy farm with `changes` applied to the object at
+    /// `pointer`.
+    fn evaluate_changed_farm(pointer: &str, changes: Value) -> (Level, String) {
+        let mut farm = make_healthy_farm();
+        for (key, value) in changes.as_object().unwrap() {
+            farm.pointer_mut(pointer).unwrap()[key] = value.clone();
+        }
+        let farm: ModuleStatus = serde_json::from_value(farm).unwrap();
+        let health =
+            evaluate_module_health(&farm, &QuorumStatus::default(), SystemTime::UNIX_EPOCH);
+        (health.level, health.code.as_str().to_owned())
+    }
+
+    /// Regression test: the summary was OK whenever all applications were up.
+    #[test]
+    fn farm_is_ok_only_on_evidence() {
+        let server = "/farm/map/servers/1";
+        let failing = json!({ "checks": [{ "ok": false, "node": "b" }] });
+        let unconfirmed = json!({ "checks": [{ "ok": true, "unconfirmed": true }] });
+        for (pointer, changes, code) in [
+            ("/nodes/1", json!({ "farm_problem": "x" }), "farm_trouble"),
+            ("/farm", json!({ "trouble": "x" }), "farm_trouble"),
+            (server, json!({ "serving": false }), "farm_trouble"),
+            (server, json!({ "view": "one_way" }), "farm_trouble"),
+            ("/virtual_ips/0", json!({ "node": null }), "address_nowhere"),
+            ("", failing, "check_fails"),
+            ("", unconfirmed, "check_unconfirmed"),
+            ("", json!({ "checks_on": false }), "checks_off"),
+            ("/nodes/1", json!({ "state": "STOP" }), "partly_up"),
+        ] {
+            let expected = (Level::Warning, code.to_owned());
+            assert_eq!(evaluate_changed_farm(pointer, changes), expected);
+        }
+        assert_eq!(evaluate_changed_farm("", json!({})).0, Level::Ok);
+        let without_share = json!({ "serving": false, "weight": 0 });
+        assert_eq!(evaluate_changed_farm(server, without_share).0, Level::Ok);
+    }
+
+    #[test]
+    fn second_host_that_answers_arp_is_critical() {
+        let holders = json!({ "other_address_holders": { "10.0.0.100": ["02:00:00:00:00:09"] } });
+        assert_eq!(
+            evaluate_changed_farm("/nodes/1", holders),
+            (Level::Critical, "address_duplicate".to_owned())
+        );
+    }
+}
