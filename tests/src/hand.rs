@@ -3,6 +3,7 @@
 //! - `init NAME`: the init process of a host
 //! - `act`: performs the file operations that it reads from stdin (see `model`)
 //! - `till ADDRESS DIR...` and `records ADDRESS DIR...`: applications for cluster tests
+//! - `farm-server`: the application of a farm (see `farm_faults`)
 //! - `machine`: the init process of a virtual machine (see `machines`)
 
 /// Runs the mode that `args` selects. Returns false if the arguments are invalid.
@@ -17,6 +18,7 @@ pub fn run_helper_subcommand(args: &[&str]) -> bool {
         ["records", address, ref roots @ ..] if !roots.is_empty() => {
             crate::fault_injection::server::serve_clients(roots, address)
         }
+        ["farm-server"] => crate::farm_faults::server::serve_clients(),
         ["act"] => crate::model::actor::serve_operations(),
         ["machine"] => crate::machines::guest_agent::serve_commands(),
         _ => return false,

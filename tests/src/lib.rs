@@ -17,6 +17,7 @@
 pub mod cluster;
 pub mod disk;
 pub mod engine;
+pub mod farm_faults;
 pub mod fault_injection;
 pub mod files;
 pub mod hand;

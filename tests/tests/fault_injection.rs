@@ -2,6 +2,8 @@
 
 #[path = "fault_injection/controls.rs"]
 mod controls;
+#[path = "fault_injection/farm.rs"]
+mod farm;
 #[path = "fault_injection/partial_failures.rs"]
 mod partial_failures;
 
