@@ -5,7 +5,7 @@
 
 use super::limits;
 use super::rules::{self, LocalAddress};
-use super::settings::{Protocol, Settings};
+use super::settings::Settings;
 use super::share::Member;
 use procfs::net::{TcpNetEntries, TcpNetEntry, TcpState};
 use procfs::{FromReadSI, ProcError};
@@ -22,10 +22,6 @@ pub fn build_pin_scripts(
     local_member: Member,
 ) -> Vec<String> {
     let mut scripts = Vec::new();
-    let mut protocols = settings.rules.iter().map(|rule| rule.protocol);
-    if !protocols.any(|protocol| protocol == Protocol::Tcp) {
-        return scripts;
-    }
     let table = rules::table_name(&settings.module);
     let sockets = read_connected_sockets(&settings.module);
     for local in locals {

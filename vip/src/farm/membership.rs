@@ -630,7 +630,10 @@ impl Membership {
         };
         // A server whose daemon is not running still has its connections.
         let responding = self.find_responding_hosts(now);
-        let seated: Members = live.iter().chain(responding.iter()).collect();
+        let detached = responding
+            .iter()
+            .filter(|member| !connected.contains(*member));
+        let seated: Members = live.iter().chain(detached).collect();
         let seats: Vec<MapEntry> = seated.iter().map(entry).collect();
         let is_down = |member: &Member| {
             if connected.contains(*member) {
@@ -639,8 +642,8 @@ impl Membership {
                 old.down.contains(*member)
             }
         };
-        let down: Members = live.iter().filter(is_down).collect();
-        let evicted = self.find_evicted_servers(live, serving, now);
+        let down: Members = seated.iter().filter(is_down).collect();
+        let evicted = self.find_evicted_servers(seated, serving, now);
         let has_same_flows =
             (old.down, old.evicted, &old.parameters) == (down, evicted, &parameters);
         if has_same_flows && (old.arp, old.serving, &old.seats) == (arp, serving, &seats)

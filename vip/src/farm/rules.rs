@@ -560,6 +560,13 @@ impl RulesetBuilder<'_> {
             ));
         }
         if let Some(plan) = self.plan {
+            // A copy may be for a rule that this server has not loaded, and must not cause a reset.
+            lines.push(format!(
+                "{} {COPY_HOP_LIMIT} {} != @{} drop",
+                family.hop_limit_field(),
+                flow_key_expression(family, Protocol::Tcp),
+                flow_set_name(family, Protocol::Tcp, plan.local_member)
+            ));
             // Track the connections to other ports too, so that they survive a new rule.
             let chain = tracking_chain_name(family, Protocol::Tcp, plan.local_member);
             lines.push(format!("meta l4proto tcp jump {chain}"));

@@ -127,9 +127,6 @@ impl Membership {
                 *received += pause;
             }
         }
-        if self.is_resuming {
-            self.started += pause;
-        }
     }
 }
 

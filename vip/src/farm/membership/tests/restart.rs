@@ -102,3 +102,29 @@ fn all_daemons_can_restart_together() {
     farm.assert_converged(&[0, 1, 2]);
     assert_eq!(farm.map_of_first_live_node().seats, before.seats);
 }
+
+#[test]
+fn restart_with_a_new_weight_keeps_the_map() {
+    let mut farm = start_three_servers();
+    let before = farm.map_of_first_live_node();
+    let saved = farm.exit_daemon(0);
+    farm.settings.servers[0].weight = 5;
+    farm.resume_daemon(0, saved);
+    farm.run_for(SETTLE_TIME);
+    assert_eq!(farm.map_of_first_live_node(), before);
+}
+
+#[test]
+fn flows_do_not_return_to_a_server_whose_daemon_exits() {
+    let mut farm = start_three_servers();
+    farm.reload(None, |settings| settings.drain_timeout = SETTLE_TIME * 2);
+    let now = farm.now;
+    let node = farm.nodes[2].as_mut().unwrap();
+    node.set_application_up(false, now);
+    node.set_drained(2, true, now);
+    farm.run_for(SETTLE_TIME);
+    farm.kill_server(2);
+    farm.run_while_hosts_respond(farm.settings.drain_timeout + SETTLE_TIME);
+    let map = farm.map_of_first_live_node();
+    assert!(map.down.contains(2) && map.evicted.contains(2), "{map:?}");
+}
