@@ -580,6 +580,10 @@ impl FilterWorker<'_> {
         }
         self.locals.clone_from(&placement.locals);
         self.interface_fault.clone_from(&placement.fault);
+        if *event == HostEvent::AddressAdded {
+            // A restored host address follows the virtual ones.
+            host::yield_to_own_addresses(&self.locals);
+        }
         Some(placement)
     }
 
@@ -594,7 +598,7 @@ impl FilterWorker<'_> {
     }
 
     fn handle_host_event(&mut self, event: &HostEvent) -> Option<JobResult> {
-        if !matches!(event, HostEvent::RulesChanged(_)) {
+        if matches!(event, HostEvent::AddressesChanged | HostEvent::Tick) {
             host::yield_to_own_addresses(&self.locals);
         }
         if self.locals != self.applied_locals

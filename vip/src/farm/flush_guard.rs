@@ -110,6 +110,9 @@ fn encode_batch(table: &str, locals: &[LocalAddress]) -> Vec<u8> {
         create_table(0),
     ];
     for (index, local) in locals.iter().enumerate() {
+        if local.interface_index.is_none() {
+            continue;
+        }
         let name = format!("a{index}");
         let hook = [
             encode_number(1, NF_NETDEV_INGRESS),

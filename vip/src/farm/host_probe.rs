@@ -24,7 +24,13 @@ const MAX_BATCH_LEN: usize = 256;
 
 /// Appends the rule that responds to probes for `run` on the interface of the first address.
 pub fn append_responder(ruleset: &mut Ruleset, table: &str, locals: &[LocalAddress], run: u64) {
-    let Some(local) = locals.first() else { return };
+    // A missing interface has no ingress chain.
+    let Some(local) = locals
+        .first()
+        .filter(|local| local.interface_index.is_some())
+    else {
+        return;
+    };
     ruleset.text.push_str(&format!(
         "insert rule netdev {table} a0_in meta pkttype host ether type {REQUEST_TYPE:#x} \
          @ll,{},64 {run:#x} ether daddr set ether saddr ether saddr set {} ether type set \

@@ -461,6 +461,9 @@ impl Farm {
             self.locals = placement.locals;
             let macs = self.locals.iter().map(|local| local.mac).collect();
             self.membership.set_macs(macs, now);
+            // The socket is bound to the previous interface.
+            self.prober = HostProber::default();
+            self.save_record();
             self.restart_announcements(now);
         }
         self.update_network_state(now);
