@@ -242,7 +242,11 @@ impl<'a> RulesetBuilder<'a> {
             let _ = writeln!(text, "flush set netdev {table} {set}");
         }
         text.push_str(&self.build_source_rewrite_rules(&table));
-        text.push_str(&guard::build_guard_rules(&table, self.locals));
+        text.push_str(&guard::build_guard_rules(
+            &table,
+            &self.settings.addresses,
+            self.locals,
+        ));
         if self.plan.is_some_and(|plan| plan.answers_arp) {
             text.push_str(&build_arp_lease_renewal_script(self.settings));
         }

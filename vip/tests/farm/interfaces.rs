@@ -106,6 +106,32 @@ fn second_interface_neither_responds_nor_accepts_clients() {
     }
 }
 
+/// The client acts as a container: it has its own subnet, and uses a server as its router.
+#[test]
+fn containers_reach_the_virtual_ip_through_their_own_interface() {
+    let _lock = acquire_test_lock();
+    let servers = Servers::start(3, 1);
+    servers.lan.add_interface(2, "eth1").unwrap();
+    let lines = "address add 172.30.0.1/24 dev eth1\naddress add fd30::1/64 dev eth1 nodad";
+    run_ip(&servers, 2, lines);
+    // On a shared switch, eth0 would also respond to ARP for the router's address.
+    let router = read_mac(&servers, 2, "eth1");
+    let lines = format!(
+        "address add 172.30.0.4/24 dev eth0\n\
+         address add fd30::4/64 dev eth0 nodad\n\
+         neighbour replace 172.30.0.1 lladdr {router} dev eth0\n\
+         route add {V4}/32 via 172.30.0.1 src 172.30.0.4\n\
+         route add {V6}/128 via fd30::1 src fd30::4"
+    );
+    run_ip(&servers, CLIENT, &lines);
+    for endpoint in virtual_endpoints() {
+        servers.lan.hosts[CLIENT - 1]
+            .run_in_namespace(|| TcpStream::connect_timeout(&endpoint, Duration::from_secs(30)))
+            .unwrap()
+            .unwrap_or_else(|err| panic!("failed to connect to {endpoint}: {err}"));
+    }
+}
+
 fn wait_for_neighbor_entries(servers: &Servers, mac: MacAddr) {
     wait_until("the client has learnt the MAC address", || {
         [V4, V6].iter().all(|ip| {

@@ -5,14 +5,26 @@
 //! change this apply to all addresses of the host, so rules are used instead. They match by name
 //! and therefore also cover interfaces that are created later.
 //!
+//! Local containers, virtual machines and VPN clients use this host as a router, so their packets
+//! are accepted. They arrive on a virtual interface, from outside the subnet of the virtual address.
+//!
 //! Neighbour solicitations need no rule, because the kernel responds to them only on the interface
 //! that has the address.
 
-use super::LocalAddress;
+use super::super::settings::VirtualAddress;
+use super::{Family, LocalAddress};
+use crate::subnet::host_prefix_len;
 use std::fmt::Write as _;
 
+/// The kinds of Ethernet interfaces through which containers, virtual machines and VPNs connect.
+const VIRTUAL_INTERFACE_KINDS: [&str; 3] = ["bridge", "veth", "tun"];
+
 /// Returns the chains that drop ARP requests and packets for `locals` from other interfaces.
-pub(super) fn build_guard_rules(table: &str, locals: &[LocalAddress]) -> String {
+pub(super) fn build_guard_rules(
+    table: &str,
+    addresses: &[VirtualAddress],
+    locals: &[LocalAddress],
+) -> String {
     let (mut arp, mut ipv4, mut ipv6) = (String::new(), String::new(), String::new());
     for local in locals {
         let ip = local.ip;
@@ -22,10 +34,19 @@ pub(super) fn build_guard_rules(table: &str, locals: &[LocalAddress]) -> String 
                 arp,
                 "    arp operation request arp daddr ip {ip} {elsewhere}drop"
             );
-            let _ = writeln!(ipv4, "    ip daddr {ip} {elsewhere}drop");
-        } else {
-            let _ = writeln!(ipv6, "    ip6 daddr {ip} {elsewhere}drop");
         }
+        let address = addresses.iter().find(|address| address.ip == ip);
+        let prefix = address.map_or(host_prefix_len(ip), |address| address.prefix);
+        let family = Family::from_ip(ip).nft_keyword();
+        let lines = if ip.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
+        let misdirected = format!("{family} daddr {ip} {elsewhere}");
+        for kind in VIRTUAL_INTERFACE_KINDS {
+            let _ = writeln!(
+                lines,
+                "    {misdirected}meta iifkind \"{kind}\" {family} saddr != {ip}/{prefix} accept"
+            );
+        }
+        let _ = writeln!(lines, "    {misdirected}meta iiftype ether drop");
     }
     // A packet passes the prerouting hook again for a VRF, after it was checked on its real
     // interface. The priority precedes connection tracking and destination NAT.
