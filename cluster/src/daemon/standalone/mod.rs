@@ -109,10 +109,11 @@ impl Standalone {
             self.handle_service_event(ServiceEvent::Tick);
             self.update_network_health();
             if let Some(farm) = &self.farm {
-                farm.tick(
-                    self.machine.is_active() && self.replaced.is_none(),
-                    self.machine.is_serving(),
-                );
+                // A module without an application is started again by each new daemon. Reporting
+                // it as down for that moment would move its UDP flows.
+                let is_up = self.machine.is_serving()
+                    || (self.module.application.is_none() && self.machine.is_starting());
+                farm.tick(self.machine.is_active() && self.replaced.is_none(), is_up);
             }
             self.publish_status();
         }

@@ -140,6 +140,11 @@ impl ServiceMachine {
         self.phase == ServicePhase::Up
     }
 
+    /// Returns true if the application is being started.
+    pub fn is_starting(&self) -> bool {
+        self.phase == ServicePhase::Starting
+    }
+
     /// Returns the time of the next start, or `None` unless the machine is backing off.
     pub fn next_attempt(&self) -> Option<Moment> {
         match self.phase {
