@@ -143,11 +143,13 @@ fn early_fragments_are_routed_only_with_client_ip_udp_rule() {
     let history = [PastDistribution {
         serving: Members::first_n(2),
         epoch: 5,
+        shares: farm.build_bucket_assignment_table(),
     }];
-    let plan = make_filter_plan(&farm, &[(0, 1), (1, 1), (2, 9)], 0, &history);
     let locals = [make_local_address("10.0.0.100", "10.0.0.1")];
-    let build =
-        |farm: &Settings| build_ruleset(farm, &locals, &plan, Members::NONE, &BTreeSet::new()).text;
+    let build = |farm: &Settings| {
+        let plan = make_filter_plan(farm, &[(0, 1), (1, 1), (2, 9)], 0, &history);
+        build_ruleset(farm, &locals, &plan, Members::NONE, &BTreeSet::new()).text
+    };
     assert!(!build(&farm).contains("a0_early"));
     farm.rules[1].affinity = Affinity::ClientIp;
     let text = build(&farm);
