@@ -569,7 +569,7 @@ impl FilterWorker<'_> {
         if !is_relevant {
             return None;
         }
-        let interfaces = pnet_datalink::interfaces();
+        let interfaces = host::list_interfaces();
         // Every host has a loopback interface, so an empty list means that the query has failed.
         if interfaces.is_empty() {
             return None;

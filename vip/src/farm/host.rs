@@ -94,13 +94,38 @@ pub enum InterfaceError {
     NoHostAddress { name: String },
 }
 
+/// Returns the host's interfaces with all their addresses.
+///
+/// The C library lists an IPv4 address with a label, such as `eth0:2`, as a separate interface. The
+/// kernel assigns such labels itself when an interface is renamed.
+pub fn list_interfaces() -> Vec<NetworkInterface> {
+    let (labels, mut interfaces): (Vec<_>, Vec<_>) = pnet_datalink::interfaces()
+        .into_iter()
+        .partition(|interface| find_labelled_interface(interface).is_some());
+    for label in labels {
+        let name = find_labelled_interface(&label);
+        if let Some(interface) = interfaces
+            .iter_mut()
+            .find(|interface| Some(interface.name.as_str()) == name)
+        {
+            interface.ips.extend(&label.ips);
+        }
+    }
+    interfaces
+}
+
+/// Returns the name of the real interface if `entry` is an address label.
+fn find_labelled_interface(entry: &NetworkInterface) -> Option<&str> {
+    entry.name.split_once(':').map(|(name, _)| name)
+}
+
 /// Finds the interface for a virtual address, its MAC address, and one of the host's own addresses
 /// on it. `virtual_ips` lists all virtual addresses, which never count as the host's own.
 pub fn resolve_local_address(
     address: &VirtualAddress,
     virtual_ips: &[IpAddr],
 ) -> Result<LocalAddress, HostError> {
-    let interfaces = pnet_datalink::interfaces();
+    let interfaces = list_interfaces();
     let no_interface = |err| HostError::NoInterface {
         ip: address.ip,
         err,
@@ -176,7 +201,7 @@ pub fn is_assigned(local: &LocalAddress) -> bool {
     if local.interface_index.is_none() {
         return true;
     }
-    let interfaces = pnet_datalink::interfaces();
+    let interfaces = list_interfaces();
     interfaces.iter().any(|interface| {
         interface.name == local.interface
             && interface.ips.iter().any(|network| network.ip() == local.ip)
@@ -205,7 +230,7 @@ pub fn remove_stray_address(local: &LocalAddress) -> Result<(), HostError> {
 
 fn remove_from_interfaces_except(ip: IpAddr, kept_index: Option<u32>) -> Result<(), HostError> {
     let prefix = host_prefix_len(ip);
-    for interface in pnet_datalink::interfaces() {
+    for interface in list_interfaces() {
         let has_address =
             (interface.ips.iter()).any(|network| network.ip() == ip && network.prefix() == prefix);
         if !has_address || interface.is_loopback() || Some(interface.index) == kept_index {
@@ -238,7 +263,11 @@ pub fn yield_to_own_addresses(locals: &[LocalAddress]) {
             .flat_map(|interface| interface.ips.iter().map(|network| network.ip()))
             .skip_while(|ip| *ip != local.ip)
             .any(|ip| ip.is_ipv4() && !is_virtual(ip));
-        if !is_followed {
+        // The list does not show the order of addresses with different labels.
+        let has_labels = interfaces
+            .iter()
+            .any(|interface| find_labelled_interface(interface) == Some(local.interface.as_str()));
+        if !is_followed && !has_labels {
             continue;
         }
         let err = match block_on_in_separate_thread(move_behind_own_addresses(local)) {
@@ -303,7 +332,7 @@ pub fn announce_address(local: &LocalAddress) -> Result<(), HostError> {
         interface: local.interface.clone(),
         err: cause,
     };
-    let interfaces = pnet_datalink::interfaces();
+    let interfaces = list_interfaces();
     let interface = interfaces
         .into_iter()
         .find(|interface| interface.name == local.interface);

@@ -300,7 +300,11 @@ impl Drop for Servers {
             self.peers.lock().unwrap_or_else(|lock| lock.into_inner())[number - 1] = None;
             if let Some(node) = self.nodes[number - 1].take() {
                 let _ = node.events.send(Event::Stop);
-                let _ = node.daemon.join();
+                let has_stopped = node.daemon.join().is_ok();
+                assert!(
+                    has_stopped || std::thread::panicking(),
+                    "server {number} has panicked"
+                );
             }
         }
     }
