@@ -7,7 +7,7 @@ use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, is_errn
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
 use rustix::io::Errno;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The lowest metric of a subnet route. It is so high that the node's own routes take precedence.
 const BASE_METRIC: u32 = 0x7000_0000;
@@ -74,6 +74,38 @@ pub(crate) async fn remove_route(
 ) -> Result<(), AddressError> {
     let request = netlink.handle.route().del(build_route(ip, prefix, index));
     match request.execute().await {
+        Err(err) if !is_errno(&err, Errno::SRCH) => Err(err.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Adds or removes a substitute for the prefix route of an own IPv6 address that is missing. The
+/// kernel does not remove it together with `ip`. Does nothing for an IPv4 address.
+pub(crate) async fn set_substitute_route(
+    netlink: &Netlink,
+    ip: IpAddr,
+    prefix: u8,
+    index: u32,
+    is_needed: bool,
+) -> Result<(), AddressError> {
+    let IpAddr::V6(ip) = ip else { return Ok(()) };
+    let host_mask = u128::MAX.checked_shr(u32::from(prefix)).unwrap_or(0);
+    let route = RouteMessageBuilder::<Ipv6Addr>::new()
+        .destination_prefix(Ipv6Addr::from_bits(ip.to_bits() & !host_mask), prefix)
+        .output_interface(index)
+        // Each address of a subnet has its own route, so that it can be removed separately.
+        .priority(BASE_METRIC | (ip.to_bits() & 0x0fff_ffff) as u32)
+        .build();
+    if is_needed {
+        return Ok(netlink
+            .handle
+            .route()
+            .add(route)
+            .replace()
+            .execute()
+            .await?);
+    }
+    match netlink.handle.route().del(route).execute().await {
         Err(err) if !is_errno(&err, Errno::SRCH) => Err(err.into()),
         _ => Ok(()),
     }

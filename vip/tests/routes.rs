@@ -183,3 +183,24 @@ fn subnet_without_own_address_gets_a_route() {
         assert!(route.contains("src 192.0.2.11 "), "{route}");
     });
 }
+
+/// Regression test: the restored address had no route to the clients.
+#[test]
+fn ipv6_address_restored_without_own_address_has_a_route_until_released() {
+    let name = "ipv6_address_restored_without_own_address_has_a_route_until_released";
+    run_test_in_network_namespace(name, || {
+        let net = Net::new(1);
+        let node = &net.nodes[0];
+        let _responder = node.start_udp_responder();
+        let started = node.start_manager();
+        let manager = &started.manager;
+        manager
+            .acquire_addresses("pg", &[parse_desired_address("fd00::64/64")])
+            .unwrap();
+        node.run_ip("link set eth0 down\nlink set eth0 up");
+        net.client.wait_reachable(V6, "node1", Instant::now());
+        manager.release_addresses("pg").unwrap();
+        let routes = node.run_in_namespace(|| support::run_command(&["ip", "-6", "route"]));
+        assert!(!routes.contains("fd00::"), "{routes}");
+    });
+}

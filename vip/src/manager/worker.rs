@@ -11,7 +11,7 @@ use crate::announce::{AddressConflict, Announcer};
 use crate::interface::{AddressError, Interface, Netlink, Snapshot};
 use crate::lease::{Lease, Renewer, is_renewal};
 use crate::reset;
-use crate::subnet::{is_foreign_subnet, precedes_own_addresses};
+use crate::subnet::{is_foreign_subnet, precedes_own_addresses, set_substitute_route};
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
 use std::collections::BTreeMap;
@@ -66,6 +66,9 @@ struct HeldAddress {
     /// True if the node has had no address of its own in the subnet since the acquisition. An own
     /// address that is only missing during a restart of the network therefore causes no route.
     needs_subnet_route: bool,
+    /// True if this IPv6 address was restored before the node's own address in its subnet. The
+    /// kernel removes both when the interface goes down, and restores neither.
+    has_substitute_route: bool,
 }
 
 /// Maps each address to its module, for the threads that detect address conflicts.
@@ -155,6 +158,21 @@ impl HeldAddress {
             .await
     }
 
+    /// Adds or removes the route without which the node cannot reply to the clients.
+    async fn set_substitute_route(
+        &mut self,
+        netlink: &Netlink,
+        index: u32,
+        is_needed: bool,
+    ) -> Result<(), AddressError> {
+        if is_needed || self.has_substitute_route {
+            let (ip, prefix) = (self.address.ip, self.address.prefix);
+            set_substitute_route(netlink, ip, prefix, index, is_needed).await?;
+            self.has_substitute_route = is_needed;
+        }
+        Ok(())
+    }
+
     /// Gives precedence to own addresses that were added after this one.
     async fn yield_to_own_addresses(
         &mut self,
@@ -169,6 +187,9 @@ impl HeldAddress {
         else {
             return Ok(());
         };
+        if !is_foreign_subnet(ip, prefix, index, snapshot, &[]) {
+            self.set_substitute_route(netlink, index, false).await?;
+        }
         if self.needs_subnet_route {
             // A route that is still needed is added again, because the kernel removes it when the
             // interface goes down, however briefly.
@@ -400,6 +421,7 @@ impl Worker {
             restore_failure_reported: false,
             lease: None,
             needs_subnet_route: false,
+            has_substitute_route: false,
         };
         match self
             .entries
@@ -410,7 +432,11 @@ impl Worker {
                 // Keep the existing interface and prefix, because they describe the address and its
                 // route as they were added.
                 let address = existing.address.clone();
-                *existing = HeldAddress { address, ..entry };
+                *existing = HeldAddress {
+                    address,
+                    has_substitute_route: existing.has_substitute_route,
+                    ..entry
+                };
             }
             None => self.entries.push(entry),
         }
@@ -541,7 +567,7 @@ impl Worker {
     /// Stops announcing an address and removes it. If its interface no longer exists, neither does
     /// the address.
     async fn remove_from_interface(&mut self, position: usize) -> Result<(), VipError> {
-        let entry = &self.entries[position];
+        let entry = &mut self.entries[position];
         let (ip, name) = (entry.address.ip, entry.address.interface.clone());
         self.announcers
             .values()
@@ -557,6 +583,14 @@ impl Worker {
             .read_network_snapshot()
             .await
             .map_err(VipError::ListInterfaces)?;
+        // A failure must not keep the address on this node.
+        if let Some(interface) = snapshot.interface_by_name(&name)
+            && let Err(err) = entry
+                .set_substitute_route(&self.netlink, interface.index, false)
+                .await
+        {
+            tracing::warn!("failed to remove the route to the subnet of {ip}: {err}");
+        }
         match snapshot
             .interface_by_name(&name)
             .filter(|interface| snapshot.has_address(ip, interface.index))
@@ -781,8 +815,13 @@ impl Worker {
         };
         self.ensure_announcer(interface, snapshot)
             .map_err(RestoreError::Announce)?;
-        self.entries[position]
-            .add(&self.netlink, interface.index, snapshot)
+        let entry = &mut self.entries[position];
+        entry.add(&self.netlink, interface.index, snapshot).await?;
+        let lacks_route = address.ip.is_ipv6()
+            && !entry.needs_subnet_route
+            && is_foreign_subnet(address.ip, address.prefix, interface.index, snapshot, &[]);
+        entry
+            .set_substitute_route(&self.netlink, interface.index, lacks_route)
             .await?;
         if let Some(announcer) = self.announcers.get(&interface.index) {
             announcer.announce(address.ip);
