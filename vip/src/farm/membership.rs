@@ -28,13 +28,14 @@ use super::heartbeat::{
     PastDistribution, VERSION,
 };
 use super::limits;
-use super::parameters::{Parameters, PastRules, record_past_rules, select_past_rules};
+use super::parameters::{Parameters, PastRules};
 use super::plan::{PeerKnowledge, Plan, record_past_client_assignments};
 use super::reachability::{NetworkState, select_members};
 use super::settings::Settings;
 use super::share::{Member, Members};
 use conflict::Conflict;
 use drain::Drain;
+use reconfigure::{record_past_rules, select_past_rules};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;

@@ -9,7 +9,6 @@
 //! - [`share`] assigns clients to servers.
 //! - [`membership`] and [`plan`] track the live servers and their duties.
 //! - [`parameters`] holds the settings that can change while the farm runs.
-//! - [`flows`] determines where established flows may stay.
 //! - [`reachability`] selects the servers that can reach the clients.
 //! - `placement` follows changes of the host's interfaces.
 //! - [`rules`] generates the nftables ruleset.
@@ -20,7 +19,6 @@
 
 mod eviction;
 pub mod filter;
-pub mod flows;
 mod flush_guard;
 pub mod heartbeat;
 mod host;

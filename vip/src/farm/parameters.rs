@@ -3,12 +3,10 @@
 //! The membership map carries the parameters in force, so servers with different files still
 //! distribute clients alike. New parameters take effect when all live servers have loaded them.
 
-use super::heartbeat::MembershipMap;
 use super::limits;
 use super::settings::{Rule, Settings, hash_bytes};
 use super::share::Shares;
 use serde::{Deserialize, Serialize};
-use std::cmp::Reverse;
 
 /// The settings that determine which server receives a new connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,31 +59,4 @@ impl Rule {
         };
         aligned == *other
     }
-}
-
-/// Adds the current and previous rules of `map` to `history`, which is ordered newest first.
-pub fn record_past_rules(history: &mut Vec<PastRules>, map: &MembershipMap) {
-    let current = PastRules {
-        rules: map.parameters.rules.clone(),
-        epoch: map.stamp.epoch,
-    };
-    for new in map.past_rules.iter().cloned().chain([current]) {
-        match history.iter_mut().find(|old| old.rules == new.rules) {
-            Some(old) => old.epoch = old.epoch.max(new.epoch),
-            None => history.push(new),
-        }
-    }
-    history.sort_by_key(|old| Reverse(old.epoch));
-    // The history also contains the rules in force.
-    history.truncate(limits::MAX_PAST_RULE_SETS + 1);
-}
-
-/// Returns the entries of `history` to publish in a membership map whose rules are `current`.
-pub fn select_past_rules(history: &[PastRules], current: &[Rule]) -> Vec<PastRules> {
-    history
-        .iter()
-        .filter(|old| old.rules != current)
-        .take(limits::MAX_PAST_RULE_SETS)
-        .cloned()
-        .collect()
 }

@@ -7,7 +7,10 @@
 //! unknown connection only if the bucket has no previous owners, because only then can no other
 //! server have that connection.
 
-use super::flows::FlowPolicy;
+mod flows;
+
+pub use flows::FlowPolicy;
+
 use super::heartbeat::{Mac, MapVersion, MembershipMap, PastDistribution};
 use super::limits::BUCKETS;
 use super::share::Shares;

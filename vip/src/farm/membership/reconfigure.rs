@@ -1,9 +1,12 @@
 //! Changes of weights, priorities and rules in a running farm.
 
-use super::super::parameters::Parameters;
+use super::super::heartbeat::MembershipMap;
+use super::super::limits;
+use super::super::parameters::{Parameters, PastRules};
 use super::super::settings::{Rule, Settings};
 use super::super::share::{Member, Members};
 use super::Membership;
+use std::cmp::Reverse;
 use std::time::Duration;
 
 impl Membership {
@@ -76,4 +79,31 @@ impl Membership {
             .get(&member)
             .map_or_else(|| self.configured.compute_digest(), |peer| peer.configured)
     }
+}
+
+/// Adds the current and previous rules of `map` to `history`, which is ordered newest first.
+pub(super) fn record_past_rules(history: &mut Vec<PastRules>, map: &MembershipMap) {
+    let current = PastRules {
+        rules: map.parameters.rules.clone(),
+        epoch: map.stamp.epoch,
+    };
+    for new in map.past_rules.iter().cloned().chain([current]) {
+        match history.iter_mut().find(|old| old.rules == new.rules) {
+            Some(old) => old.epoch = old.epoch.max(new.epoch),
+            None => history.push(new),
+        }
+    }
+    history.sort_by_key(|old| Reverse(old.epoch));
+    // The history also contains the rules in force.
+    history.truncate(limits::MAX_PAST_RULE_SETS + 1);
+}
+
+/// Returns the entries of `history` to publish in a membership map whose rules are `current`.
+pub(super) fn select_past_rules(history: &[PastRules], current: &[Rule]) -> Vec<PastRules> {
+    history
+        .iter()
+        .filter(|old| old.rules != current)
+        .take(limits::MAX_PAST_RULE_SETS)
+        .cloned()
+        .collect()
 }

@@ -9,11 +9,11 @@
 //! - A server loses its UDP flows while its application is down, and all flows when its drain
 //!   deadline has passed.
 
-use super::heartbeat::MembershipMap;
-use super::limits::BUCKETS;
-use super::plan::{BucketRange, Plan};
-use super::settings::{Protocol, Rule};
-use super::share::{Member, Members};
+use super::super::heartbeat::MembershipMap;
+use super::super::limits::BUCKETS;
+use super::super::settings::{Protocol, Rule};
+use super::super::share::{Member, Members};
+use super::{BucketRange, Plan};
 
 /// A rule for which the filter needs chains.
 #[derive(Clone, Debug, PartialEq, Eq)]
