@@ -29,4 +29,3 @@ pub mod resync;
 mod sync;
 pub mod sys;
 pub mod verify;
-pub mod wakeup;

@@ -4,7 +4,7 @@
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control::api::{DiskProblem, HealthResponse, Request, WriteHealth};
-use fsrepl::wakeup::next_aligned_delay;
+
 use fsrepl_types::report::{Failure, FailureKind};
 use std::time::{Duration, Instant};
 
@@ -58,7 +58,7 @@ pub(super) fn watch_health(
                 } else if writes.is_some_and(is_overdue) {
                     OVERDUE_INTERVAL
                 } else {
-                    next_aligned_delay(PROBE_INTERVAL)
+                    PROBE_INTERVAL
                 };
                 if let Some(writes) = writes {
                     report_writes(writes);

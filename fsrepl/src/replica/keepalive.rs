@@ -5,7 +5,6 @@
 //! machine) does not count against the peer, because the data that it sent meanwhile has not been
 //! read yet.
 
-use crate::wakeup::align_delay;
 use std::time::Duration;
 
 /// The minimum interval between two checks.
@@ -44,25 +43,9 @@ pub struct Keepalive {
     /// The start of the connection, or the last time that this process resumed after a pause. The
     /// timeout never counts from earlier than this.
     grace_start: Duration,
-    /// The reading of the system clock at time zero, if keepalives are aligned to it.
-    clock_offset: Option<Duration>,
 }
 
 impl Keepalive {
-    /// Sends keepalives at the same instants as the other engines of this node, and therefore
-    /// sometimes early. `clock_offset` is the reading of the system clock at time zero.
-    pub fn aligned_to_system_clock(self, clock_offset: Duration) -> Keepalive {
-        Keepalive {
-            clock_offset: Some(clock_offset),
-            ..self
-        }
-    }
-
-    fn next_keepalive_time(&self, last_sent: Duration) -> Duration {
-        let align = |offset| align_delay(offset + last_sent, self.interval);
-        last_sent + self.clock_offset.map_or(self.interval, align)
-    }
-
     /// Schedules the next check and returns the time until then. The check happens when a keepalive
     /// or the timeout is due, so a loss is detected promptly and an idle pair costs little.
     pub fn schedule_next_check(
@@ -72,7 +55,7 @@ impl Keepalive {
         last_sent: Duration,
     ) -> Duration {
         let timeout_at = last_received.max(self.grace_start) + self.timeout;
-        let keepalive_at = self.next_keepalive_time(last_sent);
+        let keepalive_at = last_sent + self.interval;
         let delay = timeout_at
             .min(keepalive_at)
             .saturating_sub(now)
@@ -104,7 +87,6 @@ impl Keepalive {
             interval,
             due: now,
             grace_start: now,
-            clock_offset: None,
         }
     }
 
@@ -132,7 +114,7 @@ impl Keepalive {
         let interval = now.saturating_sub(last_received.max(self.grace_start));
         if interval >= self.timeout {
             PeerHealth::Lost(interval)
-        } else if now >= self.next_keepalive_time(last_sent) {
+        } else if now.saturating_sub(last_sent) >= self.interval {
             PeerHealth::KeepaliveDue
         } else {
             PeerHealth::Healthy

@@ -298,11 +298,11 @@ impl Mirror {
         if !self.controller.has_no_pending_timer() {
             return TICK;
         }
-        fsrepl::wakeup::next_aligned_delay(match self.node.config.quorum().kind() {
+        match self.node.config.quorum().kind() {
             cluster_core::quorum::QuorumKind::None => IDLE_TICK.1,
             _ => (self.node.config.cluster.profile.witness_poll_interval * 2)
                 .clamp(IDLE_TICK.0, IDLE_TICK.1),
-        })
+        }
     }
 
     fn run_periodic_tasks(&mut self) {

@@ -47,9 +47,7 @@ fn monitor_session(
     let primary = &shared.primary;
     let timeout = shared.options.peer_timeout;
     let (started, mut resync_reason) = (Instant::now(), Some(resync_reason));
-    let now = primary.time_since_start();
-    let mut keepalive = Keepalive::new(timeout, now)
-        .aligned_to_system_clock(crate::wakeup::read_system_clock().saturating_sub(now));
+    let mut keepalive = Keepalive::new(timeout, primary.time_since_start());
     crate::sys::set_timer_slack(keepalive.timer_slack());
     let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.time_since_start());
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
