@@ -79,8 +79,6 @@ pub struct Driver {
     pub clients: Clients,
     pub rig: Rig,
     pub statistics: Statistics,
-    /// The classes in whose rounds resets are counted, but are not violations.
-    pub tolerated_classes: Vec<Class>,
     /// The status samples of the current round.
     samples: Vec<StatusSample>,
     /// The ARP owner at the start of the round.
@@ -103,7 +101,7 @@ impl Driver {
             clients: Clients::start(&rig.network),
             rig,
             statistics: Statistics::default(),
-            tolerated_classes: Vec::new(),
+
             samples: Vec::new(),
             arp_owner: None,
             weights: [1; 3],
@@ -243,9 +241,7 @@ impl Driver {
         for connection in &broken {
             self.count_reset(connection, injected);
         }
-        if !(faults.iter()).any(|fault| self.tolerated_classes.contains(&fault.class)) {
-            violations.extend(check::check_connections(&broken, &faults));
-        }
+        violations.extend(check::check_connections(&broken, &faults));
         violations
     }
 

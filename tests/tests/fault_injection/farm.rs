@@ -29,10 +29,6 @@ fn assert_rounds_pass(name: &str, seed: u64, rounds: Vec<(u64, Round)>) {
     let limit = SCENARIO_TIMEOUT + Duration::from_secs(60) * rounds.len() as u32;
     run_scenario(name, limit, move |lab| {
         let mut driver = Driver::start(lab, seed);
-        if std::env::var_os("UNDERSTUDY_FAULT_STRICT").is_none() {
-            // The farm's rules may be missing for a moment after `nft flush ruleset`.
-            driver.tolerated_classes.push(Class::FirewallFlush);
-        }
         let mut failures = Vec::new();
         for (number, round) in &rounds {
             eprintln!("{:.1?}: round {number}: {round:?}", driver.clients.now());
