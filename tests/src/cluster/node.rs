@@ -408,7 +408,12 @@ impl Node {
 
     /// Returns the PID of the daemon.
     pub fn daemon_pid(&self) -> Option<i32> {
-        self.find_process(" daemon ")
+        // The application's command line may contain the same word, as in `nginx -g 'daemon off;'`.
+        let is_daemon = |line: &str| line.contains(" --state ") && line.contains(" daemon ");
+        let mut processes = self.host.processes().into_iter();
+        processes
+            .find(|(_, line)| is_daemon(line))
+            .map(|(pid, _)| pid)
     }
 
     /// Sends SIGKILL to the named process. Panics if it is not running.
