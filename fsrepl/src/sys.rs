@@ -320,8 +320,21 @@ fn format_proc_fd_path(fd: BorrowedFd<'_>) -> [u8; 32] {
     path
 }
 
-/// Reads an extended attribute. Works for every file type and for `O_PATH` descriptors.
+/// Returns true for the names under which XFS exposes its on-disk form of the POSIX ACLs.
+///
+/// Other file systems store these names as ordinary attributes. Such a copy does not follow later
+/// changes of the ACL, and writing it back to XFS would restore the old ACL. ACLs are therefore
+/// accessed only as `system.posix_acl_*`.
+pub fn is_xfs_acl_alias(name: &[u8]) -> bool {
+    name == b"trusted.SGI_ACL_FILE" || name == b"trusted.SGI_ACL_DEFAULT"
+}
+
+/// Reads an extended attribute. Works for every file type and for `O_PATH` descriptors. An XFS ACL
+/// alias is reported as absent.
 pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize> {
+    if is_xfs_acl_alias(name.to_bytes()) {
+        return Err(Errno::NODATA);
+    }
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is writable for its length.
     size_result_or_errno(unsafe {
@@ -351,8 +364,11 @@ pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
     })
 }
 
-/// Sets an extended attribute. `flags` is as in setxattr(2).
+/// Sets an extended attribute. `flags` is as in setxattr(2). An XFS ACL alias is rejected.
 pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> Sys<()> {
+    if is_xfs_acl_alias(name.to_bytes()) {
+        return Err(Errno::OPNOTSUPP);
+    }
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is readable for its length.
     int_result_or_errno(unsafe {
@@ -367,8 +383,11 @@ pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> S
     .map(drop)
 }
 
-/// Removes an extended attribute.
+/// Removes an extended attribute. An XFS ACL alias is rejected.
 pub fn remove_xattr(fd: BorrowedFd<'_>, name: &CStr) -> Sys<()> {
+    if is_xfs_acl_alias(name.to_bytes()) {
+        return Err(Errno::OPNOTSUPP);
+    }
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated.
     int_result_or_errno(unsafe { libc::removexattr(path.as_ptr().cast(), name.as_ptr()) }).map(drop)

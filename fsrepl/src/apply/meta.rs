@@ -232,7 +232,17 @@ impl ReplicatedDir {
     /// buffer, only returns the size.
     pub fn listxattr(&self, id: ObjectId, buffer: &mut [u8]) -> Sys<usize> {
         credentials::switch_to_root();
-        sys::list_xattr(self.objects.open_for_metadata(id)?.as_fd(), buffer)
+        let mut list: Vec<u8> = Vec::new();
+        for name in list_xattr_names(self.objects.open_for_metadata(id)?.as_fd())? {
+            list.extend_from_slice(name.as_bytes_with_nul());
+        }
+        if !buffer.is_empty() {
+            buffer
+                .get_mut(..list.len())
+                .ok_or(Errno::RANGE)?
+                .copy_from_slice(&list);
+        }
+        Ok(list.len())
     }
 
     /// Sets an extended attribute, or removes it if `value` is `None`.
@@ -421,7 +431,8 @@ fn chown_as_caller(caller: Caller, object: &OpenObject, request: &SetAttrRequest
     chown()
 }
 
-/// Returns the names of all extended attributes of an object.
+/// Returns the names of all extended attributes of an object, except the XFS ACL aliases (see
+/// [`sys::is_xfs_acl_alias`]).
 pub fn list_xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
     // Most objects have none, so try a small buffer first. Zeroing a 64 KiB buffer for each object
     // would dominate the cost.
@@ -438,7 +449,7 @@ pub fn list_xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
     };
     Ok(names[..length]
         .split(|byte| *byte == 0)
-        .filter(|name| !name.is_empty())
+        .filter(|name| !name.is_empty() && !sys::is_xfs_acl_alias(name))
         .filter_map(|name| CString::new(name).ok())
         .collect())
 }

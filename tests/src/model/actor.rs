@@ -444,6 +444,8 @@ fn execute_path_query(op: &Op) -> OpResult {
             let length = fs::llistxattr(path.as_str(), &mut names)?;
             let mut names: Vec<_> = names[..length]
                 .split(|&b| b == 0)
+                // XFS lists each ACL a second time, and the mount omits these aliases.
+                .filter(|name| !name.starts_with(b"trusted.SGI_ACL_"))
                 .map(String::from_utf8_lossy)
                 .collect();
             names.sort();

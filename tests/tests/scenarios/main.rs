@@ -5,6 +5,7 @@
 mod ack_async;
 mod ack_disk;
 mod ack_fsync;
+mod acl_aliases;
 mod cache_loss;
 mod conflict_copies;
 mod content_alone;
