@@ -611,6 +611,85 @@ pub fn set_mount_attributes(mount: BorrowedFd<'_>, desired: MountAttributes) -> 
     }
 }
 
+/// Clears the per-mount read-only flag of the mount whose root is `mount`. Unlike a remount, this
+/// keeps its other flags.
+pub fn clear_mount_read_only_flag(mount: BorrowedFd<'_>) -> Sys<()> {
+    let attributes = libc::mount_attr {
+        attr_set: 0,
+        attr_clr: libc::MOUNT_ATTR_RDONLY,
+        propagation: 0,
+        userns_fd: 0,
+    };
+    // SAFETY: the path is a NUL-terminated literal. `attributes` outlives the call and its size is
+    // passed with it. The kernel only reads both. The descriptor is borrowed and therefore open.
+    long_result_or_errno(unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            mount.as_raw_fd(),
+            c"".as_ptr(),
+            libc::AT_EMPTY_PATH,
+            &raw const attributes,
+            size_of::<libc::mount_attr>(),
+        )
+    })
+    .map(drop)
+}
+
+/// Returns true if the mount with the unique ID `mount_id`, or its superblock, is read-only. Unlike
+/// statvfs(3), this sends no request to the file system.
+///
+/// # Errors
+/// Those of statmount(2), which requires Linux 6.8.
+pub fn is_mount_read_only(mount_id: u64) -> Sys<bool> {
+    /// `struct mnt_id_req`.
+    #[repr(C)]
+    struct Request {
+        size: u32,
+        spare: u32,
+        mount_id: u64,
+        mask: u64,
+    }
+    /// The fixed part of `struct statmount`, which has 512 bytes.
+    #[repr(C)]
+    struct Response {
+        before_superblock_flags: [u32; 8],
+        superblock_flags: u32,
+        before_mount_flags: [u32; 7],
+        mount_flags: u64,
+        rest: [u64; 55],
+    }
+    const SYS_STATMOUNT: libc::c_long = 457;
+    const STATMOUNT_SB_BASIC: u64 = 1;
+    const STATMOUNT_MNT_BASIC: u64 = 2;
+    const SB_RDONLY: u32 = 1;
+    let request = Request {
+        size: size_of::<Request>() as u32,
+        spare: 0,
+        mount_id,
+        mask: STATMOUNT_SB_BASIC | STATMOUNT_MNT_BASIC,
+    };
+    let mut response = Response {
+        before_superblock_flags: [0; 8],
+        superblock_flags: 0,
+        before_mount_flags: [0; 7],
+        mount_flags: 0,
+        rest: [0; 55],
+    };
+    // SAFETY: both structures outlive the call. `request` contains its own size, and the kernel
+    // writes at most the given size to `response`, for which every bit pattern is valid.
+    long_result_or_errno(unsafe {
+        libc::syscall(
+            SYS_STATMOUNT,
+            &raw const request,
+            &raw mut response,
+            size_of::<Response>(),
+            0_usize,
+        )
+    })?;
+    Ok(response.superblock_flags & SB_RDONLY != 0
+        || response.mount_flags & libc::MOUNT_ATTR_RDONLY != 0)
+}
+
 /// Allows the timers of the calling thread to expire up to `slack` late. The kernel can then
 /// coalesce them, which reduces wakeups on a host with many engines.
 pub fn set_timer_slack(slack: std::time::Duration) {

@@ -11,6 +11,7 @@ use super::holders::{Holder, find_processes_using_dir};
 
 use super::mountinfo::{self, Mount};
 use super::private::{clone_mount, clone_mount_at};
+use super::writable;
 use crate::limits::{
     LOG_RATE_LIMIT_INTERVAL, LOST_MOUNTS, MAX_RELOCATED_MOUNTS, REMOUNT_BACKOFF, SPARE_MOUNTS,
     STALE_MOUNTS,
@@ -60,6 +61,8 @@ struct GuardState {
 #[derive(Debug)]
 struct Replica {
     fs_device: String,
+    /// False if the replica inherited the read-only flag from the backing mount, and must keep it.
+    must_be_writable: bool,
     /// Detached clones of the FUSE mount, for restoring it after it was unmounted. They are created
     /// in advance, because an unmounted mount can be neither reattached nor cloned.
     spares: Vec<OwnedFd>,
@@ -73,6 +76,8 @@ type LookupResult = (u64, (u32, u32), u64);
 pub struct MountRepair {
     /// The replica had been unmounted.
     replica_remounted: bool,
+    /// The replica had been remounted read-only.
+    replica_made_writable: bool,
     /// One of the two read-only bind mounts had been unmounted, but the other one still protected
     /// the directory.
     cover_restored: bool,
@@ -128,11 +133,14 @@ impl MountGuard {
     /// that it is mounted again if another process unmounts it.
     pub fn keep_replica_mounted(&self, device: &str) -> Result<(), Failure> {
         let attempt = || {
+            let table = mountinfo::list_mounts()?;
             let mut replica = Replica {
                 fs_device: device.to_owned(),
+                must_be_writable: table
+                    .iter()
+                    .any(|mount| mount.device == device && !mount.read_only),
                 spares: Vec::new(),
             };
-            let table = mountinfo::list_mounts()?;
             let top = mountinfo::mounts_stacked_on(&table, &self.dir)?
                 .last()
                 .filter(|top| top.device == device)
@@ -207,7 +215,7 @@ impl MountGuard {
                 if self
                     .look_up_directory()
                     .is_ok_and(|lookup_result| state.last_good == Some(lookup_result))
-                    && (state.replica.is_some() || self.is_read_only())
+                    && self.has_expected_write_access(state)
                 {
                     return Some(Ok(found));
                 }
@@ -238,6 +246,14 @@ impl MountGuard {
         ))
     }
 
+    /// Returns true if the top mount is known to be read-only or writable, as the role requires.
+    fn has_expected_write_access(&self, state: &GuardState) -> bool {
+        match &state.replica {
+            Some(replica) => !replica.must_be_writable || writable::is_known_writable(&self.dir),
+            None => self.is_read_only(),
+        }
+    }
+
     fn is_read_only(&self) -> bool {
         statvfs(&self.dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
     }
@@ -258,6 +274,15 @@ impl MountGuard {
                     .map(|replica| replica.fs_device.as_str()),
             ) {
                 MountStep::Nothing => {
+                    if let (Some(replica), Some(top)) = (&state.replica, stack.last())
+                        && replica.must_be_writable
+                        && top.device == replica.fs_device
+                        && (top.read_only || top.superblock_read_only)
+                    {
+                        found.replica_made_writable = true;
+                        writable::make_writable_if_topmost(&self.dir, top)?;
+                        continue;
+                    }
                     state.last_good = Some(lookup_result);
                     return Ok(());
                 }
@@ -448,6 +473,12 @@ impl MountRepair {
             sentences.push(format!(
                 "The read-only mount on {dir} was unmounted and has been restored. It ensures \
                  that only the primary changes the directory."
+            ));
+        }
+        if self.replica_made_writable {
+            sentences.push(format!(
+                "{dir} was remounted read-only while it was being replicated, and has been made \
+                 writable again."
             ));
         }
         if self.other_dir_exposed {
@@ -685,6 +716,77 @@ mod tests {
             drop(engine);
             ReadOnlyCover::remove_all(dir).unwrap();
             assert!(!is_write_refused(dir));
+        });
+    }
+
+    /// Returns the per-mount and the superblock's read-only flag of each mount on `dir`, lowest
+    /// first.
+    fn list_read_only_flags(dir: &Path) -> Vec<(bool, bool)> {
+        let table = mountinfo::list_mounts().unwrap();
+        let stack = mountinfo::mounts_stacked_on(&table, dir).unwrap();
+        stack
+            .iter()
+            .map(|mount| (mount.read_only, mount.superblock_read_only))
+            .collect()
+    }
+
+    /// Regression test: after `mount -o remount,ro`, the application could not write, and the
+    /// status remained OK.
+    #[test]
+    fn replica_is_made_writable_after_read_only_remount() {
+        with_write_protected_dir(|dir, guard| {
+            let remount = |flags: MountFlags| rustix::mount::mount_remount(dir, flags, "").unwrap();
+            let engine = mount_unresponsive_fuse_file_system(dir);
+            let device = mountinfo::fuse_device_mounted_on(dir).unwrap();
+            guard.keep_replica_mounted(&device).unwrap();
+            let expected = [(true, false), (true, false), (false, false)];
+            // The per-mount flag, both flags, and the superblock's flag.
+            for remounts in [
+                vec![MountFlags::BIND | MountFlags::RDONLY],
+                vec![MountFlags::RDONLY],
+                vec![MountFlags::RDONLY, MountFlags::BIND],
+            ] {
+                remounts.into_iter().for_each(remount);
+                assert_ne!(list_read_only_flags(dir), expected);
+                assert_eq!(
+                    guard.check_and_repair().unwrap().unwrap(),
+                    MountRepair {
+                        replica_made_writable: true,
+                        ..MountRepair::default()
+                    }
+                );
+                assert_eq!(list_read_only_flags(dir), expected);
+            }
+
+            // The spare clones share the read-only superblock.
+            remount(MountFlags::RDONLY);
+            lazy_unmount(dir);
+            let found = guard.check_and_repair().unwrap().unwrap();
+            assert!(found.replica_remounted && found.replica_made_writable);
+            assert_eq!(list_read_only_flags(dir), expected);
+
+            guard.stop_guarding();
+            remount(MountFlags::RDONLY);
+            assert!(guard.check_and_repair().is_none());
+            assert_eq!(list_read_only_flags(dir).last(), Some(&(true, true)));
+            drop(engine);
+        });
+    }
+
+    #[test]
+    fn replica_that_was_mounted_read_only_stays_read_only() {
+        with_write_protected_dir(|dir, guard| {
+            let engine = mount_unresponsive_fuse_file_system(dir);
+            rustix::mount::mount_remount(dir, MountFlags::RDONLY, "").unwrap();
+            let device = mountinfo::fuse_device_mounted_on(dir).unwrap();
+            guard.keep_replica_mounted(&device).unwrap();
+            assert_eq!(
+                guard.check_and_repair().unwrap().unwrap(),
+                MountRepair::default()
+            );
+            assert_eq!(list_read_only_flags(dir).last(), Some(&(true, true)));
+            guard.stop_guarding();
+            drop(engine);
         });
     }
 

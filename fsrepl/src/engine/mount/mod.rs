@@ -5,6 +5,7 @@ pub mod guard;
 pub mod holders;
 pub mod mountinfo;
 pub mod private;
+mod writable;
 pub mod writeback;
 
 use super::options::{DirectoryOptions, EngineResult};

@@ -28,6 +28,8 @@ pub struct Mount {
     pub mount_point: PathBuf,
     /// True if the per-mount options contain `ro`.
     pub read_only: bool,
+    /// True if the superblock's options contain `ro`, which affects every mount of the file system.
+    pub superblock_read_only: bool,
     /// The file system type, including the subtype (`fuse.understudy`).
     pub fs_type: String,
 }
@@ -103,6 +105,10 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     // The optional propagation fields end with a single dash, which is followed by the type.
     fields.by_ref().find(|field| *field == b"-")?;
     let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
+    // The source precedes the superblock's options, which start with `ro` or `rw`.
+    let superblock_read_only = fields
+        .nth(1)
+        .is_some_and(|options| options == b"ro" || options.starts_with(b"ro,"));
     Some(Mount {
         id,
         parent,
@@ -110,6 +116,7 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         root,
         mount_point,
         read_only,
+        superblock_read_only,
         fs_type,
     })
 }
