@@ -339,6 +339,11 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
                 ),
                 ReasonCode::AddressConflict,
             );
+            // A suspended primary withdraws the address. It also polls, so a full queue only
+            // delays that.
+            if let Some(handle) = node.modules.get(module) {
+                let _ = handle.inputs.try_send(ModuleMessage::AddressAppeared);
+            }
         }
         AddressEvent::Lost(held) => {
             let cause = held

@@ -84,3 +84,40 @@ fn stray_virtual_ip_is_removed_only_while_peer_is_primary() {
         assert!(has_address(init, ip));
     });
 }
+
+/// Regression test: a primary that had lost the peer and the witness, but not its clients, kept the
+/// address until `hold` expired.
+#[test]
+fn suspended_primary_withdraws_virtual_ip_that_peer_announces() {
+    run_scenario("c-addr-suspended", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            witness: true,
+            ..Setup::DEFAULT
+        };
+        let site = Site::start_in_sync(lab, setup);
+        site.nodes[0].wait_lease_holder("quorum", REACTION_TIMEOUT);
+        let (ip, host) = (site.virtual_address(), &site.nodes[0].host);
+        // An IP filter does not affect ARP.
+        let rules = "add table ip isolate; \
+            add chain ip isolate rx { type filter hook input priority 0; }; \
+            add rule ip isolate rx iifname != \"lo\" drop; \
+            add chain ip isolate tx { type filter hook output priority 0; }; \
+            add rule ip isolate tx oifname != \"lo\" drop";
+        host.run(["nft", rules]);
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+
+        let is_withdrawn = || (!has_address(host.init_pid(), ip)).then_some(());
+        let withdrawn = poll_until_some(REACTION_TIMEOUT, is_withdrawn);
+        assert!(withdrawn.is_some(), "the address is on both nodes");
+        let codes = site.nodes[0].logged_reason_codes();
+        assert!(
+            !codes.iter().any(|code| code == "held_too_long"),
+            "{codes:?}"
+        );
+
+        host.run(["nft", "delete table ip isolate"]);
+        site.wait_in_sync_with_primary(1);
+        assert!(!has_address(host.init_pid(), ip));
+        assert!(has_address(site.nodes[1].host.init_pid(), ip));
+    });
+}

@@ -84,6 +84,14 @@ impl HolderTable {
             .collect()
     }
 
+    /// Returns true if another host has claimed `ip` at or after `since`, even if only once.
+    pub fn is_claimed_since(&self, ip: IpAddr, since: Instant) -> bool {
+        let claims = self.lock();
+        claims
+            .get(&ip)
+            .is_some_and(|claimants| claimants.values().any(|period| period.latest >= since))
+    }
+
     fn lock(&self) -> MutexGuard<'_, ClaimsByAddress> {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -134,6 +142,15 @@ mod tests {
         );
         table.forget_address(CLAIM.ip);
         assert!(table.list_holders(CLAIM.ip, latest).is_empty());
+    }
+
+    #[test]
+    fn single_claim_counts_only_for_periods_that_include_it() {
+        let (table, start) = (HolderTable::default(), Instant::now());
+        assert!(!table.is_claimed_since(CLAIM.ip, start));
+        table.record_claim(CLAIM, start);
+        assert!(table.is_claimed_since(CLAIM.ip, start));
+        assert!(!table.is_claimed_since(CLAIM.ip, start + PROBE_INTERVAL));
     }
 
     #[test]

@@ -300,6 +300,12 @@ impl Manager {
         self.observations.holders.list_holders(ip, Instant::now())
     }
 
+    /// Returns true if another host has claimed `ip` at or after `since`, while this node announced
+    /// it. This call does not wait for the worker.
+    pub fn is_claimed_since(&self, ip: IpAddr, since: Instant) -> bool {
+        self.observations.holders.is_claimed_since(ip, since)
+    }
+
     /// Returns the assignment of `ip` to an interface of this node other than loopback, regardless
     /// of which process added it, or `None` if the last check found none. This call does not wait
     /// for the worker.

@@ -3,6 +3,7 @@
 
 use super::super::mailbox::{AddressOperation, ModuleMessage, QuorumResponse};
 use super::engine::EngineStartError;
+use super::withdrawal::Withdrawal;
 use super::{
     Mirror, PRIMARY_EXIT_TIMEOUT, PendingPromotion, SECONDARY_EXIT_TIMEOUT,
     WITNESS_OVERRIDE_TIMEOUT,
@@ -596,7 +597,7 @@ impl Mirror {
             .filter(|address| address.script.is_none())
             .map(to_address_manager_config)
             .collect();
-        if wanted.is_empty() {
+        if wanted.is_empty() || matches!(self.withdrawal, Withdrawal::Withdrawn(_)) {
             return Ok(());
         }
         self.node

@@ -66,6 +66,11 @@ impl Evidence {
         }
     }
 
+    /// Returns the last time at which a write was known to be flushed on both nodes.
+    pub(super) fn confirmed_at(&self) -> Option<Instant> {
+        self.confirmed_at
+    }
+
     fn clear_failure(&mut self) {
         (self.last_success, self.failing_for) = (None, None);
     }

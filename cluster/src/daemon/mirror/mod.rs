@@ -18,6 +18,7 @@
 //! - `stale` handles application instances that predate the mount.
 //! - `state_probe` detects that the state directory hangs together with a replicated disk.
 //! - `stray` removes virtual IPs that belong on the peer.
+//! - `withdrawal` gives up the virtual IPs while a suspended primary may have been superseded.
 
 mod data;
 mod deferred;
@@ -33,6 +34,7 @@ mod scripted;
 mod stale;
 mod state_probe;
 mod stray;
+mod withdrawal;
 
 pub use data::LocalReplica;
 
@@ -74,6 +76,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
+use withdrawal::Withdrawal;
 
 /// A promotion request in flight. Dropping it cancels the request.
 struct PendingPromotion {
@@ -128,6 +131,7 @@ pub struct Mirror {
     stale: StaleGuard,
     /// The earliest time at which a stray virtual IP may be removed.
     next_stray_removal: Instant,
+    withdrawal: Withdrawal,
     /// True if the directory is protected by a read-only mount while the module is not running.
     guarded: bool,
     /// `None` while an engine is running or the write protection is switched off.
@@ -236,6 +240,7 @@ impl Mirror {
             scripted,
             stale: StaleGuard::new(node, module),
             next_stray_removal: Instant::now(),
+            withdrawal: Withdrawal::Inactive,
             guarded: node.status_store.desired_state(&module.name).guard,
             protection_check: None,
             missing_dependency: None,
@@ -313,6 +318,7 @@ impl Mirror {
         self.feed_input_to_controller(Input::Tick);
         self.reconcile_write_protection();
         self.remove_stray_addresses();
+        self.reconcile_address_withdrawal();
         self.update_systemd_drop_ins();
         if self.controller.failover_state_machine().phase() == Phase::Second {
             self.stale.reconcile_secondary();
