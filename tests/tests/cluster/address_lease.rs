@@ -85,6 +85,11 @@ fn address_expires_when_daemon_and_engine_are_frozen() {
         assert!(has_virtual_ip(&site, 1));
         site.nodes[0].thaw();
         site.wait_in_sync_with_primary(1);
+        let codes = site.nodes[0].logged_reason_codes();
+        assert!(
+            !codes.iter().any(|code| code == "address_restored"),
+            "the superseded primary restored the address: {codes:?}"
+        );
     });
 }
 

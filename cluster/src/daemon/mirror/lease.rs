@@ -57,6 +57,7 @@ impl Mirror {
     pub(super) fn build_address_lease(&self) -> Lease {
         let paths = &self.node.config.paths;
         let (run, module) = (paths.run.clone(), self.module.name.clone());
+        let pauses = self.pauses.clone();
         // The engine is queried directly, because after a pause the controller has not yet learned
         // that the engine was fenced and has removed the address.
         let may_serve = move || {
@@ -66,6 +67,7 @@ impl Mirror {
             };
             let view: Result<EngineView, _> = call_engine(&run, &module, &request, STATUS_TIMEOUT);
             view.is_ok_and(|view| is_acknowledging_writes(&view))
+                && pauses.lock().is_role_current(Instant::now())
         };
         Lease {
             // An engine that an earlier daemon started may have another configuration.

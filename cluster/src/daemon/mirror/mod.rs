@@ -13,6 +13,7 @@
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
 //! - `lease` describes the virtual IPs that the engine renews.
+//! - `pause` detects pauses after which the role must be confirmed.
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `scripted` handles addresses that are moved by scripts.
 //! - `stale` handles application instances that predate the mount.
@@ -29,6 +30,7 @@ mod evidence;
 mod fence;
 mod lease;
 mod messages;
+mod pause;
 mod protection;
 mod scripted;
 mod stale;
@@ -68,6 +70,7 @@ use evidence::Evidence;
 use fsrepl::engine::control::api::EngineView;
 use fsrepl::engine::options::Ack;
 use parking_lot::Mutex;
+use pause::PauseDetector;
 use protection::ProtectionCheck;
 use scripted::ScriptedAddresses;
 use stale::StaleGuard;
@@ -132,6 +135,8 @@ pub struct Mirror {
     /// The earliest time at which a stray virtual IP may be removed.
     next_stray_removal: Instant,
     withdrawal: Withdrawal,
+    /// Shared with the address manager. Its lock is a leaf lock.
+    pauses: Arc<Mutex<PauseDetector>>,
     /// True if the directory is protected by a read-only mount while the module is not running.
     guarded: bool,
     /// `None` while an engine is running or the write protection is switched off.
@@ -241,6 +246,10 @@ impl Mirror {
             stale: StaleGuard::new(node, module),
             next_stray_removal: Instant::now(),
             withdrawal: Withdrawal::Inactive,
+            pauses: Arc::new(Mutex::new(PauseDetector::new(
+                node.config.cluster.profile.promote,
+                Instant::now(),
+            ))),
             guarded: node.status_store.desired_state(&module.name).guard,
             protection_check: None,
             missing_dependency: None,
@@ -318,6 +327,7 @@ impl Mirror {
         self.feed_input_to_controller(Input::Tick);
         self.reconcile_write_protection();
         self.remove_stray_addresses();
+        self.track_pauses();
         self.reconcile_address_withdrawal();
         self.update_systemd_drop_ins();
         if self.controller.failover_state_machine().phase() == Phase::Second {

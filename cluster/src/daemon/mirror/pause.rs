@@ -1,0 +1,68 @@
+//! Detects pauses of the module's thread, during which the peer may have taken over.
+//!
+//! An engine that was paused as well reports its old role until it notices the loss of the session.
+//! Its status alone therefore does not justify restoring a virtual IP.
+
+use super::{IDLE_TICK, Mirror};
+use std::time::{Duration, Instant};
+
+/// The pauses of one module's thread. The address manager reads it too, because it may resume first.
+pub(super) struct PauseDetector {
+    /// The longest interval between two ticks that does not count as a pause.
+    max_gap: Duration,
+    last_tick: Instant,
+    /// The end of the last pause, until the role has been confirmed.
+    resumed_at: Option<Instant>,
+}
+
+impl PauseDetector {
+    pub(super) fn new(promotion_timeout: Duration, now: Instant) -> PauseDetector {
+        PauseDetector {
+            max_gap: promotion_timeout.max(IDLE_TICK.1 + Duration::from_secs(1)),
+            last_tick: now,
+            resumed_at: None,
+        }
+    }
+
+    /// Returns true if no pause has occurred since the role was last confirmed.
+    pub(super) fn is_role_current(&self, now: Instant) -> bool {
+        self.resumed_at.is_none() && now.duration_since(self.last_tick) <= self.max_gap
+    }
+
+    fn record_tick(&mut self, now: Instant, is_confirmed_since: impl FnOnce(Instant) -> bool) {
+        if now.duration_since(self.last_tick) > self.max_gap {
+            self.resumed_at = Some(now);
+        } else if self.resumed_at.is_some_and(is_confirmed_since) {
+            self.resumed_at = None;
+        }
+        self.last_tick = now;
+    }
+}
+
+impl Mirror {
+    pub(super) fn track_pauses(&self) {
+        let mut pauses = self.pauses.lock();
+        pauses.record_tick(Instant::now(), |since| self.is_role_confirmed_since(since));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: a superseded primary restored its expired address when it resumed.
+    #[test]
+    fn role_must_be_confirmed_after_a_pause() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut pauses = PauseDetector::new(Duration::from_millis(1500), start);
+        pauses.record_tick(at(2), |_| false);
+        assert!(pauses.is_role_current(at(4)), "an idle tick is no pause");
+        assert!(!pauses.is_role_current(at(30)), "before the next tick");
+        pauses.record_tick(at(30), |_| false);
+        pauses.record_tick(at(31), |_| false);
+        assert!(!pauses.is_role_current(at(31)));
+        pauses.record_tick(at(32), |since| since == at(30));
+        assert!(pauses.is_role_current(at(32)));
+    }
+}
