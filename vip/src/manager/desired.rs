@@ -62,6 +62,8 @@ pub struct AddressStatus {
 pub enum LossReason {
     /// Another process deleted the address.
     Deleted,
+    /// The address reached the end of its lifetime, because no process renewed it.
+    Expired,
     /// The interface is administratively down.
     InterfaceDown,
     /// The interface has no carrier.
@@ -74,6 +76,7 @@ impl LossReason {
     pub fn code(self) -> &'static str {
         match self {
             LossReason::Deleted => "address_deleted",
+            LossReason::Expired => "address_expired",
             LossReason::InterfaceDown => "interface_down",
             LossReason::NoCarrier => "no_carrier",
             LossReason::InterfaceGone => "interface_gone",
@@ -85,6 +88,7 @@ impl fmt::Display for LossReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             LossReason::Deleted => "it was deleted by another process",
+            LossReason::Expired => "its lifetime expired while the daemon was paused",
             LossReason::InterfaceDown => "its interface is down",
             LossReason::NoCarrier => "its interface has no carrier",
             LossReason::InterfaceGone => "its interface no longer exists",

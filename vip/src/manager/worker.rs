@@ -63,6 +63,10 @@ struct HeldAddress {
     restore_failure_reported: bool,
     /// `None` if the address is permanent.
     lease: Option<Lease>,
+    /// The time of the last check.
+    checked_at: Instant,
+    /// True if the address is missing because its lifetime has expired.
+    has_expired: bool,
     /// True if the node has had no address of its own in the subnet since the acquisition. An own
     /// address that is only missing during a restart of the network therefore causes no route.
     needs_subnet_route: bool,
@@ -420,6 +424,8 @@ impl Worker {
             watched,
             restore_failure_reported: false,
             lease: None,
+            checked_at: Instant::now(),
+            has_expired: false,
             needs_subnet_route: false,
             has_substitute_route: false,
         };
@@ -762,6 +768,11 @@ impl Worker {
         let entry = &mut self.entries[position];
         let observed =
             find_address_loss_reason(snapshot, entry.address.ip, &entry.address.interface);
+        // The cause is remembered, because the loss may be reported only by a later check.
+        let may_have_expired = entry.lease.is_some() && can_lease_expire_in(now - entry.checked_at);
+        entry.has_expired =
+            observed == Some(LossReason::Deleted) && (entry.has_expired || may_have_expired);
+        entry.checked_at = now;
         let decision = decide_reaction_to_address_loss_or_return(&entry.watched, observed, now);
         // The holder of the lease removes the address when this node may no longer serve. That is
         // not a loss, and announcing the address again would divert the clients of its new owner.
@@ -774,7 +785,11 @@ impl Worker {
             return Some(Instant::now() + RESTORE_INTERVAL);
         }
         if let Some(reason) = decision.lost {
-            entry.watched.lost = Some(reason);
+            entry.watched.lost = Some(if entry.has_expired {
+                LossReason::Expired
+            } else {
+                reason
+            });
             let held = entry.status();
             self.emit_event(Event::Lost(held));
         }
@@ -832,6 +847,12 @@ impl Worker {
     fn emit_event(&self, event: Event) {
         send_event(&self.events, event);
     }
+}
+
+/// Returns true if a leased address can expire between two checks that are `gap` apart. Each check
+/// leaves it with more than [`RENEWAL_THRESHOLD_SECS`].
+fn can_lease_expire_in(gap: Duration) -> bool {
+    gap.as_secs() >= u64::from(RENEWAL_THRESHOLD_SECS)
 }
 
 /// Sends an event without blocking, because a hung listener must not delay a takeover.
@@ -1070,6 +1091,13 @@ mod tests {
                 "{on_loss:?} {lost:?} {observed:?}"
             );
         }
+    }
+
+    #[test]
+    fn missing_address_counts_as_expired_only_after_missed_checks() {
+        assert!(!can_lease_expire_in(CHECK_INTERVAL * 2));
+        let lifetime = Duration::from_secs(u64::from(crate::lease::LIFETIME_SECS));
+        assert!(can_lease_expire_in(lifetime - CHECK_INTERVAL));
     }
 
     #[test]
