@@ -441,7 +441,8 @@ impl Mirror {
                 FailoverReason::CannotQueryQuorum,
             );
         }
-        snapshot.addressed = self.controller.should_hold_virtual_ips();
+        snapshot.addressed = self.controller.should_hold_virtual_ips()
+            && !matches!(self.withdrawal, Withdrawal::Withdrawn(_));
         self.add_address_conflicts_to_status(&mut snapshot);
         self.add_evidence_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
