@@ -112,10 +112,15 @@ fn classify_mirror_health(module: &ModuleStatus) -> Classification<'_> {
     if let Some(node) = module.nodes.iter().find(is_blocked) {
         return (Case::FenceFailed, Some(node), module.other_node(&node.node));
     }
+    // A node in state PRIM depends on its peer. If the peer continues alone, the node has been
+    // superseded and has not learned of it yet, which is not a split brain.
+    let has_degraded_primary = (module.nodes.iter())
+        .any(|node_status| node_status.is_serving() && node_status.state == State::Alone);
     let serving: Vec<&ModuleOnNode> = module
         .nodes
         .iter()
         .filter(|node_status| node_status.is_serving())
+        .filter(|node_status| !(has_degraded_primary && node_status.state == State::Prim))
         .collect();
     match serving.as_slice() {
         [node] => {

@@ -94,6 +94,20 @@ fn all_health_messages_match_the_snap_file() {
     });
 }
 
+/// Regression test: a split brain was reported when a suspended primary became reachable again.
+#[test]
+fn superseded_primary_is_not_a_split_brain() {
+    let alone =
+        json!({ "state": "ALONE", "service": make_healthy_status()["nodes"][0]["service"] });
+    let superseded = override_node_status_fields(make_healthy_status(), 1, &alone);
+    assert_ne!(
+        evaluate_status_json(&superseded).code,
+        HealthCode::BothServe
+    );
+    let split = override_node_status_fields(superseded, 0, &alone);
+    assert_eq!(evaluate_status_json(&split).code, HealthCode::BothServe);
+}
+
 #[test]
 fn unreachable_peer_is_reported_with_the_outage() {
     let mut module = override_node_status_fields(
