@@ -155,6 +155,11 @@ impl NodeHealth {
             })
     }
 
+    /// Returns true if neither a disk nor the engine is suspect or has failed.
+    pub fn is_storage_healthy(&self) -> bool {
+        self.disk.is_healthy() && self.engine.is_healthy()
+    }
+
     /// Returns true if the application's file operations cannot complete on this node.
     pub fn is_storage_failed(&self) -> bool {
         self.disk.has_failed() || self.engine.has_failed()
@@ -188,6 +193,19 @@ mod tests {
     fn disk_error_fails_at_once() {
         let timeout = Profile::LAN.disk_timeout;
         assert!(Condition::of_disk("/d", Some("EIO"), Duration::ZERO, timeout).has_failed());
+    }
+
+    #[test]
+    fn suspect_disk_or_engine_makes_storage_unhealthy() {
+        for (component, is_healthy) in [
+            (Component::Disk, false),
+            (Component::Engine, false),
+            (Component::ClientNetwork, true),
+        ] {
+            let mut health = NodeHealth::default();
+            health.set(component, Condition::Suspect("it is slow".into()));
+            assert_eq!(health.is_storage_healthy(), is_healthy, "{component:?}");
+        }
     }
 
     #[test]

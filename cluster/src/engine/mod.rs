@@ -47,17 +47,36 @@ pub fn call_engine<A: DeserializeOwned>(
 }
 
 /// Makes the engine record a change of its replica state. The change is durable when this returns.
+///
+/// # Errors
+/// Returns `TimedOut` after `disk_timeout` at the latest. The engine may still complete the write,
+/// as after a crash, so the caller must rely on neither the old nor the new state.
 pub fn record_identity_change(
     run: &Path,
     module: &str,
     change: &fsrepl_types::identity::IdentityChange,
+    disk_timeout: Duration,
 ) -> Result<(), Failure> {
-    call_engine::<RecordResponse>(
-        run,
-        module,
-        &Request::Record {
-            change: change.clone(),
-        },
-    )
-    .map(drop)
+    let request = Request::Record {
+        change: change.clone(),
+    };
+    let timeout = disk_timeout.min(REQUEST_TIMEOUT);
+    fsrepl::engine::control::call_engine::<RecordResponse>(run, module, &request, timeout).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fsrepl_types::identity::IdentityChange;
+    use fsrepl_types::report::FailureKind;
+    use std::os::unix::net::UnixListener;
+
+    #[test]
+    fn unanswered_identity_change_times_out() {
+        let run = tempfile::tempdir().unwrap();
+        let _engine = UnixListener::bind(run.path().join("app.sock")).unwrap();
+        let timeout = Duration::from_millis(50);
+        let result = record_identity_change(run.path(), "app", &IdentityChange::Resign, timeout);
+        assert_eq!(result.unwrap_err().kind, FailureKind::TimedOut);
+    }
 }

@@ -270,7 +270,8 @@ fn run_node_replacement_with_faults(pair: &mut Pair, faults: &PerHost) -> PerHos
             .events_since(0)
             .contains(&OutputEvent::Ready)
             .then_some(())?;
-        cluster::engine::record_identity_change(&pair.a.dir.join("run"), "pair", &change).ok()
+        let run = pair.a.dir.join("run");
+        cluster::engine::record_identity_change(&run, "pair", &change, DEFAULT_TIMEOUT).ok()
     });
     assert!(recorded.is_some(), "the replacement was never recorded");
     engine.kill();

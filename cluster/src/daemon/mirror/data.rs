@@ -427,7 +427,8 @@ impl LocalReplica {
         app_running: bool,
     ) -> Result<(), Failure> {
         if engine_running {
-            match engine::record_identity_change(&self.run, &self.module, change) {
+            let timeout = self.worker.timeout();
+            match engine::record_identity_change(&self.run, &self.module, change, timeout) {
                 // Also apply the change to the cached metadata, so that it is current until the
                 // engine's next status update replaces it.
                 Ok(()) => {

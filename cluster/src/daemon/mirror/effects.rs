@@ -165,6 +165,11 @@ impl Mirror {
                 }
             }
             Effect::Record(change) => self.persist_replica_metadata_change(&change, inputs),
+            // The write would block this thread and delay a handover. The primary repeats the
+            // transfer until it succeeds.
+            Effect::MoveLease(_, session, _) if self.is_engine_write_likely_to_block() => {
+                inputs.push_back(Input::LeaseMoveFailed(session));
+            }
             Effect::MoveLease(holder, session, follow_ups) => {
                 match self.disk.record_lease_holder(
                     holder,
@@ -233,6 +238,12 @@ impl Mirror {
                 self.send_application_command(ApplicationRunner::kill, context)
             }
         }
+    }
+
+    /// Returns true if an engine is running, and it or one of its disks is suspect or has failed.
+    fn is_engine_write_likely_to_block(&self) -> bool {
+        let view = self.controller.failover_state_machine().decision_inputs();
+        self.engine.is_some() && !view.health.is_storage_healthy()
     }
 
     /// Resets the application's health checks and sends a command to the application.
