@@ -66,11 +66,11 @@ impl LeaseState {
             .map(|(_, lease)| lease.can_survive_either_node_failing())
     }
 
-    /// Returns true if the lease only awaits a confirmation from the peer, which arrives quickly.
-    pub fn is_waiting_for_peer(&self) -> bool {
+    /// Returns true if the lease is being transferred, which normally completes quickly.
+    pub fn is_transfer_in_progress(&self) -> bool {
         self.primary
             .as_ref()
-            .is_some_and(|(_, lease)| lease.is_waiting_for_peer())
+            .is_some_and(|(_, lease)| lease.is_transfer_in_progress())
     }
 
     /// Returns true if no timer is pending, apart from the periodic witness check.

@@ -139,12 +139,16 @@ impl FailoverLease {
         self.stage == Stage::Armed
     }
 
-    /// Returns true if progress depends on the peer rather than on the quorum.
-    pub fn is_waiting_for_peer(&self) -> bool {
+    /// Returns true if a transfer is in progress, as opposed to waiting for an unreachable quorum.
+    /// A registration counts, because it is abandoned once the quorum is unreachable.
+    pub fn is_transfer_in_progress(&self) -> bool {
         self.kind == QuorumKind::None
             || matches!(
                 self.stage,
-                Stage::Confirming { .. } | Stage::Arming | Stage::Disarming
+                Stage::Confirming { .. }
+                    | Stage::Registering { .. }
+                    | Stage::Arming
+                    | Stage::Disarming
             )
     }
 

@@ -688,6 +688,28 @@ fn witness_reply_from_before_registration_is_ignored() {
     );
 }
 
+/// Regression test: a primary that blocked on its disk at the end of the registration reported that
+/// the witness was unreachable.
+#[test]
+fn registration_is_in_progress_until_the_witness_is_unreachable() {
+    let mut witness = Witness::without_records(Uuid::from_u128(5));
+    let reply = witness.handle_request(MODULE, &WitnessRequest::Query).0;
+    let now = moment_at_ms(0);
+    let mut lease = FailoverLease::new(
+        QuorumKind::Witness,
+        LAN,
+        (NodeId(1), NodeId(2)),
+        numbered_generation(1),
+        0,
+        now,
+    );
+    lease.handle_event(now, &LeaseEvent::Witness(reply));
+    lease.handle_event(now, &LeaseEvent::Message(LeaseMessage::Given(1)));
+    assert!(lease.is_transfer_in_progress());
+    lease.handle_event(LAN.witness_away, &LeaseEvent::Tick);
+    assert!(!lease.is_transfer_in_progress());
+}
+
 #[test]
 fn pair_registers_again_after_witness_loses_records() {
     let mut witness = Witness::without_records(Uuid::from_u128(5));

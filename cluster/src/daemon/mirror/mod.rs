@@ -648,7 +648,7 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
         ),
         State::Prim
             if lease.can_survive_either_node_failure() == Some(false)
-                && lease.is_waiting_for_peer() =>
+                && lease.is_transfer_in_progress() =>
         {
             no(
                 "the nodes are still agreeing on which of them may continue if they lose contact",
