@@ -134,6 +134,8 @@ const COMMAND_ROWS: &[Row] = rows_of![
         "{peer} would run the module with a different configuration; on {peer}, stop the module, \
          run `understudy reload`, and start the module again",
         OtherConfiguration;
+    &[Prim, Pausing], Swap, PEER_UNHEALTHY => None, [Refuse],
+        "{peer} is not healthy: its disk, replication engine or client network is suspect or has failed; see `understudy status`", SwapNotReady;
     &[Prim, Pausing], Swap, PEER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)], "switchover: stopping the application", Swap;
     &[Stopped, Waiting, Asking, Promoting, Starting, Alone, Prim, Restarting, Pausing, Joining, Second, HandStop, HandSeal, HandOffer, Returning, Fencing,
         StopApp, StopSeal, Leaving],
@@ -261,6 +263,8 @@ const HANDOVER_ROWS: &[Row] = rows_of![
     &[Returning], Timeout, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "{peer} has not taken the application back; restarting it on this node", Restart;
     &[HandStop], AppStopped, HANDOVER_ABORTED => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
         "switchover aborted: {peer} is no longer ready; restarting the application on this node", HandoverAborted;
+    &[HandStop], AppStopped, ONLY_PEER_UNHEALTHY => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
+        "switchover aborted: {peer} is no longer healthy; restarting the application on this node", HandoverAborted;
     &[HandStop], AppStopped, ALWAYS => Some(HandSeal), [RemoveAddresses, Quiesce, StartTimer(Timer::Quiesce)], "flushing the last writes to both disks", Quiescing;
     &[HandStop], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", Killing;
     &[HandSeal], Quiesced, ALWAYS => Some(HandOffer), [Offer, StartTimer(Timer::Offer)], "primary role offered to {peer}", Offered;

@@ -1001,6 +1001,43 @@ fn switchover_to_a_failed_peer_is_refused() {
     assert!(steps[0].is_refusal() && steps[0].reason_code == ReasonCode::SwapNotReady);
 }
 
+/// Regression test: the application was stopped for a switchover to a peer whose disk hung.
+#[test]
+fn switchover_to_a_suspect_peer_is_refused() {
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    advertise_secondary_health(&mut machine, HealthLevel::Suspect);
+    let steps = machine.handle_event(moment_at_ms(200), Event::Command(Command::Swap));
+    assert!(steps[0].is_refusal() && steps[0].reason_code == ReasonCode::SwapNotReady);
+    assert_eq!(machine.phase(), Phase::Prim);
+}
+
+#[test]
+fn switchover_is_aborted_if_the_peer_becomes_suspect_but_a_stop_is_not() {
+    for (command, next) in [
+        (Command::Swap, Phase::Starting),
+        (Command::Stop, Phase::HandSeal),
+    ] {
+        let mut machine = make_primary_machine(QuorumKind::Witness);
+        machine.handle_event(moment_at_ms(100), Event::Command(command));
+        advertise_secondary_health(&mut machine, HealthLevel::Suspect);
+        machine.handle_event(moment_at_ms(200), Event::AppStopped);
+        assert_eq!(machine.phase(), next);
+    }
+}
+
+#[test]
+fn failback_waits_until_the_peer_is_healthy() {
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    let view = machine.decision_inputs_mut();
+    (view.policy.preferred, view.policy.failback) = (Some(NodeId(2)), true);
+    view.peer_is_stable = true;
+    for (level, is_due) in [(HealthLevel::Suspect, false), (HealthLevel::Healthy, true)] {
+        advertise_secondary_health(&mut machine, level);
+        let guard = super::view::PREFERRED_READY;
+        assert_eq!((guard.test)(machine.decision_inputs()), is_due);
+    }
+}
+
 #[test]
 fn secondary_with_failed_disk_waits_until_the_disk_returns() {
     let mut machine = make_secondary_machine(QuorumKind::Witness);

@@ -488,6 +488,11 @@ fn is_secondary_ready(view: &View) -> bool {
     view.in_sync && view.is_peer_ready_for_promotion()
 }
 
+fn is_peer_unhealthy(view: &View) -> bool {
+    view.reachable_peer()
+        .is_some_and(|peer| !peer.health.is_healthy())
+}
+
 fn has_peer_failed_recently(view: &View) -> bool {
     view.now < view.avoid_peer_until
 }
@@ -568,6 +573,10 @@ guards! {
     EXHAUSTED_PAUSE_DUE "failed too often, restart backoff is active" |view| view.has_exhausted_restarts() && view.now < view.restart_budget.earliest_restart_time();
     PEER_DONE "no session; peer is degraded, stopped or lost" has_peer_stopped_sending_writes;
     PEER_READY "secondary ready" is_secondary_ready;
+    PEER_UNHEALTHY "peer suspect or failed" is_peer_unhealthy;
+    ONLY_PEER_UNHEALTHY "peer suspect or failed; no failure on this node, no stop requested" |view| {
+        is_peer_unhealthy(view) && view.last_failure.is_none() && view.health.worst().is_healthy() && !view.stop_requested
+    };
     PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
     GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;
     MAY_RETURN "the peer handed over, has not been in sync since, has not failed recently, and would take the module back" |view| {
@@ -583,10 +592,10 @@ guards! {
     };
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
-    PREFERRED_READY "preferred node ready and stable, with the same configuration; no verify is running; the failback backoff has ended" |view| {
+    PREFERRED_READY "preferred node ready, healthy and stable, with the same configuration; no verify is running; the failback backoff has ended" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
-            && view.failback_delayed_until().is_none()
+            && view.failback_delayed_until().is_none() && !is_peer_unhealthy(view)
     };
     NO_DATA_PEER_UNREADABLE "no data on this node, the peer cannot read its replica" |view| {
         view.replica.current.is_none() && view.reachable_peer().is_some_and(|peer| peer.candidate.replica.is_unreadable)
