@@ -285,7 +285,7 @@ impl Engine {
                     |request, timeout| engine.query_health(&mut client, request, timeout),
                     || engine.has_exited(),
                     &profile,
-                    |component, condition| on_health(ProcessEvent::Health(component, condition)),
+                    |component, condition| engine.report_health(component, condition, &*on_health),
                     |writes| on_health(ProcessEvent::Writes(Instant::now(), writes)),
                 )
             })?;
@@ -298,6 +298,25 @@ impl Engine {
                 on_event(ProcessEvent::Exited(exit));
             })?;
         Ok(())
+    }
+
+    /// Reports a change of health, and kills the engine if it has failed.
+    ///
+    /// The controller also kills a failed engine, but its thread may be blocked in a request to
+    /// that engine, such as recording consent. The kill ends that request. The event is sent first,
+    /// so that the controller knows the cause of the exit. A clean shutdown has its own timeout and
+    /// is not interrupted.
+    fn report_health(
+        &self,
+        component: Component,
+        condition: Condition,
+        on_event: &impl Fn(ProcessEvent),
+    ) {
+        let has_failed = component == Component::Engine && condition.has_failed();
+        on_event(ProcessEvent::Health(component, condition));
+        if has_failed && !self.is_stop_requested.load(SeqCst) {
+            self.kill();
+        }
     }
 
     fn watch_until_exit(
@@ -633,6 +652,32 @@ mod tests {
         let read = Command::new("cat").arg(path).stdin(stdin).output().unwrap();
         assert_eq!(read.stdout, b"the specification");
         assert!(open_log(Path::new("/proc/none/m.engine.log")).is_ok());
+    }
+
+    /// Regression test: a frozen secondary engine survived until a request of the module's thread
+    /// had timed out.
+    #[test]
+    fn failed_engine_is_killed_without_the_module_thread() {
+        let paths = EnginePaths {
+            program: PathBuf::new(),
+            state: PathBuf::new(),
+            run: PathBuf::new(),
+        };
+        let failed = Condition::Failed(String::new());
+        let suspect = Condition::Suspect(String::new());
+        for (component, condition, is_stopping, signal) in [
+            (Component::Engine, failed.clone(), false, libc::SIGKILL),
+            (Component::Engine, failed.clone(), true, libc::SIGTERM),
+            (Component::Engine, suspect, false, libc::SIGTERM),
+            (Component::Disk, failed, false, libc::SIGTERM),
+        ] {
+            let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+            let engine = Engine::for_process(&paths, "m", child.id());
+            engine.is_stop_requested.store(is_stopping, SeqCst);
+            engine.report_health(component, condition, &|_: ProcessEvent| {});
+            engine.terminate();
+            assert_eq!(child.wait().unwrap().signal(), Some(signal));
+        }
     }
 
     #[test]

@@ -128,10 +128,10 @@ fn secondary_with_hung_engine_is_not_promoted() {
         let clients = site.start_clients("c-two-session");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = query_directory_generations(&site, 0);
-        send_signal(
-            site.nodes[1].engine_pid().expect("the engine is running"),
-            Signal::STOP,
-        );
+        let engine = site.nodes[1].engine_pid().expect("the engine is running");
+        // A running daemon would replace the frozen engine, and the node would resynchronise.
+        site.nodes[1].freeze_daemon();
+        send_signal(engine, Signal::STOP);
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let after = query_directory_generations(&site, 0);
@@ -140,12 +140,11 @@ fn secondary_with_hung_engine_is_not_promoted() {
             "before {before:?}, after {after:?}"
         );
         site.power_off(0);
+        send_signal(engine, Signal::CONT);
+        site.nodes[1].thaw();
         site.nodes[1].wait_for_status("waiting instead of taking over", WORK_TIMEOUT, |status| {
             status["state"] == "WAIT"
         });
-        if let Some(engine) = site.nodes[1].engine_pid() {
-            send_signal(engine, Signal::CONT);
-        }
         site.power_on(0);
         site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
