@@ -166,8 +166,8 @@ fn outage_is_critical_and_listed_first() {
     assert_eq!(code, 2);
     assert!(
         line.starts_with(
-            "UNDERSTUDY CRITICAL - db is down: no node is serving it. alpha reports: outdated / \
-             waits"
+            "UNDERSTUDY CRITICAL - db may be down: no reachable node is serving it, and the state \
+             of beta is unknown. alpha reports: outdated / waits"
         ),
         "{line}"
     );

@@ -44,6 +44,19 @@ impl Incident {
             Incident::Down if code == Some(HealthCode::BothServe) => {
                 format!("split brain: {module} is running on both nodes")
             }
+            Incident::Down
+                if matches!(
+                    code,
+                    Some(
+                        HealthCode::Outdated
+                            | HealthCode::MayBeOutdated
+                            | HealthCode::PromotionWaits
+                            | HealthCode::StoppedAndUnreachable
+                    )
+                ) =>
+            {
+                format!("{module} may be down")
+            }
             Incident::Moved => format!("{module} has moved to the other node"),
             Incident::Unprotected => {
                 format!("{module} is running, but no other node can take over")

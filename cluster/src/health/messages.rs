@@ -11,6 +11,8 @@
 //! | `{away}` | `; the service was unavailable for 10 s`, if there was an outage |
 //! | `{before}` | `; before that it was unavailable for 10 s`, if there was an outage |
 //! | `{down}` | `no node has served it since 17:43:50 UTC`, or `no node is serving it` |
+//! | `{unknown}` | [`MAY_BE_DOWN`] |
+//! | `{switch_off}` | [`SWITCH_OFF_PEER`] |
 //! | `{retry}` | ` at 17:44:30 UTC`, the time of the next attempt, if it is known |
 //! | `{why}` | the cause of the failure, with the application's last output |
 //! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`NO_DATA_LOST`], where they apply |
@@ -352,7 +354,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
         Case::StoppedAndUnreachable => (
             Critical,
             HealthCode::StoppedAndUnreachable,
-            "{module} is down: {down}. {silent}, and an operator has stopped the module on {node}.",
+            "{unknown}. {silent}, and an operator has stopped the module on {node}.",
             "Whether data is lost is unknown until {peer} is back.",
             "If {node} has the newest data, run `understudy start {module} --node {node}`. \
              Otherwise bring {peer} back.",
@@ -415,21 +417,21 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
         Case::Outdated => (
             Critical,
             HealthCode::Outdated,
-            "{module} is down: {down}. {silent}, and {peer} has the newest data. {node} does not \
+            "{unknown}. {silent}, and {peer} has the newest data. {node} does not \
              start on its outdated copy.",
             "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, and {module} starts automatically. Only if that node is \
-             permanently lost, run `understudy promote {module} --node {node} --accept outdated`, \
-             which gives up the changes that only {peer} has.",
+             permanently lost, {switch_off}, then run `understudy promote {module} --node {node} \
+             --accept outdated`, which gives up the changes that only {peer} has.",
         ),
         Case::MayBeOutdated => (
             Critical,
             HealthCode::MayBeOutdated,
-            "{module} is down: {down}. {silent} and may have newer data, so {node} does not start.",
+            "{unknown}. {silent} and may have newer data, so {node} does not start.",
             "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, and {module} starts automatically. Only if that node is \
-             permanently lost, run `understudy promote {module} --node {node} --accept \
-             outdated`, which gives up any changes that only {peer} has.",
+             permanently lost, {switch_off}, then run `understudy promote {module} --node {node} \
+             --accept outdated`, which gives up any changes that only {peer} has.",
         ),
         Case::Incomplete => (
             Critical,
@@ -438,9 +440,9 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              not complete.",
             "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, and {module} starts automatically. If that node is permanently \
-             lost, restore the snapshot taken before the resync with `understudy kept {module} \
-             restore --node {node}`, then run `understudy promote {module} --node {node} \
-             --accept outdated`.",
+             lost, {switch_off}, restore the snapshot taken before the resync with `understudy \
+             kept {module} restore --node {node}`, then run `understudy promote {module} --node \
+             {node} --accept outdated`.",
         ),
         Case::NoCurrentCopy => (
             Critical,
@@ -472,11 +474,11 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
         Case::PromotionWaits => (
             Critical,
             HealthCode::PromotionWaits,
-            "{module} is down: {down}. {silent}, and {node} does not take over because automatic \
+            "{unknown}. {silent}, and {node} does not take over because automatic \
              failover is off.",
             "Whether data is lost is unknown until {peer} is back.",
-            "Bring {peer} back, or fail over to {node} with `understudy promote {module} --node \
-             {node}`.",
+            "Bring {peer} back, or {switch_off} and fail over to {node} with `understudy promote \
+             {module} --node {node}`.",
         ),
         Case::NewestStopped => (
             Critical,
@@ -577,3 +579,15 @@ pub const STILL_REPLICATING: &str = "{peer} is still in sync and receives every 
 /// The statement about data loss (placeholder `{complete}`) if both nodes are reachable, one is
 /// up to date, and neither may lack acknowledged writes.
 pub const NO_DATA_LOST: &str = "No acknowledged writes were lost.";
+
+/// The statement of an outage, with which the templates for a module that is not served begin.
+pub const IS_DOWN: &str = "{module} is down: {down}";
+
+/// Replaces [`IS_DOWN`] while the peer is unreachable. Its engine and application may still be
+/// serving clients without their daemon.
+pub const MAY_BE_DOWN: &str =
+    "{module} may be down: no reachable node is serving it, and the state of {peer} is unknown";
+
+/// The precondition for promoting a node while its peer is unreachable.
+pub const SWITCH_OFF_PEER: &str =
+    "make sure that the server {peer} is switched off (not only its daemon)";

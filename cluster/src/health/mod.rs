@@ -404,8 +404,19 @@ impl MessageRenderer<'_> {
                 (service.had_all_acked_writes).filter(|had_all| !(*had_all && has_failed_flush));
             messages::data_loss_text(had_all_writes, no_split_brain)
         };
+        let mut text = text
+            .replace("{unknown}", messages::MAY_BE_DOWN)
+            .replace("{switch_off}", messages::SWITCH_OFF_PEER);
+        if self.peer.is_some_and(|peer| !peer.reachable) {
+            text = text.replace(messages::IS_DOWN, messages::MAY_BE_DOWN);
+        }
+        // A secondary with a frozen engine still reports its last state, although the primary has
+        // continued without it.
+        let is_replicating = self.node.is_none_or(|node| node.state != State::Alone)
+            && self
+                .peer
+                .is_some_and(|peer| peer.data_state() == Some(DataState::Uptodate));
         // In a command, an unknown node is shown as an argument for the operator to fill in.
-        let mut text = text.to_owned();
         for (option, node) in [("--node {node}", self.node), ("--node {peer}", self.peer)] {
             if node.is_none() {
                 text = text.replace(option, "--node NODE");
@@ -420,10 +431,7 @@ impl MessageRenderer<'_> {
             .replace("{failed}", failed_node)
             .replace(
                 "{followed}",
-                if self
-                    .peer
-                    .is_some_and(|peer| peer.data_state() == Some(DataState::Uptodate))
-                {
+                if is_replicating {
                     messages::STILL_REPLICATING
                 } else {
                     ""

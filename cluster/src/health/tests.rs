@@ -702,3 +702,29 @@ fn retried_module_is_critical_and_shows_the_cause_and_the_next_attempt() {
     assert!(health.situation.contains("on node2: exit 1"), "{health}");
     assert!(health.next_step.contains("at 18:00:30 UTC"), "{health}");
 }
+
+/// Regression test: while a primary served alone without its daemon, the secondary reported first
+/// that it was in sync, and then that the module was down.
+#[test]
+fn state_of_unreachable_primary_is_reported_as_unknown() {
+    let gone = json!({ "reachable": false, "readiness": "not_ready", "state": "ALONE" });
+    let module = override_node_status_fields(make_healthy_status(), 0, &gone);
+    assert_eq!(evaluate_status_json(&module).lost, "");
+    for (reason, offers_promotion) in [
+        ("outdated", true),
+        ("secondary_waits", true),
+        ("inconsistent", true),
+        ("failover_off", true),
+        ("looking", false),
+    ] {
+        let waiting = json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": reason });
+        let health =
+            evaluate_status_json(&override_node_status_fields(module.clone(), 1, &waiting));
+        assert!(health.situation.starts_with("pg may be down"), "{health}");
+        assert_eq!(
+            health.next_step.contains("node1 is switched off"),
+            offers_promotion,
+            "{health}"
+        );
+    }
+}
