@@ -173,7 +173,10 @@ fn classify_health_of_running_mirror_module(
         _ if !peer.is_ready() && peer.trouble.is_some() => Case::PeerCannotReplicate,
         // A resync cannot progress without a connection. With one, the primary's engine reports a
         // lack of progress as a resync failure.
-        Some(State::Second) if !peer.is_ready() && node.session == Some(false) => {
+        // Either node may notice the loss first: a frozen engine still reports its connection.
+        Some(State::Second)
+            if !peer.is_ready() && [node.session, peer.session].contains(&Some(false)) =>
+        {
             Case::ConnectionLost
         }
         Some(State::Second) if !peer.is_ready() && node.resync_stalled => Case::ResyncStalled,

@@ -728,3 +728,14 @@ fn state_of_unreachable_primary_is_reported_as_unknown() {
         );
     }
 }
+
+/// Regression test: just after the primary's engine froze, the summary reported a resync.
+#[test]
+fn connection_closed_by_secondary_is_not_reported_as_catching_up() {
+    let closed = json!({ "readiness": "transient", "session": false });
+    let module = override_node_status_fields(make_healthy_status(), 1, &closed);
+    assert_eq!(
+        evaluate_status_json(&module).code,
+        HealthCode::ConnectionLost
+    );
+}
