@@ -308,6 +308,11 @@ fn format_health_check_result(check: &crate::model::CheckStatus) -> String {
             check.name,
             check.output.as_deref().unwrap_or("no output")
         ),
+        // Failures during the grace period leave a running check without a result.
+        None if check.unconfirmed => match check.output.as_deref() {
+            None | Some("") => format!("{} has not passed yet{location}", check.name),
+            Some(output) => format!("{} has not passed yet{location} ({output})", check.name),
+        },
         None => format!("{} has not run{location}", check.name),
     }
 }

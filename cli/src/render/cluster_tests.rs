@@ -329,3 +329,13 @@ fn status_shows_directory_name_only_during_its_resync() {
     assert!(text.contains("(50 %); now in directory wal\n"), "{text}");
     assert!(!text.contains("directory data"), "{text}");
 }
+
+/// Regression test: a check that failed during its grace period was shown as not having run.
+#[test]
+fn check_failing_in_grace_period_is_shown_with_its_output() {
+    let mut status = healthy_status_json();
+    status["modules"][0]["checks"][0] =
+        json!({ "name": "sql", "ok": null, "unconfirmed": true, "output": "refused" });
+    let text = render_cluster_status(&parse_status(&status), fixed_test_time(), false);
+    assert!(text.contains("sql has not passed yet (refused)"), "{text}");
+}
