@@ -96,6 +96,12 @@ impl ProcessStat {
     pub fn has_exited(&self) -> bool {
         matches!(self.state, 'Z' | 'X' | 'x')
     }
+
+    /// Returns true if a signal has stopped the process. A stop for a tracer does not count, because
+    /// `strace` causes one at every system call.
+    pub fn is_stopped(&self) -> bool {
+        self.state == 'T'
+    }
 }
 
 /// Iterates over all existing processes.

@@ -5,7 +5,7 @@
 //! therefore starts an application on a new mount only after it has seen that no instance exists
 //! (ADR 65).
 
-use super::checks::{CheckContext, probe::run_probe};
+use super::checks::{CheckContext, probe::run_presence_probe};
 use super::process::{CommandError, CommandSpec, summarize_output};
 use super::systemd::{Systemd, SystemdError};
 use super::{CallContext, limits};
@@ -261,7 +261,7 @@ impl Inspector {
             .filter_map(|check| {
                 restrict_health_check_to_this_node(check, &self.context.environment.virtual_ips)
             })
-            .map(|kind| run_probe(&kind, limits::STALE_CHECK_TIMEOUT, &self.context).ok())
+            .map(|kind| run_presence_probe(&kind, limits::STALE_CHECK_TIMEOUT, &self.context).ok())
             .collect::<Option<_>>()?;
         (!results.is_empty()).then(|| results.join(", "))
     }

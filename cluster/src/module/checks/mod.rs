@@ -12,6 +12,7 @@
 //! application's files in `/etc`, user IDs and the program version. A script of the module prints
 //! it as `NAME = VALUE` lines, and `status` reports differences before they affect a failover.
 
+mod listener;
 pub mod probe;
 mod runs;
 pub mod scheduler;

@@ -1,9 +1,10 @@
 //! The probes of each kind of check. Every probe enforces its own timeout; a `ping` probe repeats
 //! its echo request until then.
 
+use super::listener::find_stopped_listener;
 use super::{CheckContext, ModuleUnavailable};
 use crate::module::limits;
-use crate::module::process::{CommandError, all_processes, summarize_output};
+use crate::module::process::{CommandError, ProcessStat, all_processes, summarize_output};
 use crate::module::systemd::{SystemdError, UnitState};
 use crate::net::ping::{open_icmp_socket, send_echo};
 use cluster_config::CheckKind;
@@ -30,6 +31,12 @@ pub enum ProbeError {
     Connect {
         address: SocketAddr,
         source: io::Error,
+    },
+    #[error("{address} does not accept connections: process {pid} ({name}) is stopped by a signal")]
+    ListenerStopped {
+        address: SocketAddr,
+        pid: u32,
+        name: String,
     },
     #[error(transparent)]
     Ping(#[from] PingError),
@@ -148,9 +155,46 @@ pub fn run_probe(kind: &CheckKind, timeout: Duration, context: &CheckContext) ->
     }
 }
 
+/// Like [`run_probe`], but also passes if the application is stopped by a signal. Such an instance
+/// still holds its data in memory and can be resumed.
+pub fn run_presence_probe(
+    kind: &CheckKind,
+    timeout: Duration,
+    context: &CheckContext,
+) -> ProbeResult {
+    match kind {
+        CheckKind::Tcp { addresses } => {
+            let mut results = Vec::new();
+            for address in addresses {
+                connect(*address, timeout / addresses.len() as u32)?;
+                results.push(format!("{address} accepts connections"));
+            }
+            Ok(results.join("; "))
+        }
+        CheckKind::Process { process, count } => {
+            probe_matching_processes(process, *count, |_| true)
+        }
+        _ => run_probe(kind, timeout, context),
+    }
+}
+
 fn probe_tcp(address: SocketAddr, timeout: Duration) -> ProbeResult {
+    let deadline = Instant::now() + timeout;
+    // The connection is closed at once, which also queues it at a `TCP_DEFER_ACCEPT` listener.
+    let client = connect(address, timeout)?.local_addr().ok();
+    match client.and_then(|client| find_stopped_listener(address, client, deadline)) {
+        None => Ok(format!("{address} accepts connections")),
+        Some(process) => Err(ProbeError::ListenerStopped {
+            address,
+            pid: process.pid,
+            name: process.name,
+        }),
+    }
+}
+
+fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, ProbeError> {
     match TcpStream::connect_timeout(&address, timeout) {
-        Ok(_) => Ok(format!("{address} accepts connections")),
+        Ok(stream) => Ok(stream),
         Err(err) if err.kind() == ErrorKind::TimedOut => {
             Err(ProbeError::ConnectTimedOut { address, timeout })
         }
@@ -180,6 +224,14 @@ fn probe_interface(sysfs_dir: &Path, name: &str) -> Result<String, InterfaceErro
 }
 
 fn probe_process(name: &str, count: usize) -> ProbeResult {
+    probe_matching_processes(name, count, |stat| !stat.is_stopped())
+}
+
+fn probe_matching_processes(
+    name: &str,
+    count: usize,
+    is_counted: fn(&ProcessStat) -> bool,
+) -> ProbeResult {
     let has_executable_name = |pid: u32| {
         let dir = Path::new("/proc").join(pid.to_string());
         let program = fs::read_link(dir.join("exe")).unwrap_or_default();
@@ -189,6 +241,7 @@ fn probe_process(name: &str, count: usize) -> ProbeResult {
     };
     let found = all_processes()
         .filter(|stat| !stat.has_exited() && (stat.name == name || has_executable_name(stat.pid)))
+        .filter(is_counted)
         .count();
     match found {
         _ if found >= count => Ok(format!("running processes named {name}: {found}")),
@@ -349,6 +402,50 @@ mod tests {
                 .to_string()
                 .contains("failed: Connection refused")
         );
+    }
+
+    /// Regression test: both checks passed for an application that was stopped by SIGSTOP.
+    #[test]
+    fn stopped_process_fails_tcp_and_process_probes() {
+        use rustix::process::{Pid, Signal, kill_process};
+        let temp = tempfile::tempdir().unwrap();
+        let name = format!("idle{}", std::process::id());
+        let program = temp.path().join(&name);
+        std::os::unix::fs::symlink("/bin/sh", &program).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        // The child becomes the only owner of the listener, and never accepts a connection.
+        let mut child = std::process::Command::new(&program)
+            .args(["-c", "read line"])
+            .stdin(std::process::Stdio::piped())
+            .stdout(std::os::fd::OwnedFd::from(listener))
+            .spawn()
+            .unwrap();
+        let holds_soon = |condition: &dyn Fn() -> bool| {
+            let end = Instant::now() + LONG;
+            while !condition() {
+                if Instant::now() >= end {
+                    return false;
+                }
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            true
+        };
+        let passes_while_running =
+            holds_soon(&|| probe_process(&name, 1).is_ok()) && probe_tcp(address, LONG).is_ok();
+        kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
+        let fails_process_probe = holds_soon(&|| probe_process(&name, 1).is_err());
+        let fails_tcp_probe = holds_soon(&|| {
+            let result = probe_tcp(address, Duration::from_millis(300));
+            matches!(result, Err(ProbeError::ListenerStopped { .. }))
+        });
+        let is_present = probe_matching_processes(&name, 1, |_| true).is_ok();
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(passes_while_running);
+        assert!(fails_process_probe);
+        assert!(fails_tcp_probe);
+        assert!(is_present);
     }
 
     #[test]
