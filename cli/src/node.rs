@@ -18,6 +18,9 @@ use std::time::{Duration, Instant};
 /// node.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
+const UNRESPONSIVE_DAEMON_HINT: &str = "run `understudy status` on another node, and restart this \
+     daemon with `systemctl restart understudy` (applications keep running)";
+
 /// Sends a request to this node's daemon and waits for the response.
 pub fn call_daemon<A: DeserializeOwned>(
     global: &Global,
@@ -49,6 +52,11 @@ fn reword_connection_error_for_daemon(failure: Failure, global: &Global) -> Fail
                 ..failure
             }
         }
+        FailureKind::TimedOut => Failure {
+            operation: operation.into(),
+            hint: UNRESPONSIVE_DAEMON_HINT.into(),
+            ..failure
+        },
         _ => Failure {
             operation: operation.into(),
             ..failure
@@ -60,6 +68,11 @@ fn reword_connection_error_for_daemon(failure: Failure, global: &Global) -> Fail
 /// working without one.
 pub fn is_daemon_down(failure: &Failure) -> bool {
     failure.kind == FailureKind::Unreachable && failure.cause == Cause::Unreachable
+}
+
+/// Returns true if the failure means that the daemon is running, but has not responded in time.
+pub fn is_daemon_unresponsive(failure: &Failure) -> bool {
+    failure.kind == FailureKind::TimedOut && failure.cause == Cause::Unreachable
 }
 
 /// Returns the node's name, or `None` if its daemon is not running.
@@ -235,7 +248,7 @@ pub fn fetch_cluster_status(
     )
 }
 
-/// The time after which a daemon that has not returned its status is pinged. It waits for other
+/// The time after which a daemon that has not responded is pinged. It waits for other
 /// processes for at most 1 s, unless it is starting.
 const PING_DELAY: Duration = Duration::from_millis(1500);
 /// The timeout for that ping, which the daemon handles without waiting for anything.
@@ -247,11 +260,23 @@ pub fn fetch_cluster_status_unless_frozen(
     global: &Global,
     module: Option<&str>,
 ) -> Result<ClusterStatus, Failure> {
+    let module = module.map(str::to_owned);
+    call_daemon_unless_frozen(global, &Request::Status { module })
+}
+
+/// Like [`call_daemon`] with [`REQUEST_TIMEOUT`], but fails early if the daemon is frozen.
+pub fn call_daemon_unless_frozen<A: DeserializeOwned + Send + 'static>(
+    global: &Global,
+    request: &Request,
+) -> Result<A, Failure> {
     let (sender, receiver) = mpsc::channel();
-    let (thread_global, name) = (global.clone(), module.map(str::to_owned));
-    let fetch = move || drop(sender.send(fetch_cluster_status(&thread_global, name.as_deref())));
+    let (thread_global, thread_request) = (global.clone(), request.clone());
+    let fetch = move || {
+        let response = call_daemon::<A>(&thread_global, &thread_request, REQUEST_TIMEOUT);
+        drop(sender.send(response));
+    };
     if std::thread::Builder::new().spawn(fetch).is_err() {
-        return fetch_cluster_status(global, module);
+        return call_daemon(global, request, REQUEST_TIMEOUT);
     }
     if let Ok(response) = receiver.recv_timeout(PING_DELAY) {
         return response;
@@ -268,8 +293,7 @@ pub fn fetch_cluster_status_unless_frozen(
             FailureKind::TimedOut,
             "cannot reach the daemon of this node",
             "it is running, but does not respond",
-            "run `understudy status` on another node, and restart this daemon with `systemctl \
-             restart understudy` (applications keep running)",
+            UNRESPONSIVE_DAEMON_HINT,
         )
         .with_cause(Cause::Unreachable))
     })

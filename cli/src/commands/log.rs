@@ -18,7 +18,7 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub fn print_module_log(args: &LogArgs, global: &Global) -> EngineResult {
-    let result = node::call_daemon::<LogResponse>(
+    let result = node::call_daemon_unless_frozen::<LogResponse>(
         global,
         &build_log_request(
             args,
@@ -27,11 +27,12 @@ pub fn print_module_log(args: &LogArgs, global: &Global) -> EngineResult {
                 ..LogRequest::default()
             },
         ),
-        node::REQUEST_TIMEOUT,
     );
+    let is_daemon_unavailable =
+        |failure: &Failure| node::is_daemon_down(failure) || node::is_daemon_unresponsive(failure);
     let response = match result {
         Ok(response) => response,
-        Err(failure) if node::is_daemon_down(&failure) && !args.follow && args.node.is_none() => {
+        Err(failure) if is_daemon_unavailable(&failure) && !args.follow && args.node.is_none() => {
             return print_log_file(args, global, failure);
         }
         Err(failure) => return Err(failure),
@@ -55,8 +56,8 @@ fn build_log_request(args: &LogArgs, log: &LogRequest) -> Request {
     })
 }
 
-/// Reads the log file directly when the daemon is not running. Returns `daemon_error` if there is
-/// no such file.
+/// Reads the log file directly when the daemon is not running or does not respond. Returns
+/// `daemon_error` if there is no such file.
 fn print_log_file(args: &LogArgs, global: &Global, daemon_error: Failure) -> EngineResult {
     let file = global
         .state
