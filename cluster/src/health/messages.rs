@@ -308,7 +308,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is running on {node}{since}{before}. {peer} still receives every change, \
              but it would not take over because its daemon does not respond.",
             "{lost}",
-            "Run `systemctl start understudy` on {peer}.",
+            "Run `systemctl restart understudy` on {peer}.",
         ),
         Case::DaemonGone => (
             Warning,
@@ -316,7 +316,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is running on {node} without supervision, because the daemon there does \
              not respond. If the application fails, it is neither restarted nor failed over.",
             "{followed}",
-            "Run `systemctl start understudy` on {node}. This does not interrupt {module}.",
+            "Run `systemctl restart understudy` on {node}. This does not interrupt {module}.",
         ),
         Case::Unsupervised => (
             Warning,
