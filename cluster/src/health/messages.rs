@@ -8,8 +8,8 @@
 //! | `{failed}` | the node on which the resync failed |
 //! | `{since}` | ` (since 17:44:00 UTC)`, or nothing if the time is unknown |
 //! | `{silent}` | `node2 has been unreachable since 17:43:50 UTC`, or `node2 is unreachable` |
-//! | `{away}` | `; the service was unavailable for 10 s`, if there was an outage |
-//! | `{before}` | `; before that it was unavailable for 10 s`, if there was an outage |
+//! | `{away}` | `; the service was unavailable for up to 10 s`, if there was an outage |
+//! | `{before}` | `; before that it was unavailable for up to 10 s`, if there was an outage |
 //! | `{down}` | `no node has served it since 17:43:50 UTC`, or `no node is serving it` |
 //! | `{unknown}` | [`MAY_BE_DOWN`] |
 //! | `{switch_off}` | [`SWITCH_OFF_PEER`] |

@@ -454,14 +454,14 @@ impl MessageRenderer<'_> {
                 "{away}",
                 &format_outage_duration(
                     service.downtime_seconds.filter(|_| caused),
-                    "; the service was unavailable for",
+                    "; the service was unavailable for up to",
                 ),
             )
             .replace(
                 "{before}",
                 &format_outage_duration(
                     service.downtime_seconds,
-                    "; before that it was unavailable for",
+                    "; before that it was unavailable for up to",
                 ),
             )
             .replace("{retry}", &self.describe_next_attempt())

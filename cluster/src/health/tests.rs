@@ -121,8 +121,8 @@ fn unreachable_peer_is_reported_with_the_outage() {
     assert_eq!(
         evaluate_status_json(&module).to_string(),
         "pg is running on node1 (since 17:44:00 UTC). node2 has been unreachable since 17:43:50 \
-         UTC; the service was unavailable for 10 s. No acknowledged writes were lost. There is \
-         no second copy: check node2. It resynchronises automatically when it is back."
+         UTC; the service was unavailable for up to 10 s. No acknowledged writes were lost. \
+         There is no second copy: check node2. It resynchronises automatically when it is back."
     );
     module["nodes"][0]["service"]["whole"] = Value::Null;
     assert_eq!(
