@@ -15,7 +15,7 @@ use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::Component;
 use fsrepl::engine::control::api::WriteHealth;
 use fsrepl::engine::options::Ack;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// The measurements of one module on its primary.
 pub(super) struct Evidence {
@@ -75,6 +75,12 @@ impl Evidence {
         (self.last_success, self.failing_for) = (None, None);
     }
 
+    /// Continues an outage that began at `start`, although the application has been started again.
+    fn continue_outage(&mut self, now: Instant, start: SystemTime) {
+        let age = start.elapsed().ok();
+        self.last_success = age.and_then(|age| now.checked_sub(age));
+    }
+
     /// Returns the reason why writes are not known to work, if any. A flush on both nodes is
     /// expected only if `is_in_sync`.
     fn find_write_problem(&self, now: Instant, is_in_sync: bool) -> Option<FindingCode> {
@@ -132,6 +138,14 @@ impl Mirror {
             .min()
     }
 
+    /// Returns true if a check of the service has not passed since the application was started.
+    fn has_unconfirmed_check(&self) -> bool {
+        self.checks_on
+            && (self.module.checks.iter().zip(self.checks.status())).any(|(check, status)| {
+                check.on_failure != FailurePolicy::Log && status.runs.last_passed_at.is_none()
+            })
+    }
+
     /// Updates the record of the last success. Call this before each publication of the status.
     pub(super) fn update_evidence(&mut self) {
         let now = Instant::now();
@@ -140,6 +154,7 @@ impl Mirror {
         let is_healthy = machine.decision_inputs().health.worst().is_healthy();
         let is_serving = matches!(phase, Phase::Alone | Phase::Prim);
         let failing_checks = self.last_success_of_failing_checks();
+        let has_unconfirmed_check = self.has_unconfirmed_check();
         let evidence = &mut self.evidence;
         if self.engine.is_none() {
             evidence.writes = WriteHealth::default();
@@ -147,9 +162,17 @@ impl Mirror {
         }
         let stalled_writes = evidence.last_success_of_stalled_writes(now, phase == Phase::Prim);
         let last_success = failing_checks.into_iter().chain(stalled_writes).min();
-        let has_recovered = is_healthy && last_success.is_none();
+        let has_recovered = is_healthy && last_success.is_none() && !has_unconfirmed_check;
         if phase == Phase::Second || is_serving && (has_recovered || !evidence.is_serving) {
             evidence.clear_failure();
+        }
+        // A start does not end an outage: the application may fail its checks again.
+        if is_serving
+            && !evidence.is_serving
+            && has_unconfirmed_check
+            && let Some(start) = self.status_store.last_served_at(&self.module.name)
+        {
+            evidence.continue_outage(now, start);
         }
         evidence.is_serving = is_serving;
         if let Some(last_success) = last_success {
@@ -220,6 +243,16 @@ mod tests {
         }
         evidence.record_measurement(now, flush_ages(0.0, Some(0.0)));
         assert_eq!(evidence.find_write_problem(now, true), None);
+    }
+
+    /// Regression test: 30 s of failed checks across restarts were reported as an outage of 1 s.
+    #[test]
+    fn failure_after_a_restart_keeps_the_start_of_the_outage() {
+        let (mut evidence, now) = (Evidence::new(&Profile::LAN), Instant::now());
+        evidence.continue_outage(now, SystemTime::now() - seconds(30));
+        evidence.is_serving = true;
+        evidence.record_failure(now);
+        assert!(evidence.last_success.unwrap() + seconds(29) <= now);
     }
 
     #[test]
