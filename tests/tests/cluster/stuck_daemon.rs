@@ -66,6 +66,9 @@ fn status_reports_a_frozen_daemon_on_both_nodes() {
             output.contains("it is running, but does not respond"),
             "{output}"
         );
+        let (code, output) = b.try_run_cli(["log", tests::cluster::MODULE]);
+        assert_eq!(code, Some(0), "the log is read from its file: {output}");
+        assert!(output.contains("SECOND"), "{output}");
         a.wait_for_status("the frozen peer", REACTION_TIMEOUT, |status| {
             status["verdict"]["code"] == "peer_daemon_gone"
         });
