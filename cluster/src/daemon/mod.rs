@@ -163,8 +163,11 @@ pub fn run(
     let (sender, heartbeat_events) = bounded(EVENT_QUEUE_LEN);
     let origin = Origin {
         me: local_id,
-        epoch: heartbeats::allocate_daemon_run_epoch(&options.state)
-            .map_err(build_startup_failure)?,
+        epoch: heartbeats::allocate_daemon_run_epoch(&options.state).map_err(|err| {
+            let hint = "check the disk and the permissions of the state directory, then start the \
+                        daemon again";
+            build_operation_failure(CANNOT_START, err, hint)
+        })?,
         boot: heartbeats::read_boot_id().map_err(build_startup_failure)?,
     };
     let heartbeat_service = HeartbeatService::start(

@@ -367,7 +367,8 @@ const EPOCH_FILE: &str = "epoch";
 /// mistaken for a replay.
 ///
 /// # Errors
-/// Fails if the state directory cannot be written for a reason other than a full disk.
+/// Fails if the state directory cannot be written for a reason other than a full or read-only
+/// file system.
 pub fn allocate_daemon_run_epoch(state: &Path) -> io::Result<u64> {
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -394,25 +395,28 @@ fn allocate_daemon_run_epoch_at_time(state: &Path, clock: u64) -> io::Result<u64
     };
     let next = clock.max(last.saturating_add(1));
     match durable::replace_file_using_spare_file(&path, format!("{next}\n").as_bytes()) {
-        // The disk is full, so the epoch cannot be recorded. The clock still gives the next run a
-        // higher epoch unless it steps back, and that risk is smaller than a daemon that cannot
-        // start.
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-            ) =>
-        {
+        // The epoch cannot be recorded. The clock still gives the next run a higher epoch unless it
+        // steps back, and that risk is smaller than a daemon that cannot start.
+        Err(error) if is_full_or_read_only(&error) => {
             tracing::warn!(
                 %error,
-                "cannot save the daemon start counter in {} because the disk is full; starting \
-                 anyway",
+                "cannot save the daemon start counter in {} because the file system is full or \
+                 read-only; starting anyway",
                 path.display()
             );
         }
         written => written.map_err(with_context)?,
     }
     Ok(next)
+}
+
+fn is_full_or_read_only(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull
+            | io::ErrorKind::QuotaExceeded
+            | io::ErrorKind::ReadOnlyFilesystem
+    )
 }
 
 /// Returns the kernel's boot ID.

@@ -398,6 +398,18 @@ fn slow_consumer_misses_no_peer_change_event() {
 }
 
 #[test]
+fn full_or_read_only_state_directory_does_not_prevent_an_epoch() {
+    use rustix::io::Errno;
+    for errno in [Errno::NOSPC, Errno::DQUOT, Errno::ROFS] {
+        assert!(
+            is_full_or_read_only(&std::io::Error::from(errno)),
+            "{errno}"
+        );
+    }
+    assert!(!is_full_or_read_only(&std::io::Error::from(Errno::ACCESS)));
+}
+
+#[test]
 fn daemon_run_epoch_increases_regardless_of_the_clock() {
     let state = tempfile::tempdir().unwrap();
     let numbers: Vec<u64> = [100, 50, 100, 300, 300]
