@@ -130,6 +130,7 @@ pub enum FindingCode {
     Drift,
     #[strum(serialize = "state_given_up")]
     SnapshotDiscarded,
+    StateReadOnly,
     #[strum(serialize = "unreached")]
     ApplicationUnreachable,
     Version,

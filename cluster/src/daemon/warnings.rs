@@ -1,15 +1,16 @@
 //! Warnings about the daemon's environment.
 //!
 //! Free space in the daemon's own directories: nothing fails immediately when they are full, but
-//! events are not recorded, and neither is the state that a restarted daemon would need.
+//! events are not recorded, and neither is the state that a restarted daemon would need. The same
+//! applies to a read-only state directory.
 //!
 //! Outdated programs: a process keeps the binary from which it was started. After an upgrade, the
 //! daemon must be restarted, and engines keep running until a switchover.
 
 use crate::api::codes::FindingCode;
 use crate::api::status::Warning;
-use rustix::fs::statvfs;
-use std::fs::metadata;
+use rustix::fs::{StatVfsMountFlags, major, minor, statvfs};
+use std::fs::{metadata, read_link, read_to_string};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -61,6 +62,43 @@ fn build_low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning
     })
 }
 
+/// Returns a status warning if the state directory is on a read-only file system.
+pub fn collect_read_only_warnings(state: &Path) -> Vec<Warning> {
+    if !is_read_only(state) {
+        return Vec::new();
+    }
+    let text = format!(
+        "{} is read-only: modules keep running, but commands and events are not recorded, and a \
+         disk failure may not cause a failover; check the kernel log, and repair or remount the \
+         file system",
+        state.display()
+    );
+    vec![Warning {
+        code: FindingCode::StateReadOnly.into(),
+        text,
+        path: Some(state.to_owned()),
+    }]
+}
+
+/// Returns true if `dir` is known to be read-only. A trial write could block on a hung disk.
+fn is_read_only(dir: &Path) -> bool {
+    statvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
+        || read_ext4_options(dir).is_some_and(|options| is_read_only_after_error(&options))
+}
+
+/// Returns the options of the file system of `dir`, one per line, or `None` if it is not ext4.
+fn read_ext4_options(dir: &Path) -> Option<String> {
+    let id = metadata(dir).ok()?.dev();
+    let device = read_link(format!("/sys/dev/block/{}:{}", major(id), minor(id))).ok()?;
+    let name = device.file_name()?;
+    read_to_string(Path::new("/proc/fs/ext4").join(name).join("options")).ok()
+}
+
+/// Recent kernels do not set the read-only mount flag when ext4 applies `errors=remount-ro`.
+fn is_read_only_after_error(ext4_options: &str) -> bool {
+    ext4_options.lines().any(|option| option == "emergency_ro")
+}
+
 /// Returns the device and inode of a program, which identify it regardless of its current name.
 fn read_device_and_inode(program: &Path) -> Option<(u64, u64)> {
     metadata(program)
@@ -100,6 +138,16 @@ pub fn collect_outdated_daemon_warnings(program: &Path) -> Vec<Warning> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn read_only_state_directory_is_recognised() {
+        assert!(is_read_only_after_error(
+            "rw\nerrors=remount-ro\nemergency_ro\n"
+        ));
+        assert!(!is_read_only_after_error("rw\nerrors=remount-ro\n"));
+        let writable = tempfile::tempdir().unwrap();
+        assert!(collect_read_only_warnings(writable.path()).is_empty());
+    }
 
     #[test]
     fn low_space_warning_includes_a_hint() {

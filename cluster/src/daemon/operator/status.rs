@@ -95,6 +95,7 @@ fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
         packet_loss::collect_warnings(node),
         warnings::collect_outdated_daemon_warnings(&config.paths.program),
         warnings::collect_free_space_warnings(&config.paths.state, &config.paths.run),
+        warnings::collect_read_only_warnings(&config.paths.state),
     ]
     .concat()
 }
