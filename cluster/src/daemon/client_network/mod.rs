@@ -3,6 +3,7 @@
 //! probed once for all its modules. `state` and `routes` make the decisions; this file performs the
 //! I/O.
 
+mod record;
 mod routes;
 mod state;
 
@@ -12,6 +13,7 @@ use cluster_config::{Cluster, ModuleKind, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::node_health::{Component, Condition};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
+use record::NeighborRecord;
 use routes::RouteState;
 use state::{InterfaceState, Link, Role, TICK, Timing};
 use std::collections::BTreeMap;
@@ -37,6 +39,7 @@ pub fn spawn_monitor(node: &Arc<Node>) -> io::Result<MonitorGuard> {
         reader: NetworkReader::open()?,
         modules: BTreeMap::new(),
         interfaces: BTreeMap::new(),
+        record: NeighborRecord::load(&super::socket_directory(&node.config.paths.run)),
         ticks_until_refresh: 0,
         is_refresh_failing: false,
     };
@@ -59,6 +62,7 @@ struct Monitor {
     /// All modules, by name. The virtual IPs of services are only excluded from probing.
     modules: BTreeMap<String, WatchedModule>,
     interfaces: BTreeMap<String, WatchedInterface>,
+    record: NeighborRecord,
     ticks_until_refresh: u32,
     is_refresh_failing: bool,
 }
@@ -95,6 +99,11 @@ impl Monitor {
         for interface in self.interfaces.values_mut() {
             interface.tick();
         }
+        let established = self.interfaces.values().filter_map(|watched| {
+            let index = watched.interface.as_ref()?.index;
+            Some((index, watched.state.list_established_hosts()))
+        });
+        self.record.store(established.collect());
         for module in self.modules.values_mut() {
             module.routes.tick();
             if module.handle.module.kind != ModuleKind::Service {
@@ -176,6 +185,7 @@ impl Monitor {
         let cluster_hosts = list_cluster_hosts(&config.cluster, config.local_id);
         let timing = Timing::from_profile(&config.cluster.profile);
         for (name, virtual_subnets) in subnets {
+            let is_new = !self.interfaces.contains_key(&name);
             let watched = self
                 .interfaces
                 .entry(name.clone())
@@ -188,6 +198,11 @@ impl Monitor {
             watched.set_interface(snapshot.interface_by_name(&name));
             if let Some(index) = watched.interface.as_ref().map(|interface| interface.index) {
                 watched.scope = Scope::new(&snapshot, index, virtual_subnets, &virtual_ips);
+                if is_new {
+                    let mut hosts = self.record.hosts(index);
+                    hosts.retain(|&ip, _| watched.scope.can_probe(ip));
+                    watched.state.restore_established_hosts(hosts);
+                }
                 watched.update_neighbors(index, &cluster_hosts, &known_hosts);
             }
         }

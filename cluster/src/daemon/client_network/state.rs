@@ -25,6 +25,9 @@ const SHARE_PERIOD: u32 = 10;
 /// No candidates are accepted while this many discovered hosts respond, or await a first response.
 const MAX_DISCOVERED: usize = 4;
 
+/// The IP and MAC addresses of the neighbours whose silence can prove a failure.
+pub type EstablishedHosts = BTreeMap<IpAddr, [u8; 6]>;
+
 /// The time limits, in ticks.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
@@ -126,6 +129,28 @@ impl InterfaceState {
         }
         for (&ip, &role) in hosts {
             self.neighbors.entry(ip).or_insert(Neighbor::new(role)).role = role;
+        }
+    }
+
+    /// Returns the neighbours that the next daemon needs in order to detect a fault in progress.
+    pub fn list_established_hosts(&self) -> EstablishedHosts {
+        self.neighbors
+            .iter()
+            .filter(|(_, neighbor)| neighbor.responses >= ESTABLISHED_RESPONSES)
+            .filter_map(|(&ip, neighbor)| Some((ip, neighbor.mac?.octets())))
+            .collect()
+    }
+
+    /// Continues with the neighbours of the previous daemon. Their silence is measured from now.
+    /// Call [`InterfaceState::set_configured_hosts`] afterwards, to assign their roles.
+    pub fn restore_established_hosts(&mut self, hosts: EstablishedHosts) {
+        for (ip, mac) in hosts {
+            let neighbor = Neighbor {
+                mac: Some(MacAddr::from(mac)),
+                responses: ESTABLISHED_RESPONSES,
+                ..Neighbor::new(Role::Discovered)
+            };
+            self.neighbors.insert(ip, neighbor);
         }
     }
 
@@ -430,6 +455,32 @@ mod tests {
                 history.ends_with('S') && !history.contains('F'),
                 "{history}"
             );
+        }
+    }
+
+    /// Returns the interface as a new daemon sees it, if the peer and `other` responded before.
+    fn restart_daemon(other: u8) -> Network {
+        let previous = Network::with_responding(&[PEER, other]);
+        let mut network = Network::new(&[]);
+        let hosts = previous.state.list_established_hosts();
+        network.state.restore_established_hosts(hosts);
+        let configured = BTreeMap::from([(to_ip(PEER), Role::Peer)]);
+        network.state.set_configured_hosts(&configured);
+        network
+    }
+
+    #[test]
+    fn restored_hosts_prove_a_failure_after_a_restart() {
+        let history = restart_daemon(CLIENT).run(100, Link::Up, &[]);
+        assert_eq!(history, "H".repeat(7) + &"S".repeat(16) + &"F".repeat(77));
+    }
+
+    #[test]
+    fn loss_of_one_machine_during_a_restart_is_not_a_fault() {
+        let cases: [(u8, &[u8]); 3] = [(CLIENT, &[PEER]), (CLIENT, &[CLIENT]), (PEER_ALIAS, &[])];
+        for (other, after) in cases {
+            let history = restart_daemon(other).run(100, Link::Up, after);
+            assert_eq!(history, "H".repeat(100), "{other}, then {after:?}");
         }
     }
 
