@@ -14,12 +14,18 @@
 //! | `{unknown}` | [`MAY_BE_DOWN`] |
 //! | `{switch_off}` | [`SWITCH_OFF_PEER`] |
 //! | `{retry}` | ` at 17:44:30 UTC`, the time of the next attempt, if it is known |
+//! | `{swap}` | [`SWAP_TO_FIXED_PEER`], if the peer is an in-sync secondary |
 //! | `{why}` | the cause of the failure, with the application's last output |
 //! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`NO_DATA_LOST`], where they apply |
 //! | `{lost}` | the known data loss while a node is serving; see [`data_loss_text`] |
 
 use super::Level::{self, Critical, Ok, Warning};
 use crate::api::codes::HealthCode;
+
+/// The advice for a failing primary whose peer could take over. A `reset` of both nodes would give
+/// the primary all its restarts again, and so delay the handover.
+pub const SWAP_TO_FIXED_PEER: &str = " If it is fixed only on {peer}, run `understudy reset \
+     {module} --node {peer}` and `understudy swap {module}` instead.";
 
 macro_rules! cases {
     ($(#[$doc:meta])* $($case:ident)*) => {
@@ -380,7 +386,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is down: {down}. The application failed too often on {node}: {why}.",
             "{complete}",
             "Fix the cause. {module} is retried automatically{retry}; to retry at once, run \
-             `understudy reset {module}`.",
+             `understudy reset {module}`.{swap}",
         ),
         Case::CannotStart => (
             Critical,

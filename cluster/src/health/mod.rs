@@ -432,6 +432,7 @@ impl MessageRenderer<'_> {
         let mut text = text
             .replace("{lost}", lost)
             .replace("{failed}", failed_node)
+            .replace("{swap}", self.describe_switchover_option())
             .replace(
                 "{followed}",
                 if is_replicating {
@@ -477,6 +478,20 @@ impl MessageRenderer<'_> {
             text = text.replace("{why}", &self.describe_failure_reason(case));
         }
         text
+    }
+
+    /// Returns the text for `{swap}`.
+    fn describe_switchover_option(&self) -> &'static str {
+        let is_in_sync_secondary = |peer: &ModuleOnNode| {
+            peer.reachable
+                && peer.state == State::Second
+                && peer.data_state() == Some(DataState::Uptodate)
+        };
+        if self.peer.is_some_and(is_in_sync_secondary) {
+            messages::SWAP_TO_FIXED_PEER
+        } else {
+            ""
+        }
     }
 
     fn resync_failure(&self) -> Option<&ResyncFailure> {

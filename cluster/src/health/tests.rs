@@ -688,6 +688,19 @@ fn unknown_node_state_is_not_reported_as_healthy() {
 }
 
 #[test]
+fn switchover_is_advised_for_a_retried_module_only_if_the_secondary_can_take_over() {
+    let primary = json!({ "readiness": "transient", "reason_code": "exhausted",
+                          "next_attempt": "2026-11-23T18:00:30Z" });
+    let mut module = override_node_status_fields(make_healthy_status(), 0, &primary);
+    let advice = "`understudy reset pg --node node2` and `understudy swap pg`";
+    let health = evaluate_status_json(&module);
+    assert!(health.next_step.contains(advice), "{health}");
+    module["nodes"][1]["reachable"] = json!(false);
+    let health = evaluate_status_json(&module);
+    assert!(!health.next_step.contains("swap"), "{health}");
+}
+
+#[test]
 fn retried_module_is_critical_and_shows_the_cause_and_the_next_attempt() {
     let trouble = json!({ "of": "application", "why": "exit 1" });
     let secondary = json!({ "state": "SECOND", "readiness": "not_ready", "reason_code": "exhausted", "trouble": trouble });
