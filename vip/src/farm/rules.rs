@@ -737,8 +737,19 @@ impl RulesetBuilder<'_> {
             );
             self.add_chain(chain, &lines);
         }
+        // The forwarding server has pinned a UDP flow to this one, and each datagram renews that
+        // pin. If this server required a pin of its own, which it may have lost or never made, it
+        // would drop the flow for as long as the client sends. Unlike a TCP segment, a datagram is
+        // forwarded to only one server, so accepting it is safe.
+        let accepts_all_forwarded = rule.protocol == Protocol::Udp
+            && !plan.flows.unpinned_servers(Protocol::Udp).contains(me);
+        let suffix = if accepts_all_forwarded {
+            "take"
+        } else {
+            "here"
+        };
         let mut lines: Vec<String> = forwarded_frames_match_expression(address_index, plan)
-            .map(|from| format!("{from} goto {name}_here"))
+            .map(|from| format!("{from} goto {name}_{suffix}"))
             .into_iter()
             .collect();
         lines.extend(build_bucket_verdict_map(&hash, &branches));

@@ -2,7 +2,7 @@
 
 use super::super::heartbeat::{MapEntry, MapVersion, MembershipMap, PastDistribution};
 use super::super::parameters::Parameters;
-use super::super::plan::PeerKnowledge;
+use super::super::plan::{FlowPolicy, PeerKnowledge};
 use super::super::settings::{Affinity, Rule};
 use super::*;
 use crate::farm::PortRange;
@@ -160,6 +160,28 @@ fn early_fragments_are_routed_only_with_client_ip_udp_rule() {
     ] {
         assert!(text.contains(expected), "{expected}\n{text}");
     }
+}
+
+/// Regression test: a previous owner without its own pin dropped a UDP flow permanently, because
+/// the ARP owner kept forwarding the flow to it.
+#[test]
+fn forwarded_datagrams_need_no_local_pin_unless_application_is_down() {
+    let farm = make_farm_settings();
+    let locals = [make_local_address("10.0.0.100", "10.0.0.1")];
+    let assert_forwarded_to = |plan: &Plan, chain: &str| {
+        let text = build_ruleset(&farm, &locals, plan, Members::NONE, &BTreeSet::new()).text;
+        let expected = format!("ether saddr {{ 02:00:00:00:00:01 }} goto {chain}\n");
+        assert!(text.contains(&expected), "{expected}{text}");
+    };
+    let mut plan = make_filter_plan(&farm, &[(0, 1), (1, 1)], 1, &[]);
+    assert_forwarded_to(&plan, "a0r0_here");
+    assert_forwarded_to(&plan, "a0r1_take");
+    plan.flows = FlowPolicy::new(&MembershipMap {
+        down: Members::NONE.with(0),
+        parameters: Parameters::from_settings(&farm),
+        ..MembershipMap::default()
+    });
+    assert_forwarded_to(&plan, "a0r1_here");
 }
 
 #[test]
