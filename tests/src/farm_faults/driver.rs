@@ -114,6 +114,15 @@ impl Driver {
 
     /// Injects and heals the faults of `round`, and returns the violations.
     pub fn run_round(&mut self, round: &Round) -> Vec<Violation> {
+        // A member that has only just booted cannot detect a fault with a carrier yet.
+        for fault in &round.faults {
+            if fault.class == Class::CableWithCarrier {
+                let unprepared = self.wait_until_resolved(|driver| {
+                    (!driver.rig.has_established_neighbors(fault.member)).then_some(fault.member)
+                });
+                assert_eq!(unprepared, None, "the member has no established neighbours");
+            }
+        }
         // Replace some connections, so that members that lost theirs receive new ones.
         let reconnecting: Vec<usize> = (0..CLIENTS).filter(|_| self.rng.one_in(4)).collect();
         self.clients.lock_record().reconnecting.extend(reconnecting);

@@ -10,7 +10,7 @@ use crate::lab::{Lab, helper_binary};
 use crate::pair::create_key;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
@@ -187,6 +187,20 @@ impl Rig {
             .map_or(Value::Null, |status| {
                 status["modules"][0]["verdict"].clone()
             })
+    }
+
+    /// Returns true if a member can detect a cut cable with a carrier. That requires two machines
+    /// that have responded for some time, of which one is not a member.
+    pub fn has_established_neighbors(&self, member: usize) -> bool {
+        let path = self.nodes[member].host.dir.join("run/node/neighbors.json");
+        let text = fs::read(path).unwrap_or_default();
+        let record: Value = serde_json::from_slice(&text).unwrap_or_default();
+        let interfaces: BTreeMap<String, BTreeMap<String, Mac>> =
+            serde_json::from_value(record["interfaces"].clone()).unwrap_or_default();
+        interfaces.values().any(|hosts| {
+            let macs: BTreeSet<Mac> = hosts.values().copied().collect();
+            macs.len() > 1 && macs.iter().any(|mac| !self.macs.contains(mac))
+        })
     }
 
     /// Starts a host outside the cluster that has the virtual IP.
