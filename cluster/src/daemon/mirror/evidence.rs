@@ -47,10 +47,12 @@ impl Evidence {
 
     pub(super) fn record_measurement(&mut self, at: Instant, writes: WriteHealth) {
         let time_of = |age: f64| at.checked_sub(Duration::try_from_secs_f64(age).ok()?);
-        self.local_flush_at = time_of(writes.local_flush_age_seconds);
+        let local = time_of(writes.local_flush_age_seconds);
+        let remote = writes.remote_flush_age_seconds.and_then(time_of);
+        self.local_flush_at = local;
         // `None` sorts first, so the result is unknown unless both times are known.
-        let both = (self.local_flush_at).min(writes.remote_flush_age_seconds.and_then(time_of));
-        self.confirmed_at = self.confirmed_at.max(both);
+
+        self.confirmed_at = self.confirmed_at.max(local.min(remote));
         self.writes = writes;
     }
 
