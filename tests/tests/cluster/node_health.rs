@@ -337,7 +337,13 @@ fn primary_whose_only_disk_hangs_hands_over_through_witness() {
 }
 
 /// Freezes the only disk of `a`, and checks that neither node serves until it is thawed.
-fn assert_outage_until_thaw(site: Site, disks: &[LoopDisk; 2], name: &str) {
+/// `restore_quorum` is called once a node serves again.
+fn assert_outage_until_thaw(
+    mut site: Site,
+    disks: &[LoopDisk; 2],
+    name: &str,
+    restore_quorum: fn(&mut Site),
+) {
     let (clients, vip_monitor) = start_load(&site, name);
     let freeze = freeze_disk(&site, disks, 0);
     wait_until_out_of_service(&site, 0, "directory_unavailable");
@@ -350,6 +356,7 @@ fn assert_outage_until_thaw(site: Site, disks: &[LoopDisk; 2], name: &str) {
 
     drop(freeze);
     let primary = site.wait_for_primary();
+    restore_quorum(&mut site);
     site.wait_in_sync_with_primary(primary);
     clients.wait_for_acks_from(site.nodes[primary].name, ACKS, WORK_TIMEOUT);
     site.stop_and_assert_no_data_loss(primary, clients, Some(vip_monitor));
@@ -366,7 +373,7 @@ fn hang_of_only_disk_is_critical_without_quorum() {
     };
     run_scenario("c-sick-single-nq", SCENARIO_TIMEOUT, move |lab| {
         let (site, disks) = start_on_single_disks(lab, setup);
-        assert_outage_until_thaw(site, &disks, "c-sick-single-nq");
+        assert_outage_until_thaw(site, &disks, "c-sick-single-nq", |_| ());
     });
 }
 
@@ -380,7 +387,7 @@ fn hang_of_only_disk_is_critical_while_primary_holds_the_lease() {
         site.nodes[0].wait_lease_holder("quorum", REACTION_TIMEOUT);
         site.kill_witness();
         site.nodes[0].wait_lease_holder("here", REACTION_TIMEOUT);
-        assert_outage_until_thaw(site, &disks, "c-sick-single-lease");
+        assert_outage_until_thaw(site, &disks, "c-sick-single-lease", Site::start_witness);
     });
 }
 
