@@ -62,12 +62,22 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
         poll_until_some(RECONCILIATION_TIMEOUT, is_reconciled).is_some(),
         "redis keeps running on the secondary"
     );
+    // The module's thread handles this only after it has seen the instance exit. It would take an
+    // earlier restart for a survivor, and wait for it.
+    two.run_shell_command("understudy reset cache");
 
     // Without the systemd drop-in that blocks the start, redis starts on the secondary and loads
     // the data of this moment.
     start_redis_without_drop_in(two);
     send_redis_command(one, "SET key second");
-    one.run_shell_command("understudy swap cache");
+    let swap = one.try_run_shell_command("understudy swap cache");
+    assert!(
+        swap.is_some_and(|output| output.status.success()),
+        "the swap failed:\n{}",
+        two.run_shell_command(
+            "understudy log cache | tail -20; journalctl -u redis-server | tail -30"
+        )
+    );
     pair.wait_in_sync(1);
     assert_eq!(send_redis_command(one, "GET key"), "second");
     two.run_shell_command(
