@@ -323,7 +323,8 @@ fn stopped_is_reported_only_after_all_processes_exit() {
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
     running.app.stop(script_context_for_stop());
-    fixture.wait_for_log("waiting for sh");
+    // The processes are listed by PID, so the child can precede the shell after a wraparound.
+    fixture.wait_for_log(&format!("sh (pid {pid})"));
     assert!(!has_exited(pid) && running.events.is_empty());
     fs::write(fixture.path("data/go"), "").unwrap();
     running.expect_stopped();
