@@ -1,5 +1,6 @@
 //! The health of the parts of a node that a module needs, as an input to failover (ADR 72).
 
+use crate::heartbeat::Profile;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -13,6 +14,14 @@ const ENGINE_SUSPECT_AFTER: u32 = 2;
 /// The number of consecutive unanswered requests after which an engine has failed. Requests are
 /// counted instead of time, so that a pause of the whole machine counts only once.
 const ENGINE_FAILED_AFTER: u32 = 4;
+/// The time allowed for a node to take a measurement and to advertise its result.
+const REPORT_MARGIN: Duration = Duration::from_secs(1);
+
+/// Returns the time within which a daemon that starts during a fault reports it as suspect. A
+/// silent client network takes four probes, at intervals of a third of `promote`.
+pub fn time_to_detect_existing_fault(profile: &Profile) -> Duration {
+    DISK_SUSPECT_AFTER.max(profile.promote * 4 / 3) + REPORT_MARGIN
+}
 
 /// A part of a node whose health is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,7 +178,6 @@ impl NodeHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::heartbeat::Profile;
 
     #[test]
     fn stalled_disk_is_suspect_before_it_fails() {

@@ -196,12 +196,18 @@ impl Machine {
             }
             Event::Peer(advertised) => {
                 view.track_peer_failovers(advertised.failovers);
+                if (view.peer.as_ref()).is_some_and(|peer| !peer.health.is_healthy()) {
+                    view.defer_trust_in_peer_health();
+                }
                 view.peer = Some(advertised);
                 None
             }
             Event::Presence(presence) => {
                 if view.presence != presence {
                     view.lost_at = (view.presence == Presence::Reachable).then_some(view.now);
+                }
+                if view.presence == Presence::Lost && presence == Presence::Reachable {
+                    view.defer_trust_in_peer_health();
                 }
                 view.presence = presence;
                 None

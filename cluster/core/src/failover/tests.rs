@@ -977,8 +977,30 @@ fn handover_waits_until_the_peer_is_healthy() {
             fail_component(&mut machine, component);
             assert_eq!(machine.phase(), Phase::Prim);
             advertise_secondary_health(&mut machine, HealthLevel::Healthy);
+            machine.handle_event(moment_at_ms(4_000), Event::Tick);
+            assert_eq!(machine.phase(), Phase::Prim);
+            machine.handle_event(moment_at_ms(4_100), Event::Tick);
             assert_eq!(machine.phase(), next);
         }
+    }
+}
+
+/// Regression test: both nodes had lost the client network, and the secondary's daemon restarted.
+/// It advertised a healthy state until it had measured the fault, and the primary handed over.
+#[test]
+fn peer_that_has_just_returned_is_not_taken_for_healthier() {
+    for (level, next) in [
+        (HealthLevel::Suspect, Phase::Prim),
+        (HealthLevel::Healthy, Phase::HandStop),
+    ] {
+        let mut machine = make_primary_machine(QuorumKind::Witness);
+        machine.handle_event(moment_at_ms(100), Event::Presence(Presence::Lost));
+        fail_component(&mut machine, Component::ClientNetwork);
+        machine.handle_event(moment_at_ms(100), Event::Presence(Presence::Reachable));
+        assert_eq!(machine.phase(), Phase::Prim);
+        advertise_secondary_health(&mut machine, level);
+        machine.handle_event(moment_at_ms(5_000), Event::Tick);
+        assert_eq!(machine.phase(), next);
     }
 }
 

@@ -4,7 +4,7 @@
 use super::event::{Accept, AdvertisedState};
 use super::{FailoverHistory, Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
-use crate::node_health::{HealthLevel, NodeHealth};
+use crate::node_health::{HealthLevel, NodeHealth, time_to_detect_existing_fault};
 use crate::quorum::QuorumKind;
 use crate::quorum::fence::{Requirement, precondition_for_running_without_peer};
 use crate::replica::{
@@ -61,6 +61,9 @@ pub struct View {
     pub peer_is_stable: bool,
     /// The state that the peer last advertised.
     pub peer: Option<AdvertisedState>,
+    /// The time before which a healthy state of the peer may only mean that its daemon has
+    /// restarted and has not measured a fault again yet.
+    pub peer_health_unconfirmed_until: Moment,
     /// True if the engines have a replication session.
     pub replication: bool,
     /// True if both replicas are in sync.
@@ -125,6 +128,7 @@ impl View {
             lost_at: None,
             peer_is_stable: false,
             peer: None,
+            peer_health_unconfirmed_until: Moment::ZERO,
             replication: false,
             in_sync: false,
             was_in_sync: false,
@@ -287,6 +291,13 @@ impl View {
         } else if count == 0 {
             self.avoid_peer_until = Moment::ZERO;
         }
+    }
+
+    /// Disregards a healthy state of the peer for as long as a restarted daemon needs to detect a
+    /// fault.
+    pub(super) fn defer_trust_in_peer_health(&mut self) {
+        self.peer_health_unconfirmed_until =
+            self.now + time_to_detect_existing_fault(&self.policy.profile);
     }
 
     /// Returns true if the peer is a reachable, in-sync secondary that is willing to become
@@ -505,6 +516,7 @@ fn may_hand_over_to_healthier_peer(view: &View) -> bool {
         && !view.policy.is_async
         && is_secondary_ready(view)
         && view.reachable_peer().is_some_and(is_healthy)
+        && view.now >= view.peer_health_unconfirmed_until
 }
 
 guards! {
