@@ -37,6 +37,10 @@ const SINGLE_DISK_OUTAGE: SlowSuite = SlowSuite {
     name: "a hang of a server's only disk that prevents a handover",
     files: &[],
 };
+const ISOLATED_WITH_HUNG_DISK: SlowSuite = SlowSuite {
+    name: "a primary that is isolated while its disk hangs",
+    files: &[],
+};
 const DISK_MEGABYTES: u64 = 128;
 /// The interval at which the daemon has the disks probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -297,6 +301,41 @@ fn daemon_restarts_while_its_disk_hangs() {
         clients.wait_for_acks_from("b", ACKS, WORK_TIMEOUT);
         drop(freeze);
         assert_old_primary_rejoins(site, clients, vip_monitor);
+    });
+}
+
+/// Regression test: the suspend timeout never started, because the engine could not record its
+/// request to continue. The application kept running next to the one on the new primary.
+#[test]
+fn isolated_primary_with_hung_disk_gives_up_its_role() {
+    if !ISOLATED_WITH_HUNG_DISK.should_run() {
+        return;
+    }
+    let setup = Setup {
+        times: "disk_timeout = \"4s\"\nhold = \"4s\"",
+        ..DEFAULT_DISK_TIMEOUT
+    };
+    run_scenario("c-sick-isolated", SCENARIO_TIMEOUT, move |lab| {
+        let (site, disks) = start_on_loop_disks(lab, setup);
+        let clients = site.start_clients("c-sick-isolated");
+        clients.wait_for_acks_from("a", ACKS, WORK_TIMEOUT);
+        let a = &site.nodes[0];
+        a.wait_lease_holder("quorum", REACTION_TIMEOUT);
+        wait_for_check_result(a, &[OK]);
+
+        let freeze = freeze_disk(&site, &disks, 0);
+        site.set_port_forwarding(0, 0, false);
+        clients.wait_for_acks_from("b", ACKS, WORK_TIMEOUT);
+        let has_exited = || a.application_pid().is_none().then_some(());
+        poll_until_some(REACTION_TIMEOUT, has_exited).expect("the application exits");
+        a.wait_phase("Waiting", REACTION_TIMEOUT);
+        assert!(!has_address(a.host.init_pid(), site.virtual_address()));
+
+        site.set_port_forwarding(0, 0, true);
+        drop(freeze);
+        site.wait_in_sync_with_primary(1);
+        wait_for_check_result(a, &[OK]);
+        site.stop_and_assert_no_data_loss(1, clients, None);
     });
 }
 

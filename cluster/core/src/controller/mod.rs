@@ -14,6 +14,7 @@
 
 mod engine;
 mod fence;
+mod isolation;
 mod lease;
 
 pub use engine::EngineReport;
@@ -30,6 +31,7 @@ use crate::quorum::witness::WitnessRequest;
 use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent_to_peer_request};
 use crate::replica::{Candidate, DataState, Generation, LeaseHolder, Replica, Role};
 use crate::{Moment, NodeId};
+use isolation::Isolation;
 use std::collections::VecDeque;
 use std::time::Duration;
 use strum::{IntoStaticStr, VariantNames};
@@ -280,11 +282,13 @@ pub struct Controller {
     /// example because an earlier daemon promoted it.
     has_all_acked_writes: Option<bool>,
     lease: LeaseState,
+    /// Set while this node is a primary that may have been superseded and cannot find out itself.
+    isolation: Option<Isolation>,
     stopping: StopProgress,
     wants_addresses: bool,
     action: ScriptAction,
     last_refusal: Option<Refusal>,
-    /// The description of the most recent failure of a disk.
+    /// The description of the most recent failure or stall of a disk.
     last_disk_failure: String,
     queue: VecDeque<Event>,
     effects: Vec<Effect>,
@@ -309,6 +313,7 @@ impl Controller {
             reclaimed: None,
             has_all_acked_writes: None,
             lease: LeaseState::new(epoch),
+            isolation: None,
             stopping: StopProgress::Idle,
             wants_addresses: false,
             action: ScriptAction::Start,
@@ -366,6 +371,7 @@ impl Controller {
             }
             Input::LeaseMessage(session, message) => self.on_lease_message(session, message),
             Input::Quorum(response, age) => {
+                self.confirm_role_if_quorum_agrees(&response);
                 self.step_lease_state_machine(now.saturating_sub(age), &response)
             }
             Input::LeaseMoveFailed(session) => {
@@ -448,6 +454,7 @@ impl Controller {
         self.dispatch_to_state_machine(Event::Tick);
         self.step_lease_state_machine(self.now, &LeaseEvent::Tick);
         self.report_degraded_state_to_witness();
+        self.limit_isolation_of_blocked_primary();
         if let StopProgress::Forced(since) = self.stopping
             && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
         {
@@ -477,9 +484,10 @@ impl Controller {
             Event::Health(Component::Engine, Condition::Failed(_)) => {
                 self.effects.push(Effect::KillEngine)
             }
-            Event::Health(Component::Disk, Condition::Failed(reason)) => {
-                self.last_disk_failure.clone_from(reason)
-            }
+            Event::Health(
+                Component::Disk,
+                Condition::Suspect(reason) | Condition::Failed(reason),
+            ) => self.last_disk_failure.clone_from(reason),
             Event::AppStopped => self.stopping = StopProgress::Idle,
             Event::Command(_) => self.last_refusal = None,
             _ => {}

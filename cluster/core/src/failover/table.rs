@@ -170,6 +170,12 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     // I/O, stop the application.
     PRIMARY_PHASES, Refused, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "giving up the primary role: {why}", Fenced;
+    // An engine with a hung disk can neither record anything nor fail the requests that it is
+    // executing, so the application can exit only if the engine is killed.
+    PRIMARY_PHASES, SuspendTimeout, DISK_FAILED => Some(Fencing), [AbandonEngine, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
+        "giving up the primary role: {health}, and {peer} may have taken over", SuspendTimeout;
+    PRIMARY_PHASES, Evaluate, SUPERSEDED_DISK_UNHEALTHY => Some(Fencing), [AbandonEngine, RemoveAddresses, RecordOutdated, KillApplication, StartTimer(Timer::Stop)],
+        "{peer} has continued with newer data", Superseded;
     PRIMARY_PHASES, SuspendTimeout, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
         "giving up the primary role: writes were suspended for too long without a response from \
          {arbiters}", SuspendTimeout;

@@ -571,6 +571,9 @@ guards! {
         !view.replication && view.reachable_peer().is_some() && view.serving_peer().is_none()
     };
     SUPERSEDED "peer has newer data" is_superseded;
+    SUPERSEDED_DISK_UNHEALTHY "peer has newer data; a disk is suspect or has failed" |view| {
+        is_superseded(view) && !view.health.disk.is_healthy()
+    };
     SUPERSEDED_NOT_OVERRIDDEN "peer has newer data, and the operator has not overridden it" |view| {
         is_superseded(view) && !view.is_promotion_forced_despite_newer_peer_data()
     };
