@@ -3,6 +3,7 @@
 
 use super::super::mailbox::{AddressOperation, ModuleMessage, QuorumResponse};
 use super::engine::EngineStartError;
+use super::lease_gate::is_disk_unmeasured;
 use super::withdrawal::Withdrawal;
 use super::{
     Mirror, PRIMARY_EXIT_TIMEOUT, PendingPromotion, SECONDARY_EXIT_TIMEOUT,
@@ -200,6 +201,9 @@ impl Mirror {
             Effect::OverrideWitness(generation) => {
                 self.report_forced_promotion_to_witness(generation)
             }
+            // The message is repeated until the secondary confirms it.
+            Effect::SendLeaseMessage(_, LeaseMessage::Give(_)) if self.may_lease_record_block() => {
+            }
             Effect::SendLeaseMessage(session, lease_message) => {
                 self.send_lease_message(session, lease_message)
             }
@@ -244,6 +248,13 @@ impl Mirror {
     fn is_engine_write_likely_to_block(&self) -> bool {
         let view = self.controller.failover_state_machine().decision_inputs();
         self.engine.is_some() && !view.health.is_storage_healthy()
+    }
+
+    /// Returns true unless the disks are known to work, so that a new lease holder can be recorded.
+    fn may_lease_record_block(&self) -> bool {
+        let flushed_at = self.evidence.local_flush_at();
+        let is_unmeasured = |at: Instant| is_disk_unmeasured(at, flushed_at, Instant::now());
+        self.is_engine_write_likely_to_block() || self.adopted_at.is_some_and(is_unmeasured)
     }
 
     /// Resets the application's health checks and sends a command to the application.

@@ -168,6 +168,7 @@ impl Mirror {
     /// engine, reads the replica from disk.
     pub(super) fn reattach_engine_and_application(&mut self) {
         self.write_quorum_to_engine_spec();
+        let started_at = Instant::now();
         let (id, on_event) = self.create_event_handler();
         let Some((engine, view)) = Engine::reattach(
             &self.node.config.paths,
@@ -183,6 +184,7 @@ impl Mirror {
             return self.stop_leftover_processes();
         };
         self.engine_outdated = runs_different_binary(engine.pid());
+        self.adopted_at = view.is_primary().then_some(started_at);
         self.register_engine_pid(engine.pid());
         self.engine = Some((id, engine));
         self.view = Some(view.clone());

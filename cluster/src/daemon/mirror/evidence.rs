@@ -73,6 +73,11 @@ impl Evidence {
         self.confirmed_at
     }
 
+    /// Returns the last time at which all local disks were known to have completed a flush.
+    pub(super) fn local_flush_at(&self) -> Option<Instant> {
+        self.local_flush_at
+    }
+
     fn clear_failure(&mut self) {
         (self.last_success, self.failing_for) = (None, None);
     }

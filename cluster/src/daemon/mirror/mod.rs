@@ -29,6 +29,7 @@ mod engine;
 mod evidence;
 mod fence;
 mod lease;
+mod lease_gate;
 mod messages;
 mod pause;
 mod protection;
@@ -110,6 +111,8 @@ pub struct Mirror {
     engine_pid: Arc<Mutex<Option<u32>>>,
     /// True if the engine runs a different executable than this daemon.
     engine_outdated: bool,
+    /// The time at which this daemon began to reattach to a running primary engine, if it did.
+    adopted_at: Option<Instant>,
     view: Option<EngineView>,
     evidence: Evidence,
     last_id: u64,
@@ -214,6 +217,7 @@ impl Mirror {
             engine: None,
             engine_pid,
             engine_outdated: false,
+            adopted_at: None,
             view: None,
             evidence: Evidence::new(&node.config.cluster.profile),
             last_id: 0,
