@@ -37,6 +37,8 @@ pub const DEVICE_STALL_TIMEOUT: Duration = APPLY_STALL_TIMEOUT;
 pub const DISK_PROBE_WAIT: Duration = Duration::from_millis(300);
 /// A flush on the secondary that is at most this old makes a probe through the stream unnecessary.
 pub const RECENT_FLUSH: Duration = Duration::from_millis(500);
+/// The interval at which a request that waits for a probe of the secondary checks for its result.
+pub const SECONDARY_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A file system with less available space than this counts as full. Allocations begin to fail
 /// before the last block is used.
 pub const FULL_DISK_BYTES: u64 = 1 << 20;

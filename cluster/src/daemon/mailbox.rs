@@ -78,6 +78,8 @@ pub enum ModuleMessage {
     Check(CheckEvent),
     /// The decision on the promotion request with the given ID.
     PromotionDecided(u64, arbiter::ArbiterDecision),
+    /// The engine has ended the probe of the secondary with the given ID.
+    SecondaryProbed(u64),
     /// The peer requests consent to continue without this node. A response of `None` means that no
     /// decision is possible now.
     PeerRequest(Box<ConsentRequest>, Sender<Option<ConsentResponse>>),

@@ -132,6 +132,8 @@ pub struct Counters {
     /// When the secondary last reported a flush, in microseconds since the primary was created; 0
     /// if it never has.
     last_flush_micros: AtomicU64,
+    /// The number of probes that the secondary has completed.
+    completed_probes: AtomicU64,
 }
 
 /// The primary's replication state. All directories of a module share it, so their operations form

@@ -587,6 +587,10 @@ impl World {
                 .primary(node)
                 .into_iter()
                 .for_each(|primary| primary.connected_at = None),
+            // The probe ends at once, so a failback can still begin just after a disk has hung.
+            Effect::ProbeSecondary => {
+                self.run_controller(node, Input::Event(Event::SecondaryProbed))
+            }
             Effect::RequestPromotion(party, late) => self.begin_arbitration(node, party, late),
             Effect::CancelPromotionRequest => {
                 self.with_daemon(node, |daemon| daemon.arbitration = None)

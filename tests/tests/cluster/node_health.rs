@@ -540,8 +540,9 @@ fn hang_of_both_disks_causes_no_failover() {
     });
 }
 
+/// Regression test: a switchover that began before the hang was detected stopped the application.
 #[test]
-fn hung_disk_of_idle_secondary_is_reported() {
+fn hung_disk_of_idle_secondary_is_reported_and_prevents_a_switchover() {
     run_scenario("c-sick-second", SCENARIO_TIMEOUT, |lab| {
         let (site, disks) = start_on_loop_disks(lab, SHORT_DISK_TIMEOUT);
         let application = find_application(&site);
@@ -550,6 +551,8 @@ fn hung_disk_of_idle_secondary_is_reported() {
         }
 
         let freeze = freeze_disk(&site, &disks, 1);
+        let (code, output) = site.nodes[0].try_run_cli(["swap", MODULE, "--no-wait"]);
+        assert_eq!(code, Some(3), "the switchover was not refused: {output}");
         for node in &site.nodes {
             wait_for_check_result(node, &[WARNING, CRITICAL]);
         }

@@ -160,6 +160,8 @@ pub enum Effect {
     FenceEngine,
     /// Makes the engine connect immediately, because the secondary is ready.
     ConnectNow,
+    /// Probes the disks of the secondary before a failback (→ [`Event::SecondaryProbed`]).
+    ProbeSecondary,
     /// Records the promotion intent and requests permission to become primary (→ [`Input::Stored`],
     /// [`Input::Granted`], [`Event::Refused`]). The flag is true if the peer may have continued
     /// without this node long ago.
@@ -565,6 +567,7 @@ impl Controller {
                     .is_peer_loss_no_longer_recent(),
             ),
             Action::CancelPromotionRequest => Effect::CancelPromotionRequest,
+            Action::ProbeSecondary => Effect::ProbeSecondary,
             Action::FencePeer => {
                 // Only an unresponsive peer needs fencing. A peer that has consented or has no data
                 // is not a danger.

@@ -100,6 +100,9 @@ pub enum Event {
     PeerStale(bool),
     /// Whether a verify or repair is running on this node.
     Verifying(bool),
+    /// The wait for [`Action::ProbeSecondary`] has ended. If a disk of the secondary hangs, the
+    /// peer has been reported as unhealthy or not ready by now.
+    SecondaryProbed,
     /// A command from the operator.
     Command(Command),
 }
@@ -201,6 +204,8 @@ pub enum Trigger {
     CheckStop,
     /// A health check with `on_failure = "wait"` has failed.
     CheckWait,
+    /// The probe of the secondary's disks has ended.
+    SecondaryProbed,
     /// The operator starts the module on this node.
     Start,
     /// The operator stops the module on this node.
@@ -243,6 +248,7 @@ impl Trigger {
             Trigger::CheckFailover => "check: failover",
             Trigger::CheckStop => "check: stop",
             Trigger::CheckWait => "check: wait",
+            Trigger::SecondaryProbed => "secondary probed",
             Trigger::Start => "start",
             Trigger::Stop => "stop here",
             Trigger::StopAll => "stop everywhere",
@@ -309,6 +315,9 @@ pub enum Action {
     StopAcknowledging,
     /// Fail all file system requests with `EIO`, so that blocked processes can be killed.
     FailRequests,
+    /// Probe the disks of the secondary, whose advertised health can be several seconds old.
+    /// Results in `SecondaryProbed`.
+    ProbeSecondary,
     /// Notify the peer that it may take over. This node's advertised state also carries the offer.
     Offer,
     /// Refuse the operator's command, with the reason from the matching row of the transition
@@ -382,6 +391,7 @@ impl Action {
             Action::KillApplication => "kill the application",
             Action::StopAcknowledging => "stop acknowledging writes",
             Action::FailRequests => "fail pending file operations",
+            Action::ProbeSecondary => "probe the disks of the secondary",
             Action::Offer => "offer the primary role to the peer",
             Action::Refuse => "refuse command",
             Action::RecordFailure => "count the failure",

@@ -302,6 +302,7 @@ impl Machine {
                 view.is_verifying = is_verifying;
                 None
             }
+            Event::SecondaryProbed => Some(Trigger::SecondaryProbed),
             Event::PeerReplaced => {
                 view.peer = None;
                 view.peer_failovers = FailoverHistory::default();

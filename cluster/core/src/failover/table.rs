@@ -11,10 +11,10 @@ use super::Phase::{
 use super::ReasonCode;
 use super::event::Action::{
     self, AbandonEngine, AddAddresses, Backoff, CancelPromotionRequest, CloseSession, CreateSet,
-    FailRequests, FencePeer, KillApplication, Offer, OverrideQuorum, PromoteEngine, Quiesce,
-    RecordFailover, RecordFailure, RecordOutdated, Refuse, RemoveAddresses, RequestPromotion,
-    Resign, StartApplication, StartSecondary, StartSecondaryWithConflictCopy, StartTimer,
-    StopAcknowledging, StopApplication, StopEngine, ThenStop,
+    FailRequests, FencePeer, KillApplication, Offer, OverrideQuorum, ProbeSecondary, PromoteEngine,
+    Quiesce, RecordFailover, RecordFailure, RecordOutdated, Refuse, RemoveAddresses,
+    RequestPromotion, Resign, StartApplication, StartSecondary, StartSecondaryWithConflictCopy,
+    StartTimer, StopAcknowledging, StopApplication, StopEngine, ThenStop,
 };
 use super::event::{Timer, Trigger};
 use super::view::Guard;
@@ -255,7 +255,8 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Prim], FenceFailed, ALWAYS => None, [], "writes are suspended because fencing {peer} failed: {why}", FenceFailed;
     &[Prim], InSync, ALWAYS => None, [], "in sync with {peer}", InSync;
     &[Prim], Degraded, ALWAYS => Some(Alone), [], "continuing degraded without {peer}: {why}", Degraded;
-    &[Prim], Timeout, PREFERRED_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)], "failing back to {peer}, the preferred node", Failback;
+    &[Prim], Timeout, PREFERRED_READY => None, [ProbeSecondary, StartTimer(Timer::Settle)], "in sync with {peer}", InSync;
+    &[Prim], SecondaryProbed, PREFERRED_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)], "failing back to {peer}, the preferred node", Failback;
     &[Prim], Timeout, ALWAYS => None, [StartTimer(Timer::Settle)], "in sync with {peer}", InSync;
 ];
 

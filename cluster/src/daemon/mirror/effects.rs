@@ -110,6 +110,7 @@ impl Mirror {
             }
             Effect::FenceEngine => self.stop_engine_from_acknowledging_writes(),
             Effect::ConnectNow => self.request_immediate_peer_connection(),
+            Effect::ProbeSecondary => self.probe_secondary_before_failback(),
             Effect::RequestPromotion(candidate, is_late) => {
                 self.request_promotion(candidate, is_late, inputs)
             }

@@ -67,6 +67,10 @@ impl Mirror {
             ModuleMessage::Quorum(reply, sent_at) => {
                 self.feed_input_to_controller(Input::Quorum(reply.into(), sent_at.elapsed()))
             }
+            ModuleMessage::SecondaryProbed(id) => self.on_secondary_probed(id),
+            ModuleMessage::Command(Command::Swap, reply) if self.is_switchover_possible() => {
+                self.probe_secondary_before_swap(reply)
+            }
             ModuleMessage::Command(command, reply) => {
                 let result = self.run_command(command);
                 if result.is_ok() {
@@ -262,7 +266,7 @@ impl Mirror {
         })
     }
 
-    fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
+    pub(super) fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
         // The file system may have been repaired, remounted or replaced while the module was
         // stopped.
         let is_stopped = self.controller.failover_state_machine().phase() == Phase::Stopped;

@@ -16,6 +16,7 @@
 //! - `pause` detects pauses after which the role must be confirmed.
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `scripted` handles addresses that are moved by scripts.
+//! - `secondary_probe` delays a switchover until the disks of the secondary have been probed.
 //! - `stale` handles application instances that predate the mount.
 //! - `state_probe` detects that the state directory hangs together with a replicated disk.
 //! - `stray` removes virtual IPs that belong on the peer.
@@ -34,6 +35,7 @@ mod messages;
 mod pause;
 mod protection;
 mod scripted;
+mod secondary_probe;
 mod stale;
 mod state_probe;
 mod stray;
@@ -74,6 +76,7 @@ use parking_lot::Mutex;
 use pause::PauseDetector;
 use protection::ProtectionCheck;
 use scripted::ScriptedAddresses;
+use secondary_probe::SecondaryProbe;
 use stale::StaleGuard;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -117,6 +120,7 @@ pub struct Mirror {
     evidence: Evidence,
     last_id: u64,
     pending_promotion: Option<PendingPromotion>,
+    secondary_probe: Option<SecondaryProbe>,
     /// Powers off the peer. `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
     /// The time of the last contact with the peer. Set while a promotion, or a primary with
@@ -222,6 +226,7 @@ impl Mirror {
             evidence: Evidence::new(&node.config.cluster.profile),
             last_id: 0,
             pending_promotion: None,
+            secondary_probe: None,
             fencer: node
                 .config
                 .cluster
@@ -329,6 +334,7 @@ impl Mirror {
         self.poll_unavailable_directories();
         self.poll_fence_result();
         self.feed_input_to_controller(Input::Tick);
+        self.poll_secondary_probe();
         self.reconcile_write_protection();
         self.remove_stray_addresses();
         self.track_pauses();

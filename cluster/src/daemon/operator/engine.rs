@@ -47,6 +47,7 @@ pub fn forward_to_engine(
         | Request::Fence {}
         | Request::Retire {}
         | Request::Health { .. }
+        | Request::ProbeSecondary { .. }
         | Request::Quiesce {}
         | Request::ConnectNow {}
         | Request::KeptRestore { .. } => {

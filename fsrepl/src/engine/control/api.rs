@@ -66,6 +66,12 @@ pub enum Request {
         #[serde(default)]
         delay_ms: u64,
     },
+    /// Makes the primary probe the disks of its secondary through the replication stream. Fails
+    /// unless the secondary completes a probe within `wait_ms`.
+    ProbeSecondary {
+        #[serde(default)]
+        wait_ms: u64,
+    },
     /// Makes the secondary stop accepting replication.
     #[serde(rename = "seal")]
     Quiesce {},

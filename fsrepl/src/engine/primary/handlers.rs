@@ -91,6 +91,17 @@ pub(crate) fn handle_primary_request(
         Request::Health { delay_ms } => {
             encode_response(probes.measure_after(shared, clamp_watch_timeout(delay_ms)))
         }
+        Request::ProbeSecondary { wait_ms } => {
+            if !probes.probe_secondary(shared, clamp_watch_timeout(wait_ms)) {
+                return Err(Failure::new(
+                    FailureKind::TimedOut,
+                    "cannot confirm that the disks of the secondary work",
+                    "it has not flushed a probe in time",
+                    "check the disks of the secondary",
+                ));
+            }
+            encode_response(DONE)
+        }
         Request::ConnectNow {} => {
             shared.retry.set();
             encode_response(DONE)

@@ -8,7 +8,10 @@ use super::supervise::PrimaryShared;
 use crate::engine::control::api::{HealthResponse, WriteHealth};
 use crate::engine::disk_probe::DiskProbes;
 use crate::fuse::activity::REQUESTS;
-use crate::limits::{DISK_PROBE_WAIT, FULL_DISK_BYTES, NO_SPACE_ERROR_LIFETIME, RECENT_FLUSH};
+use crate::limits::{
+    DISK_PROBE_WAIT, FULL_DISK_BYTES, NO_SPACE_ERROR_LIFETIME, RECENT_FLUSH,
+    SECONDARY_PROBE_POLL_INTERVAL,
+};
 use crossbeam::channel::{Sender, bounded};
 use parking_lot::Mutex;
 use rustix::fs::fstatvfs;
@@ -17,10 +20,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
+/// A job for the probe thread.
+enum ProbeJob {
+    /// Checks the free space, and probes the secondary unless it has flushed recently.
+    Measure,
+    /// Probes the secondary unconditionally.
+    ProbeSecondary,
+}
+
 /// The probes of a primary. Its thread exits when this is dropped.
 pub(crate) struct WriteProbe {
     disks: DiskProbes,
-    trigger: Sender<()>,
+    trigger: Sender<ProbeJob>,
     is_disk_full: Arc<AtomicBool>,
     local_flush_at: Mutex<Instant>,
     /// The progress marker of the running resync, and the time at which it was first seen.
@@ -31,11 +42,15 @@ impl WriteProbe {
     /// Starts the probe thread. The caller has just stored the replica's identity, which counts as
     /// the first local flush.
     pub fn start(shared: Arc<PrimaryShared>, disks: DiskProbes) -> io::Result<WriteProbe> {
-        let (trigger, triggers) = bounded(1);
+        let (trigger, triggers) = bounded::<ProbeJob>(1);
         let is_disk_full = Arc::new(AtomicBool::new(false));
         let full_flag = is_disk_full.clone();
         let run = move || {
-            for () in triggers {
+            for job in triggers {
+                if matches!(job, ProbeJob::ProbeSecondary) {
+                    shared.primary.send_probe();
+                    continue;
+                }
                 let is_full = is_any_disk_full(&shared);
                 if full_flag.swap(is_full, SeqCst) && !is_full {
                     REQUESTS.clear_no_space_error();
@@ -63,7 +78,7 @@ impl WriteProbe {
         std::thread::sleep(delay);
         let deadline = Instant::now() + DISK_PROBE_WAIT;
         // The channel is full if the thread is still blocked on an earlier probe.
-        let _ = self.trigger.try_send(());
+        let _ = self.trigger.try_send(ProbeJob::Measure);
         let response = self.disks.measure_after(Duration::ZERO);
         if response.problems.is_empty() {
             *self.local_flush_at.lock() = Instant::now();
@@ -92,6 +107,26 @@ impl WriteProbe {
             writes: Some(writes),
             ..response
         }
+    }
+
+    /// Probes the disks of the secondary. Returns true as soon as it completes a probe, or false
+    /// after `timeout`.
+    pub fn probe_secondary(&self, shared: &PrimaryShared, timeout: Duration) -> bool {
+        let completed_before = shared.primary.count_completed_probes();
+        let started_at = Instant::now();
+        let mut send_at = started_at;
+        while shared.primary.count_completed_probes() == completed_before {
+            let now = Instant::now();
+            if now.duration_since(started_at) >= timeout {
+                return false;
+            }
+            // Either node drops the probe if its queue is full, so it is repeated.
+            if now >= send_at && self.trigger.try_send(ProbeJob::ProbeSecondary).is_ok() {
+                send_at = now + DISK_PROBE_WAIT;
+            }
+            std::thread::sleep(SECONDARY_PROBE_POLL_INTERVAL);
+        }
+        true
     }
 
     /// Returns the time since the resync last advanced, or `None` if none is running.

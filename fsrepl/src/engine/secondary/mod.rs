@@ -283,6 +283,10 @@ fn handle_request(
             "cannot resync",
             "run the command on the primary, which sends the data",
         ),
+        Request::ProbeSecondary { .. } => primary_only(
+            "cannot probe the secondary",
+            "run the command on the primary",
+        ),
         Request::Fence {} | Request::Retire {} | Request::ConnectNow {} => primary_only(
             "cannot fence the primary or make it reconnect",
             "run the command on the primary",

@@ -67,6 +67,9 @@ impl Primary {
                     if !frame.body.is_empty() || frame.header.aux.get() == op::PROBE_FLUSHED {
                         self.record_secondary_flush();
                     }
+                    if frame.header.aux.get() == op::PROBE_FLUSHED {
+                        self.counters.completed_probes.fetch_add(1, SeqCst);
+                    }
                     if frame.header.aux.get() == op::NOTHING_RECEIVED {
                         self.mtu_stall
                             .suspect_black_hole_if_retransmitting(link.send_stats());

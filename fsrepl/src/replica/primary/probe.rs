@@ -39,6 +39,12 @@ impl Primary {
         (!flushed_at.is_zero()).then(|| self.time_since_start().saturating_sub(flushed_at))
     }
 
+    /// Returns the number of probes that the secondary has completed. Unlike another flush, a probe
+    /// covers the disks of all directories. Does not block.
+    pub fn count_completed_probes(&self) -> u64 {
+        self.counters.completed_probes.load(SeqCst)
+    }
+
     /// Waits for the next acknowledgement, for at most `timeout`.
     pub fn wait_for_next_ack(&self, timeout: Duration) {
         self.acks.wait_for_progress(timeout);

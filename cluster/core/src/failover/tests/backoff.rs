@@ -1,14 +1,15 @@
 //! Tests the retries after repeated failures, and the backoff of failovers and failbacks.
 
 use super::{
-    make_advertised_state, make_in_sync_replicas, make_primary_after_switchover,
+    collect_actions, make_advertised_state, make_in_sync_replicas, make_primary_after_switchover,
     make_primary_machine,
 };
 use crate::NodeId;
 use crate::failover::{
-    AdvertisedState, Command, Event, Machine, OnFailure, Phase, Policy, ReasonCode, State,
+    Action, AdvertisedState, Command, Event, Machine, OnFailure, Phase, Policy, ReasonCode, State,
 };
 use crate::heartbeat::{Presence, Profile};
+use crate::node_health::HealthLevel;
 use crate::quorum::QuorumKind;
 use std::time::Duration;
 
@@ -38,7 +39,10 @@ fn make_primary_that_fails_back() -> Machine {
 /// Advances the time, and returns the second at which the failback begins.
 fn run_until_failback(machine: &mut Machine) -> Option<u64> {
     (2..4000).find(|&second| {
-        machine.handle_event(at(second), Event::Tick);
+        let steps = machine.handle_event(at(second), Event::Tick);
+        if collect_actions(&steps).contains(&Action::ProbeSecondary) {
+            machine.handle_event(at(second), Event::SecondaryProbed);
+        }
         machine.reason_and_code().1 == ReasonCode::Failback
     })
 }
@@ -131,4 +135,25 @@ fn failback_backs_off_and_survives_a_restart_of_either_daemon() {
     restarted.decision_inputs_mut().peer = None;
     restarted.handle_event(at(1), secondary_with_failovers(3));
     assert_eq!(run_until_failback(&mut restarted), Some(481));
+}
+
+/// Regression test: the application was stopped for a failback to a node whose disk had just hung.
+#[test]
+fn failback_is_postponed_if_the_peer_becomes_suspect_during_its_probe() {
+    let mut machine = make_primary_that_fails_back();
+    let steps = machine.handle_event(at(61), Event::Tick);
+    assert_eq!(collect_actions(&steps), [Action::ProbeSecondary]);
+    let suspect = AdvertisedState {
+        health: HealthLevel::Suspect,
+        ..make_advertised_state(2, &make_in_sync_replicas().1, State::Second)
+    };
+    machine.handle_event(at(65), Event::Peer(suspect));
+    machine.handle_event(at(65), Event::SecondaryProbed);
+    assert_eq!(machine.phase(), Phase::Prim);
+
+    machine.handle_event(at(70), secondary_with_failovers(0));
+    machine.handle_event(at(121), Event::Tick);
+    assert_eq!(machine.phase(), Phase::Prim);
+    machine.handle_event(at(121), Event::SecondaryProbed);
+    assert_eq!(machine.phase(), Phase::HandStop);
 }
