@@ -8,11 +8,10 @@ use std::time::Duration;
 const MAX_FAILBACK_DELAY: Duration = Duration::from_secs(30 * 60);
 /// The time without a further failover, after the failback delay, that clears the record.
 const STABLE_PERIOD: Duration = Duration::from_secs(10 * 60);
-/// How long a failing application is retried in place after its first failure on the peer. A cause
-/// that affects both nodes for less than this moves the module only once.
-const INITIAL_RETURN_DELAY: Duration = Duration::from_secs(60);
-/// The maximum of that delay. It is shorter than that of a failback, because the service is down.
-const MAX_RETURN_DELAY: Duration = Duration::from_secs(5 * 60);
+/// How long a failing application is retried in place after it has failed on the peer. A cause
+/// that affects both nodes for less than this moves the module only once. Unlike the delay of a
+/// failback, this one does not grow, because the service is down and the peer may have recovered.
+const RETURN_DELAY: Duration = Duration::from_secs(60);
 
 /// The consecutive failovers away from one node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,9 +43,10 @@ impl FailoverHistory {
 
     /// Returns the earliest time at which a failing application may be moved back to the node.
     pub fn earliest_return_time(&self) -> Moment {
-        self.count.checked_sub(1).map_or(Moment::ZERO, |doublings| {
-            self.last_at + double(INITIAL_RETURN_DELAY, doublings).min(MAX_RETURN_DELAY)
-        })
+        match self.count {
+            0 => Moment::ZERO,
+            _ => self.last_at + RETURN_DELAY,
+        }
     }
 }
 
@@ -59,14 +59,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_their_limits_and_reset_after_a_stable_period() {
+    fn failback_delay_doubles_up_to_its_limit_and_resets_after_a_stable_period() {
         let minutes = |count: u64| Duration::from_secs(count * 60);
         let settle = minutes(1);
         let (mut history, mut now) = (FailoverHistory::default(), minutes(100));
         assert_eq!(history.earliest_failback_time(settle), None);
-        for (failback, back) in [(2, 1), (4, 2), (8, 4), (16, 5), (30, 5), (30, 5)] {
+        for failback in [2, 4, 8, 16, 30, 30] {
             history.record(now, settle, 0);
-            assert_eq!(history.earliest_return_time(), now + minutes(back));
+            assert_eq!(history.earliest_return_time(), now + minutes(1));
             now += minutes(failback);
             assert_eq!(history.earliest_failback_time(settle), Some(now));
         }

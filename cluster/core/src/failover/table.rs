@@ -247,6 +247,9 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Restarting], AppStopped, PAUSE_DUE => Some(Pausing), [StartTimer(Timer::RestartDelay)],
         "the application failed again ({why}); restarting it in {pause} s", RestartPause;
     &[Restarting], AppStopped, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restarting the application", StartingApplication;
+    // The service is down, so the peer need not wait for the next attempt on this node to fail.
+    &[Pausing], Evaluate, EXHAUSTED_FAILOVER_MAY_HELP => Some(HandStop), [RecordFailover, StopApplication, StartTimer(Timer::Stop)],
+        "the application failed too often ({trouble}); {peer} is taking over", ApplicationFailed;
     &[Pausing], Timeout, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restarting the application", StartingApplication;
     &[Restarting], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", Killing;
 

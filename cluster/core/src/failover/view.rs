@@ -605,6 +605,9 @@ guards! {
     FAILOVER_MAY_HELP "secondary ready and has not failed recently, failover on" |view| {
         is_secondary_ready(view) && view.policy.failover && !has_peer_failed_recently(view)
     };
+    EXHAUSTED_FAILOVER_MAY_HELP "failed too often; secondary ready and has not failed recently, failover on" |view| {
+        view.has_exhausted_restarts() && is_secondary_ready(view) && view.policy.failover && !has_peer_failed_recently(view)
+    };
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
     PREFERRED_READY "preferred node ready, healthy and stable, with the same configuration; no verify is running; the failback backoff has ended" |view| {

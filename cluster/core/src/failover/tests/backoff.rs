@@ -80,6 +80,30 @@ fn module_does_not_return_at_once_to_a_node_on_which_it_has_failed() {
     assert_eq!(later.advertised_state().failovers, 1);
 }
 
+/// Regression test: if only the secondary recovered, the service stayed down for five minutes.
+#[test]
+fn failing_module_returns_after_a_minute_however_often_the_peer_has_failed() {
+    for failure in [check_failure(), Event::AppFailed("exit 1".into())] {
+        let mut machine = make_primary_that_fails_back();
+        machine.handle_event(at(1), secondary_with_failovers(6));
+        let moved_at = (1..400).find(|&second| {
+            machine.handle_event(at(second), Event::Tick);
+            if machine.phase() != Phase::HandStop {
+                machine.handle_event(at(second), failure.clone());
+            }
+            if machine.phase() == Phase::Restarting {
+                machine.handle_event(at(second), Event::AppStopped);
+            }
+            machine.phase() == Phase::HandStop
+        });
+        // The next attempt on this node would have been at 62 s.
+        assert_eq!(moved_at, Some(61));
+        assert_eq!(machine.advertised_state().failovers, 1);
+        let failback_at = machine.decision_inputs().failback_delayed_until();
+        assert_eq!(failback_at, Some(at(1801)));
+    }
+}
+
 #[test]
 fn repeatedly_failing_engine_is_retried_after_a_cooldown() {
     let mut machine = make_primary_machine(QuorumKind::Witness);
