@@ -195,6 +195,9 @@ pub const MAX_RELOCATED_MOUNTS: usize = 8;
 /// Maximum externally detached mounts that are remembered, so that their users can be listed when
 /// the engine exits.
 pub const LOST_MOUNTS: usize = 32;
+/// Interval between checks of a directory's mounts while the kernel reports no change. It bounds
+/// the outage after a change that raises no event.
+pub const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(6);
 /// Delays between attempts to restore a mount, after which the engine gives up.
 pub const REMOUNT_BACKOFF: [Duration; 4] = [
     Duration::from_millis(1),

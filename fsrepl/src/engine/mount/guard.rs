@@ -13,13 +13,13 @@ use super::mountinfo::{self, Mount};
 use super::private::{clone_mount, clone_mount_at};
 use super::writable;
 use crate::limits::{
-    LOG_RATE_LIMIT_INTERVAL, LOST_MOUNTS, MAX_RELOCATED_MOUNTS, REMOUNT_BACKOFF, SPARE_MOUNTS,
-    STALE_MOUNTS,
+    LOG_RATE_LIMIT_INTERVAL, LOST_MOUNTS, MAX_RELOCATED_MOUNTS, MOUNT_CHECK_INTERVAL,
+    REMOUNT_BACKOFF, SPARE_MOUNTS, STALE_MOUNTS,
 };
 use crate::sys::{MountAttributes, set_mount_attributes};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, CWD, StatVfsMountFlags, StatxFlags, statvfs, statx};
 use rustix::io::retry_on_intr;
@@ -29,6 +29,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The number of read-only bind mounts (covers) stacked on the directory.
 const COVERS: usize = 2;
@@ -168,24 +169,44 @@ impl MountGuard {
         self: &Arc<MountGuard>,
         notify: impl Fn(Result<MountRepair, Failure>) + Send + 'static,
     ) -> io::Result<()> {
+        self.spawn_watcher_with_interval(MOUNT_CHECK_INTERVAL, notify)
+    }
+
+    /// Like [`MountGuard::spawn_watcher`]. The mounts are also checked after `interval` without an
+    /// event, because the kernel reports neither a change of the superblock from another mount
+    /// namespace nor the renaming of a parent directory.
+    fn spawn_watcher_with_interval(
+        self: &Arc<MountGuard>,
+        interval: Duration,
+        notify: impl Fn(Result<MountRepair, Failure>) + Send + 'static,
+    ) -> io::Result<()> {
+        let timeout = Timespec {
+            tv_sec: interval.as_secs() as _,
+            tv_nsec: interval.subsec_nanos() as _,
+        };
         // The new thread shares this thread's mount namespace.
         let table = File::open("/proc/thread-self/mountinfo")?;
         let guard = self.clone();
         std::thread::Builder::new()
             .name("mounts".into())
             .spawn(move || {
+                let mut is_periodic = false;
                 while let Some(found) = guard.check_and_repair() {
                     match found {
                         Ok(found) if found == MountRepair::default() => {}
                         Ok(found) => notify(Ok(found)),
+                        // A failed disk says nothing about the mounts. The disk probe reports it.
+                        Err(err) if is_periodic && err.raw_os_error() == Some(libc::EIO) => {}
                         Err(err) => {
                             return notify(Err(build_mount_restore_error(&guard.dir, &err)));
                         }
                     }
                     // This returns immediately if the table has changed since the last poll.
-                    if retry_on_intr(|| poll(&mut [PollFd::new(&table, PollFlags::PRI)], None))
-                        .is_err()
-                    {
+                    let events = retry_on_intr(|| {
+                        poll(&mut [PollFd::new(&table, PollFlags::PRI)], Some(&timeout))
+                    });
+                    is_periodic = events == Ok(0);
+                    if events.is_err() {
                         std::thread::sleep(LOG_RATE_LIMIT_INTERVAL);
                     }
                 }
@@ -770,6 +791,58 @@ mod tests {
             assert!(guard.check_and_repair().is_none());
             assert_eq!(list_read_only_flags(dir).last(), Some(&(true, true)));
             drop(engine);
+        });
+    }
+
+    /// Runs `test` on a watched replica whose parent directory can be renamed. `test` receives the
+    /// directory and a function that waits for the watcher's next report.
+    fn with_watched_replica(
+        test: impl Fn(&Path, &dyn Fn() -> Result<MountRepair, Failure>) + Send + Sync,
+    ) {
+        const INTERVAL: Duration = Duration::from_millis(20);
+        let temp = tempfile::tempdir().unwrap();
+        run_in_private_mount_namespace(|| {
+            let dir = fs::canonicalize(temp.path()).unwrap().join("parent/data");
+            fs::create_dir_all(&dir).unwrap();
+            let guard = Arc::new(MountGuard::install(&dir, temp.path().join("aside")).unwrap());
+            let engine = mount_unresponsive_fuse_file_system(&dir);
+            let device = mountinfo::fuse_device_mounted_on(&dir).unwrap();
+            guard.keep_replica_mounted(&device).unwrap();
+            let (sender, receiver) = mpsc::channel();
+            guard
+                .spawn_watcher_with_interval(INTERVAL, move |found| sender.send(found).unwrap())
+                .unwrap();
+            // Let the initial check pass, so that only a periodic one can find the change.
+            std::thread::sleep(5 * INTERVAL);
+            test(&dir, &|| {
+                receiver.recv_timeout(Duration::from_secs(60)).unwrap()
+            });
+            guard.stop_guarding();
+            drop(engine);
+        });
+    }
+
+    /// Regression test: after a remount in another mount namespace, the application could not write
+    /// until the next mount event.
+    #[test]
+    fn read_only_remount_without_mount_event_is_reverted() {
+        use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
+        with_watched_replica(|dir, next_report| {
+            // This changes only the superblock, as a remount in another namespace does.
+            let superblock = fspick(CWD, dir, FsPickFlags::FSPICK_CLOEXEC).unwrap();
+            fsconfig_set_flag(&superblock, "ro").unwrap();
+            fsconfig_reconfigure(&superblock).unwrap();
+            assert!(next_report().unwrap().replica_made_writable);
+            assert_eq!(list_read_only_flags(dir).last(), Some(&(false, false)));
+        });
+    }
+
+    #[test]
+    fn renamed_parent_directory_is_reported() {
+        with_watched_replica(|dir, next_report| {
+            let parent = dir.parent().unwrap();
+            fs::rename(parent, parent.with_extension("old")).unwrap();
+            assert!(next_report().is_err());
         });
     }
 
