@@ -12,6 +12,7 @@
 //! application's files in `/etc`, user IDs and the program version. A script of the module prints
 //! it as `NAME = VALUE` lines, and `status` reports differences before they affect a failover.
 
+mod accept_stall;
 mod listener;
 pub mod probe;
 mod runs;
@@ -19,6 +20,7 @@ pub mod scheduler;
 #[cfg(test)]
 mod tests;
 
+pub use accept_stall::AcceptHistory;
 pub use runs::CheckRuns;
 
 use super::process::{CommandError, CommandSpec, RunOutput};

@@ -2,7 +2,7 @@
 //! its echo request until then.
 
 use super::listener::find_stopped_listener;
-use super::{CheckContext, ModuleUnavailable};
+use super::{AcceptHistory, CheckContext, ModuleUnavailable};
 use crate::module::limits;
 use crate::module::process::{CommandError, ProcessStat, all_processes, summarize_output};
 use crate::module::systemd::{SystemdError, UnitState};
@@ -38,6 +38,13 @@ pub enum ProbeError {
         pid: u32,
         name: String,
     },
+    #[error("{address} has accepted none of its waiting connections for {seconds} s")]
+    ListenerStalled {
+        address: SocketAddr,
+        seconds: u64,
+        /// False while the application may only be slow or starting.
+        is_failure: bool,
+    },
     #[error(transparent)]
     Ping(#[from] PingError),
     #[error(transparent)]
@@ -68,6 +75,17 @@ pub enum ProbeError {
     /// The probe did not enforce its timeout, and the scheduler stopped waiting for it.
     #[error("the check hung and did not complete within {}", format_duration(*.timeout))]
     Hung { timeout: Duration },
+}
+
+impl ProbeError {
+    /// Returns false if the error only keeps the status from being OK, and does not count towards
+    /// the check's `fall`.
+    pub fn is_failure(&self) -> bool {
+        match self {
+            ProbeError::ListenerStalled { is_failure, .. } => *is_failure,
+            _ => true,
+        }
+    }
 }
 
 /// The reason why a `ping` probe failed.
@@ -123,13 +141,18 @@ pub enum HttpError {
     },
 }
 
-/// Runs one probe.
-pub fn run_probe(kind: &CheckKind, timeout: Duration, context: &CheckContext) -> ProbeResult {
+/// Runs one probe. `history` is shared by the probes of one check.
+pub fn run_probe(
+    kind: &CheckKind,
+    timeout: Duration,
+    context: &CheckContext,
+    history: &AcceptHistory,
+) -> ProbeResult {
     match kind {
         CheckKind::Tcp { addresses } => {
             let found: Result<Vec<String>, ProbeError> = addresses
                 .iter()
-                .map(|address| probe_tcp(*address, timeout / addresses.len() as u32))
+                .map(|address| probe_tcp(*address, timeout / addresses.len() as u32, history))
                 .collect();
             found.map(|results| results.join("; "))
         }
@@ -174,20 +197,31 @@ pub fn run_presence_probe(
         CheckKind::Process { process, count } => {
             probe_matching_processes(process, *count, |_| true)
         }
-        _ => run_probe(kind, timeout, context),
+        _ => run_probe(kind, timeout, context, &AcceptHistory::default()),
     }
 }
 
-fn probe_tcp(address: SocketAddr, timeout: Duration) -> ProbeResult {
+fn probe_tcp(address: SocketAddr, timeout: Duration, history: &AcceptHistory) -> ProbeResult {
     let deadline = Instant::now() + timeout;
-    // The connection is closed at once, which also queues it at a `TCP_DEFER_ACCEPT` listener.
-    let client = connect(address, timeout)?.local_addr().ok();
-    match client.and_then(|client| find_stopped_listener(address, client, deadline)) {
-        None => Ok(format!("{address} accepts connections")),
-        Some(process) => Err(ProbeError::ListenerStopped {
+    let stream = connect(address, timeout).inspect_err(|_| history.forget(address))?;
+    let client = stream.local_addr().ok();
+    // Closing the connection also queues it at a `TCP_DEFER_ACCEPT` listener.
+    drop(stream);
+    if let Some(process) =
+        client.and_then(|client| find_stopped_listener(address, client, deadline))
+    {
+        return Err(ProbeError::ListenerStopped {
             address,
             pid: process.pid,
             name: process.name,
+        });
+    }
+    match client.and_then(|client| history.measure_stall(address, client, deadline)) {
+        None => Ok(format!("{address} accepts connections")),
+        Some(stall) => Err(ProbeError::ListenerStalled {
+            address,
+            seconds: stall.duration.as_secs(),
+            is_failure: stall.is_failure(timeout),
         }),
     }
 }
@@ -394,14 +428,30 @@ mod tests {
     fn tcp_probe_requires_listener() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        assert!(probe_tcp(address, LONG).is_ok());
+        let history = AcceptHistory::default();
+        assert!(!probe_tcp(address, LONG, &history).is_err_and(|err| err.is_failure()));
         drop(listener);
         assert!(
-            probe_tcp(address, LONG)
+            probe_tcp(address, LONG, &history)
                 .unwrap_err()
                 .to_string()
                 .contains("failed: Connection refused")
         );
+    }
+
+    /// Regression test: the check passed for a deadlocked application.
+    #[test]
+    fn tcp_probe_reports_listener_until_it_accepts_again() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let history = AcceptHistory::default();
+        let err = probe_tcp(address, LONG, &history).unwrap_err();
+        assert!(matches!(err, ProbeError::ListenerStalled { .. }), "{err}");
+        assert!(!err.is_failure());
+        let _first = listener.accept().unwrap();
+        let server = std::thread::spawn(move || listener.accept().map(drop));
+        probe_tcp(address, LONG, &history).unwrap();
+        server.join().unwrap().unwrap();
     }
 
     /// Regression test: both checks passed for an application that was stopped by SIGSTOP.
@@ -431,12 +481,13 @@ mod tests {
             }
             true
         };
-        let passes_while_running =
-            holds_soon(&|| probe_process(&name, 1).is_ok()) && probe_tcp(address, LONG).is_ok();
+        let history = AcceptHistory::default();
+        let passes_while_running = holds_soon(&|| probe_process(&name, 1).is_ok())
+            && !probe_tcp(address, LONG, &history).is_err_and(|err| err.is_failure());
         kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
         let fails_process_probe = holds_soon(&|| probe_process(&name, 1).is_err());
         let fails_tcp_probe = holds_soon(&|| {
-            let result = probe_tcp(address, Duration::from_millis(300));
+            let result = probe_tcp(address, Duration::from_millis(300), &history);
             matches!(result, Err(ProbeError::ListenerStopped { .. }))
         });
         let is_present = probe_matching_processes(&name, 1, |_| true).is_ok();

@@ -2,7 +2,7 @@
 //! or fails.
 
 use super::probe::{ProbeError, ProbeResult, run_probe};
-use super::{CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
+use super::{AcceptHistory, CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
 use crate::module::limits;
 use crate::module::process::summarize_output;
 use cluster_config::{Check, CheckTiming, FailurePolicy};
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 struct ScheduledCheck {
     check: Check,
     streaks: StreakCounter,
+    accept_history: Arc<AcceptHistory>,
     /// The time of the next probe, or `None` if the check is not being run.
     due: Option<Moment>,
     /// The ID of the probe whose result is awaited.
@@ -54,6 +55,7 @@ impl Scheduler {
         let entry = |check| ScheduledCheck {
             check,
             streaks: StreakCounter::default(),
+            accept_history: Arc::default(),
             due: None,
             pending_probe: None,
             hung_at: Moment::ZERO,
@@ -137,6 +139,7 @@ impl Scheduler {
             let is_active = self.should_run(&self.entries[index].check);
             let entry = &mut self.entries[index];
             entry.streaks = StreakCounter::new(now + entry.check.timing.grace);
+            entry.accept_history = Arc::default();
             entry.due = is_active.then_some(now);
             // Ignore the result of a probe that is still running.
             entry.pending_probe = None;
@@ -178,8 +181,9 @@ impl Scheduler {
         let entry = &mut self.entries[index];
         let (kind, timing) = (entry.check.kind.clone(), entry.check.timing);
         entry.due = Some(now + timing.interval);
+        let history = entry.accept_history.clone();
         let work = move || {
-            let outcome = run_probe(&kind, timing.timeout, &context);
+            let outcome = run_probe(&kind, timing.timeout, &context, &history);
             // The scheduler may have exited.
             let _ = sender.send(SchedulerMessage::ProbeFinished(probe_id, outcome));
         };
@@ -224,9 +228,10 @@ impl Scheduler {
         let now = self.now();
         let entry = &mut self.entries[index];
         entry.pending_probe = None;
+        let has_failed = outcome.as_ref().is_err_and(ProbeError::is_failure);
         let change = entry
             .streaks
-            .record_probe_result(&entry.check.timing, now, outcome.is_ok());
+            .record_probe_result(&entry.check.timing, now, !has_failed);
         let (name, on_failure) = (entry.check.name.clone(), entry.check.on_failure);
         self.status.lock()[index]
             .runs
