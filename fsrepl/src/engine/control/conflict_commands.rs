@@ -276,14 +276,12 @@ pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
     Ok(!copies.is_empty())
 }
 
-/// Opens the metadata of directories on which no engine is running, and runs `operation` on them.
+/// Runs `operation` on directories on which no engine is running. `meta_dirs` has an entry for each.
 fn with_conflict_copy_dirs_offline<T>(
     directories: &[DirectoryOptions],
+    meta_dirs: Vec<Option<OwnedFd>>,
     operation: impl FnOnce(&[CopyLocation<'_>]) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let meta_dirs = (directories.iter())
-        .map(|directory| open_meta_dir(&directory.path))
-        .collect::<Result<Vec<_>, _>>()?;
     let locations: Vec<_> = (directories.iter().zip(&meta_dirs))
         .map(|(options, meta_dir)| CopyLocation {
             options,
@@ -291,6 +289,30 @@ fn with_conflict_copy_dirs_offline<T>(
         })
         .collect();
     operation(&locations)
+}
+
+/// Applies `read` to each directory. The default value stands in for an unreadable one, so that a
+/// failed disk does not block access to the conflict copies on the others.
+///
+/// # Errors
+/// No directory is readable.
+fn read_available_directories<'a, T: Default>(
+    directories: impl Iterator<Item = &'a DirectoryOptions>,
+    read: impl Fn(&Path) -> Result<T, Failure>,
+) -> Result<Vec<T>, Failure> {
+    let mut results = Vec::new();
+    for directory in directories {
+        let result = read(&directory.path);
+        if let Err(failure) = &result {
+            let path = directory.path.display();
+            tracing::warn!(%failure, %path, "cannot read the conflict copies of a directory");
+        }
+        results.push(result);
+    }
+    if results.iter().all(Result::is_err) {
+        return results.into_iter().collect();
+    }
+    Ok(results.into_iter().map(Result::unwrap_or_default).collect())
 }
 
 /// Handles a request to list, remove or export the conflict copies of directories on which no
@@ -307,23 +329,23 @@ pub fn handle_offline_request(
 ) -> Result<Value, Failure> {
     match request {
         Request::ListConflictCopies {} => {
-            let list = |directory: &DirectoryOptions| {
-                Ok((
-                    directory.name.clone(),
-                    list_copies_offline(&directory.path)?,
-                ))
-            };
-            let lists = selected
-                .iter()
-                .map(|&index| list(&directories[index]))
-                .collect::<Result<_, Failure>>()?;
-            encode_response(ConflictCopies::merge_if_several(lists))
+            let listed = || selected.iter().map(|&index| &directories[index]);
+            let lists = read_available_directories(listed(), list_copies_offline)?;
+            let names = listed().map(|directory| directory.name.clone());
+            encode_response(ConflictCopies::merge_if_several(names.zip(lists).collect()))
         }
-        Request::KeptRemove { id } => with_conflict_copy_dirs_offline(directories, |locations| {
-            encode_response(remove_copy(locations, id)?)
-        }),
+        Request::KeptRemove { id } => {
+            // Every directory must be readable, because a part would otherwise be left behind.
+            let meta_dirs = (directories.iter())
+                .map(|directory| open_meta_dir(&directory.path))
+                .collect::<Result<Vec<_>, _>>()?;
+            with_conflict_copy_dirs_offline(directories, meta_dirs, |locations| {
+                encode_response(remove_copy(locations, id)?)
+            })
+        }
         Request::KeptExport { id, to } => {
-            with_conflict_copy_dirs_offline(directories, |locations| {
+            let meta_dirs = read_available_directories(directories.iter(), open_meta_dir)?;
+            with_conflict_copy_dirs_offline(directories, meta_dirs, |locations| {
                 encode_response(export_copy(locations, id, to)?)
             })
         }
@@ -556,6 +578,26 @@ mod tests {
         let response = replica.export("second").unwrap();
         assert!(!response.whole && response.missing_directories.is_empty());
         assert_eq!(response.partial_directories, ["wal"]);
+    }
+
+    /// Regression test: one failed disk prevented the export of the parts on the others.
+    #[test]
+    fn unreadable_directory_prevents_removal_but_not_listing_or_export() {
+        let replica = Replica::new(&["data", "wal"]);
+        replica.create_part(0, true, None);
+        // A file in place of the directory makes every access fail, as a failed disk does.
+        fs::write(&replica.directories[1].path, "").unwrap();
+        let list = |selected: &[usize]| {
+            let request = Request::ListConflictCopies {};
+            handle_offline_request(&replica.directories, selected, &request)
+        };
+        assert_eq!(list(&[0, 1]).unwrap()["kept"][0]["id"], ID);
+        assert!(list(&[1]).is_err());
+        let response = replica.export("old").unwrap();
+        assert!(!response.whole);
+        assert_eq!(response.missing_directories, ["wal"]);
+        assert_eq!(replica.read("old/data/file"), "0");
+        assert!(replica.remove().is_err() && replica.part_path(0).exists());
     }
 
     #[test]
