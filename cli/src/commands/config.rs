@@ -16,8 +16,11 @@ use cluster::api::{
 };
 use cluster::health::notify;
 use cluster_config::check::{self, ConfigFinding, Severity, check_local_node, find_local_nodes};
+use cluster_config::disks::check_disks;
 use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, load_cluster_file, load_module_file};
-use cluster_config::{Cluster, Module, Problem, load_cluster, load_cluster_and_modules};
+use cluster_config::{
+    Cluster, Module, NodeConfig, Problem, load_cluster, load_cluster_and_modules,
+};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
@@ -41,7 +44,7 @@ struct CheckReport {
 
 fn run_config_check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
     let report = if args.files.is_empty() {
-        let mut report = check_config_directory(&global.config, args)?;
+        let mut report = check_config_directory(&global.config, &global.state, args)?;
         report
             .findings
             .extend(find_setting_differences_between_nodes(global)?);
@@ -233,7 +236,11 @@ fn format_config_problem(finding: &ConfigFinding) -> String {
 }
 
 /// Checks a whole configuration directory, and this machine if it is one of the nodes.
-fn check_config_directory(dir: &Path, args: &ConfigCheckArgs) -> Result<CheckReport, Failure> {
+fn check_config_directory(
+    dir: &Path,
+    state: &Path,
+    args: &ConfigCheckArgs,
+) -> Result<CheckReport, Failure> {
     let mut report = CheckReport::default();
     let (cluster, modules) = match load_cluster_and_modules(dir) {
         Ok(loaded) => loaded,
@@ -247,15 +254,21 @@ fn check_config_directory(dir: &Path, args: &ConfigCheckArgs) -> Result<CheckRep
         }
     }
     report.modules = valid_modules.len();
-    report.findings = check_local_prerequisites(&cluster, &valid_modules, args)?;
+    report.findings = check_local_prerequisites(&cluster, &valid_modules, state, args)?;
     Ok(report)
 }
 
 fn check_local_prerequisites(
     cluster: &Cluster,
     modules: &[Module],
+    state: &Path,
     args: &ConfigCheckArgs,
 ) -> Result<Vec<ConfigFinding>, Failure> {
+    let check_node = |node: &NodeConfig| {
+        let mut findings = check_local_node(cluster, modules, node);
+        findings.extend(check_disks(modules, node, state));
+        findings
+    };
     if let Some(name) = &args.node {
         let node = cluster.node(name).ok_or_else(|| {
             let names: Vec<&str> = cluster
@@ -271,10 +284,10 @@ fn check_local_prerequisites(
                 format!("specify one of {}", names.join(", ")),
             )
         })?;
-        return Ok(check_local_node(cluster, modules, node));
+        return Ok(check_node(node));
     }
     Ok(match find_local_nodes(cluster).as_slice() {
-        [node] => check_local_node(cluster, modules, node),
+        [node] => check_node(node),
         local => {
             let text = match local.len() {
                 0 => "this machine has none of the nodes' addresses: only the files were checked"
@@ -444,7 +457,8 @@ mod tests {
     #[test]
     fn config_check_passes_on_machine_that_is_not_a_cluster_node() {
         let dir = create_config_dir(CLUSTER, MODULE);
-        let report = check_config_directory(dir.path(), &default_args()).expect("checked");
+        let report =
+            check_config_directory(dir.path(), dir.path(), &default_args()).expect("checked");
         assert_eq!((report.error_count(), report.modules), (0, 1));
         assert!(
             report.findings[0]
@@ -456,7 +470,7 @@ mod tests {
             node: Some("a".into()),
             ..default_args()
         };
-        let failure = check_config_directory(dir.path(), &named)
+        let failure = check_config_directory(dir.path(), dir.path(), &named)
             .expect("checked")
             .to_failure()
             .expect("the node's address is not on this machine");
@@ -466,7 +480,7 @@ mod tests {
             ..default_args()
         };
         assert!(
-            check_config_directory(dir.path(), &unknown)
+            check_config_directory(dir.path(), dir.path(), &unknown)
                 .err()
                 .expect("refused")
                 .to_string()
@@ -477,7 +491,8 @@ mod tests {
     #[test]
     fn failed_config_check_message_includes_first_error() {
         let dir = create_config_dir(CLUSTER, &MODULE.replace("kind", "boot = 1\nx = 1\nkind"));
-        let report = check_config_directory(dir.path(), &default_args()).expect("checked");
+        let report =
+            check_config_directory(dir.path(), dir.path(), &default_args()).expect("checked");
         assert_eq!(report.problems.len(), 2);
         let failure = report.to_failure().expect("the configuration has errors");
         assert_eq!(failure.kind.exit_code(), 2);

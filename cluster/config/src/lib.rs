@@ -11,6 +11,7 @@ pub mod check;
 mod cluster;
 pub mod compare;
 pub mod create;
+pub mod disks;
 pub mod edit;
 pub mod import;
 pub mod limits;

@@ -83,6 +83,37 @@ fn config_check_reports_nothing_on_valid_host() {
     assert!(data.0.is_dir());
 }
 
+/// Regression test: the empty mount point of a replica's disk passed the check.
+#[test]
+fn registered_directory_without_metadata_is_reported() {
+    use fsrepl::engine::records::registry::Registry;
+    let dir = TempConfigDir::new();
+    let data = RemoveOnDrop(write_valid_config(&dir, 65));
+    let state = tempfile::tempdir().unwrap();
+    let (cluster, modules) = load_cluster_and_modules(dir.path()).unwrap();
+    let modules: Vec<Module> = modules
+        .into_iter()
+        .map(|(_, module)| module.unwrap())
+        .collect();
+    let find_errors = || {
+        let mut findings = crate::disks::check_disks(&modules, &cluster.nodes[0], state.path());
+        findings.retain(|finding| finding.severity == Severity::Error);
+        findings
+    };
+    assert!(find_errors().is_empty());
+    let path = data.0.canonicalize().unwrap();
+    Registry::new(state.path())
+        .register("db", &path, uuid::Uuid::nil())
+        .unwrap();
+    let errors = find_errors();
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    assert!(
+        errors[0].text.contains(path.to_str().unwrap()),
+        "{errors:?}"
+    );
+    assert!(errors[0].hint.starts_with("mount the disk"), "{errors:?}");
+}
+
 #[test]
 fn unsuitable_fence_times_are_reported() {
     let dir = TempConfigDir::new();
