@@ -443,7 +443,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             Critical,
             HealthCode::Incomplete,
             "{module} is down: {down}. The copy on {node} is unusable, because its resync did \
-             not complete.",
+             not complete, or a disk was replaced or restored.",
             "Whether data is lost is unknown until {peer} is back.",
             "Bring {peer} back, and {module} starts automatically. If that node is permanently \
              lost, {switch_off}, restore the snapshot taken before the resync with `understudy \

@@ -243,6 +243,13 @@ impl LocalReplica {
         self.identity.is_some()
     }
 
+    /// Returns a clause for each directory whose disk was replaced or restored.
+    pub fn describe_changed_disks(&self) -> Vec<String> {
+        self.identity.as_ref().map_or_else(Vec::new, |identity| {
+            super::changed_disks::describe_changed_disks(&identity.directories, &self.directories)
+        })
+    }
+
     /// Returns true if the directories have never held a complete copy of this module's data, so
     /// that they may be replaced with the peer's.
     pub fn is_awaiting_first_full_copy(&self) -> bool {

@@ -10,6 +10,7 @@
 //! - `engine` manages the engine processes.
 //! - `evidence` tracks the measurements on which an OK status depends.
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount.
+//! - `changed_disks` names the directories whose disk was replaced or restored.
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
 //! - `lease` describes the virtual IPs that the engine renews.
@@ -22,6 +23,7 @@
 //! - `stray` removes virtual IPs that belong on the peer.
 //! - `withdrawal` gives up the virtual IPs while a suspended primary may have been superseded.
 
+mod changed_disks;
 mod data;
 mod deferred;
 mod disk_worker;
@@ -564,10 +566,17 @@ fn build_module_status(
     let blocked = view.and_then(|view| view.resync_blocked.as_deref());
     let (reason, code) =
         blocked.map_or((reason, code), |reason| (reason, ReasonCode::ResyncBlocked));
+    let mut reason = reason.to_owned();
+    // The reason for an unavailable directory already names it, and ends with the next step.
+    if !serves && code != ReasonCode::DirectoryUnavailable {
+        for clause in disk.describe_changed_disks() {
+            reason = format!("{reason}; {clause}");
+        }
+    }
     let module_state = ModuleState {
         state: state.into(),
         readiness: phase.readiness(),
-        reason: reason.into(),
+        reason,
         reason_code: code.into(),
         since: Some(String::new()),
         data: Some(data.into()),
