@@ -45,7 +45,6 @@ pub use mailbox::{ModuleSnapshot, PeerStatus};
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
 use crate::health::notify::Notifier;
-use crate::module::limits::COMMAND_EXIT_GRACE;
 use crate::module::output::OutputLine;
 use crate::module::process::RUNNING_COMMANDS;
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
@@ -198,7 +197,7 @@ pub fn run(
     tracing::info!("daemon stopping; engines and applications keep running");
     drop((control, server, http, network_monitor));
     registry::stop_module_threads(&node.modules);
-    RUNNING_COMMANDS.terminate_all(COMMAND_EXIT_GRACE);
+    RUNNING_COMMANDS.terminate_all();
     node.status_store.flush_event_logs();
     Ok(after_exit)
 }

@@ -9,7 +9,7 @@ use super::{ProcessIdentity, kill_process_tree, list_session_members};
 use crate::module::limits;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// The commands of this process.
 pub static RUNNING_COMMANDS: RunningCommands = RunningCommands::new();
@@ -66,16 +66,20 @@ impl RunningCommands {
         result
     }
 
-    /// Prevents new commands, waits up to `grace` for the running ones, and kills the rest with
-    /// their descendants. Call this only before the process exits or is replaced.
+    /// Prevents new commands, waits up to [`limits::COMMAND_EXIT_GRACE`] for the running ones, and
+    /// kills the rest with their descendants. Call this only before the process exits or is
+    /// replaced.
     ///
     /// Processes that cannot be killed are abandoned after [`limits::COMMAND_KILL_TIMEOUT`].
-    pub fn terminate_all(&self, grace: Duration) {
+    pub fn terminate_all(&self) {
         {
             let mut state = self.state.lock();
             state.terminating = true;
-            self.changed
-                .wait_while_for(&mut state, |state| !state.commands.is_empty(), grace);
+            self.changed.wait_while_for(
+                &mut state,
+                |state| !state.commands.is_empty(),
+                limits::COMMAND_EXIT_GRACE,
+            );
         }
         let deadline = Instant::now() + limits::COMMAND_KILL_TIMEOUT;
         let mut killed = Vec::new();
