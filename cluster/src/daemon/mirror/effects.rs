@@ -49,7 +49,7 @@ impl Mirror {
             Effect::StartSecondary(save_conflict_copy) => {
                 if self.disk.is_replica() {
                     self.stale.kill_application_on_secondary();
-                    self.stale.refresh_systemd_drop_ins();
+                    self.stale.inspect_application_and_update_drop_ins();
                 }
                 // The content of a directory that has never been a replica is overwritten, because
                 // the operator has chosen the peer as the source of the initial sync.

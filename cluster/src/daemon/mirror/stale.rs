@@ -101,7 +101,7 @@ impl StaleGuard {
             self.kill_application_on_secondary();
         }
         if self.inspected_at.elapsed() >= INSPECTION_INTERVAL {
-            self.refresh_systemd_drop_ins();
+            self.inspect_application_and_update_drop_ins();
         }
     }
 
@@ -183,13 +183,17 @@ impl StaleGuard {
     /// secondary, if `wanted` differs from the previous call.
     pub(super) fn set_systemd_drop_ins_enabled(&mut self, wanted: bool) {
         if self.guards_units.replace(wanted) != Some(wanted) {
-            self.refresh_systemd_drop_ins();
+            self.inspect_application_and_update_drop_ins();
         }
     }
 
-    /// Updates the systemd drop-ins. The set of units can change, for example when a package is
-    /// installed.
-    pub(super) fn refresh_systemd_drop_ins(&mut self) {
+    /// Starts a background inspection, which installs the drop-ins for the application's current
+    /// units and reports a running instance to [`StaleGuard::reconcile_secondary`]. The set of
+    /// units can change, for example when a package is installed.
+    ///
+    /// If the drop-ins are disabled, they are removed instead. In either case, the interval until
+    /// the next inspection begins again.
+    pub(super) fn inspect_application_and_update_drop_ins(&mut self) {
         self.inspected_at = Instant::now();
         let (Some(drop_ins), Some(wanted)) = (&self.drop_ins, self.guards_units) else {
             return;
@@ -200,7 +204,7 @@ impl StaleGuard {
             *current
         };
         let result = match self.inspector.clone().filter(|_| wanted) {
-            Some(inspector) => self.spawn_drop_in_installer(inspector, drop_ins.clone(), revision),
+            Some(inspector) => self.spawn_inspection(inspector, drop_ins.clone(), revision),
             None => drop_ins.remove(|module| module == self.module.name),
         };
         if let Err(err) = result {
@@ -208,9 +212,9 @@ impl StaleGuard {
         }
     }
 
-    /// Installs the systemd drop-ins in a background thread, because this also happens on a primary
-    /// that serves clients.
-    fn spawn_drop_in_installer(
+    /// Inspects the application and installs the systemd drop-ins in a background thread, because
+    /// this also happens on a primary that serves clients.
+    fn spawn_inspection(
         &self,
         inspector: Inspector,
         drop_ins: DropIns,
