@@ -290,7 +290,9 @@ pub struct Controller {
     wants_addresses: bool,
     action: ScriptAction,
     last_refusal: Option<Refusal>,
-    /// The description of the most recent failure or stall of a disk.
+    /// The description of the latest failure or stall of a disk. The state machine's copy cannot be
+    /// used for [`Effect::AbandonEngine`]: a secondary discards its measurements on entering
+    /// `Waiting`, before the actions of that step are applied.
     last_disk_failure: String,
     queue: VecDeque<Event>,
     effects: Vec<Effect>,
