@@ -345,12 +345,14 @@ session_pids() {
 # fenced replicated directory fails, but a forced stop must still find the processes.
 real_path() { readlink -m -- "$1" 2> /dev/null || printf '%s\n' "$1"; }
 
-# signal SIGNAL PID...: sends the signal, ignoring processes that have already exited.
+# signal SIGNAL PID...: sends the signal, ignoring processes that have already exited. SIGCONT
+# follows, because a stopped process would not handle the signal.
 signal() {
     signal_name=$1
     shift
     for signal_pid; do
         kill -s "$signal_name" "$signal_pid" 2> /dev/null || :
+        [ "$signal_name" = KILL ] || kill -s CONT "$signal_pid" 2> /dev/null || :
     done
 }
 
@@ -505,6 +507,8 @@ stop_unit() {
         systemctl kill --signal=KILL "$1" 2> /dev/null || :
         systemctl stop --no-block "$1" 2> /dev/null || :
     else
+        # systemd resumes stopped processes only after ExecStop=, which may wait for them.
+        systemctl kill --signal=CONT "$1" 2> /dev/null || :
         systemctl stop "$1" || fail "systemctl stop $1 failed: see 'systemctl status $1'"
     fi
 }

@@ -21,6 +21,7 @@ pub mod farm_faults;
 pub mod fault_injection;
 pub mod files;
 pub mod hand;
+pub mod hang;
 pub mod history;
 pub mod hosts;
 pub mod lab;

@@ -312,7 +312,7 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
 
 /// Queries the named units and the units that are `PartOf=` them, as `postgresql@15-main.service`
 /// is part of `postgresql.service`.
-fn query_units_and_their_subunits(
+pub(super) fn query_units_and_their_subunits(
     systemd: &Systemd,
     names: &[String],
 ) -> Result<Vec<Unit>, SystemdError> {

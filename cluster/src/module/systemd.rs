@@ -178,7 +178,7 @@ pub enum SystemdError {
 }
 
 /// Returns the name of the scope for a module's application.
-fn scope_name(module: &str) -> String {
+pub(super) fn scope_name(module: &str) -> String {
     format!("understudy-{module}.scope")
 }
 

@@ -5,6 +5,7 @@ use crate::attacker::Attacker;
 use crate::rig::{Rig, path_as_str};
 use std::fs;
 use std::path::Path;
+use tests::hang::HungProcess;
 use tests::lab::run_scenario;
 
 const DATABASE: &str = "/var/lib/firebird/3.0/data/shop.fdb";
@@ -116,7 +117,11 @@ fn ignored_sigterm_escalates_to_sigkill() {
     with_firebird_host("module-firebird-deaf", |mut rig| {
         rig.set_variable("STOP_SECONDS", "1");
         rig.run_script("start").assert_success();
-        rig.send_signal("STOP", &rig.find_pids_by_name("firebird"));
+        let is_server = |pid: &i32| {
+            fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "firebird\n")
+        };
+        let pids = rig.host.processes().into_iter().map(|(pid, _)| pid);
+        let _hung: Vec<HungProcess> = pids.filter(is_server).map(HungProcess::hang).collect();
         rig.run_script("stop")
             .assert_success()
             .assert_contains("has not exited 1 s after SIGTERM")

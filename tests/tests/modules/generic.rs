@@ -27,7 +27,7 @@ case $verb in
         echo $! > "$STAND_IN/pids/$unit"
         ;;
     stop) lives && kill "$pid"; while lives; do sleep 0.05; done ;;
-    kill) lives && kill -KILL "$pid" ;;
+    kill) lives && kill -s "${1#--signal=}" "$pid" ;;
     show) if lives; then echo "$pid"; else echo 0; fi ;;
     reset-failed) ;;
     *) exit 64 ;;
@@ -169,6 +169,25 @@ fn scripts_disable_start_stop_and_kill_systemd_unit() {
             calls.contains("systemctl stop --no-block thing.service"),
             "without a stop, systemd would restart the unit: {calls}"
         );
+    });
+}
+
+/// Regression test: the stop script waited forever for a process that was stopped by SIGSTOP.
+#[test]
+fn stop_script_resumes_a_suspended_application() {
+    with_module_from_template("module-mirror-resume", "mirror", |mut rig| {
+        let suspend_and_stop = |rig: &Rig<'_>| {
+            rig.run_script("start").assert_success();
+            rig.assert_running("tail");
+            rig.send_signal("STOP", &rig.find_pids_by_name("tail"));
+            rig.run_script("stop").assert_success();
+            rig.assert_not_running("tail");
+        };
+        rig.set_variable("APP_COMMAND", "tail -f /dev/null");
+        suspend_and_stop(&rig);
+        install_fake_systemd(&rig, &[("thing.service", "exec tail -f /dev/null\n")]);
+        rig.set_variable("APP_UNIT", "thing.service");
+        suspend_and_stop(&rig);
     });
 }
 

@@ -11,6 +11,7 @@
 //! - No call waits for a process.
 
 mod actor;
+mod resume;
 #[cfg(test)]
 mod tests;
 

@@ -311,6 +311,80 @@ fn force_stop_kills_process_that_ignores_sigterm() {
     assert!(has_exited(pid));
 }
 
+/// A process that was stopped with SIGSTOP. It is killed on drop.
+struct SuspendedProcess(ProcessIdentity);
+
+impl SuspendedProcess {
+    fn suspend(pid: u32) -> SuspendedProcess {
+        let process = SuspendedProcess(ProcessIdentity::from_pid(pid).unwrap());
+        signal_process(process.0, Signal::STOP);
+        wait_for("the process to be suspended", || process.is_suspended());
+        process
+    }
+
+    fn is_suspended(&self) -> bool {
+        ProcessStat::read(self.0.pid).is_some_and(|stat| stat.is_stopped())
+    }
+}
+
+impl Drop for SuspendedProcess {
+    fn drop(&mut self) {
+        signal_process(self.0, Signal::KILL);
+    }
+}
+
+/// Suspends the process named in `data/pid`, and expects a graceful stop to terminate it.
+fn assert_suspended_application_stops(fixture: &Fixture) {
+    let running = fixture.create_runner();
+    running.start_and_expect_started();
+    let process = SuspendedProcess::suspend(fixture.read_pid("data/pid"));
+    running.app.stop(script_context_for_stop());
+    running.expect_stopped();
+    wait_for("the application to exit", || !process.0.is_alive());
+}
+
+/// Regression test: SIGTERM stayed pending until the stop timeout had expired.
+#[test]
+fn suspended_program_is_resumed_for_its_stop() {
+    let fixture = Fixture::with_command(
+        "trap 'echo clean exit; exit' TERM; echo $$ > ../data/pid; while :; do sleep 0.05; done",
+    );
+    assert_suspended_application_stops(&fixture);
+    assert!(fixture.has_logged("clean exit"));
+}
+
+#[test]
+fn suspended_server_is_resumed_for_its_stop_script() {
+    // The first server can be recognised only by its session, the second only by its environment.
+    for wrapper in ["env -i", "setsid"] {
+        assert_suspended_application_stops(&Fixture::with_scripts(
+            &format!(
+                "{wrapper} /bin/sh -c 'trap exit TERM; echo $$ > ../data/pid; while :; do sleep \
+                 0.05; done' &"
+            ),
+            "kill $(cat ../data/pid)",
+        ));
+    }
+}
+
+#[test]
+fn stop_resumes_the_unit_but_no_unrelated_process() {
+    let mut fixture = Fixture::new();
+    fixture.systemd = Some(create_fake_systemd(&fixture));
+    fixture.launch = Some(Launch::Unit("db.service".into()));
+    let running = fixture.create_runner();
+    running.start_and_expect_started();
+    let holder = ExternalHolder::new(&fixture, "unrelated");
+    let unrelated = SuspendedProcess::suspend(holder.0.pid);
+    running.app.stop(script_context_for_stop());
+    running.expect_stopped();
+    wait_for("SIGCONT for the unit", || {
+        fs::read_to_string(fixture.path("data/state.asked"))
+            .is_ok_and(|calls| calls.contains("kill --signal=SIGCONT -- db.service"))
+    });
+    assert!(unrelated.is_suspended());
+}
+
 #[test]
 fn stopped_is_reported_only_after_all_processes_exit() {
     // The stop script only sends a signal. The application exits when the test allows it.
@@ -531,8 +605,8 @@ fn create_fake_systemd(fixture: &Fixture) -> Systemd {
             "state={}; [ \"$1\" = is-system-running ] && {{ cat $state.system; exit; }}; echo \
              \"$@\" | tee -a $state.asked; [ -e $state.stuck ] && [ \"$2\" != show ] && exit 0; \
              case \"$2\" in start) echo active > $state;; stop) echo inactive > $state;; kill) \
-             echo failed > $state;; show) echo ActiveState=$(cat $state); echo SubState=x; echo \
-             Result=exit-code;; esac",
+             [ \"$3\" = --signal=SIGCONT ] || echo failed > $state;; show) echo Id=$5; \
+             echo ActiveState=$(cat $state); echo SubState=x; echo Result=exit-code;; esac",
             state.display()
         ),
     );

@@ -3,9 +3,8 @@
 
 use super::products::mysql_product;
 use super::{DatabaseCluster, ROUND_TIMEOUT, WITH_WITNESS};
-use rustix::process::Signal;
 use tests::cluster::MODULE;
-use tests::hosts::send_signal;
+use tests::hang::HungProcess;
 use tests::lab::run_scenario;
 use tests::mysql::run_if_mysql_installed;
 use tests::rng::{Rng, choose_and_print_seed};
@@ -33,8 +32,8 @@ fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
             let clients =
                 cluster.start_and_warm_up_clients(&mut Rng::new(choose_and_print_seed(NAME)));
             let hung = find_server();
-            // A stopped process handles no SIGTERM, so only the forced stop can end it.
-            send_signal(hung, Signal::STOP);
+            // A hung process handles no SIGTERM, so only the forced stop can end it.
+            let _hang = HungProcess::hang(hung);
             let acknowledged = clients.join();
             cluster.wait_until_available();
             cluster.site.wait_in_sync_with_primary(0);

@@ -1,6 +1,7 @@
 //! Stops the application, escalating from a graceful stop to force and then to killing.
 
 use super::{Actor, ApplicationStage, ProcessPurpose};
+use crate::module::application::resume::resume_in_background;
 use crate::module::application::{
     ActorMessage, AppEvent, ApplicationSpec, StartRecord,
     kill_application_and_processes_using_directories,
@@ -90,6 +91,9 @@ impl Actor {
                 ),
                 None => self.on_stopped(),
             },
+        }
+        if self.stage == ApplicationStage::Stopping {
+            resume_in_background(&self.spec, self.leader);
         }
     }
 

@@ -1,0 +1,109 @@
+//! Resumes an application that was stopped by a signal, so that it can handle a stop request.
+//!
+//! SIGTERM stays pending for a stopped process, and a stop command that connects to it hangs.
+//! systemd sends SIGCONT after SIGTERM, but only once the unit's `ExecStop=` has finished.
+
+use super::ApplicationSpec;
+use crate::module::process::{
+    CommandSpec, ProcessIdentity, ProcessStat, all_processes, list_session_members, signal_process,
+};
+use crate::module::stale::query_units_and_their_subunits;
+use crate::module::systemd::{Systemd, scope_name};
+use crate::module::{CallContext, limits};
+use cluster_config::Launch;
+use rustix::process::Signal;
+use std::{fs, iter, thread};
+
+/// The variables that together identify the descendants of one module's commands on one node.
+const IDENTIFYING_VARIABLES: [&str; 3] = [
+    "UNDERSTUDY_MODULE",
+    "UNDERSTUDY_NODE",
+    "UNDERSTUDY_DIRECTORIES",
+];
+/// The number of generations of a stopped process's ancestry that are examined, including itself.
+const MAX_GENERATIONS: usize = 16;
+
+/// Sends SIGCONT to the application's stopped processes. `leader` leads its session.
+///
+/// This happens in a thread, because systemd may be slow and reading another process's environment
+/// can block. If it fails, the application is killed after the stop timeout.
+pub(super) fn resume_in_background(spec: &ApplicationSpec, leader: Option<ProcessIdentity>) {
+    let owned_spec = spec.clone();
+    let spawned = thread::Builder::new()
+        .name("app-resume".to_owned())
+        .spawn(move || resume_stopped_processes(&owned_spec, leader));
+    if let Err(err) = spawned {
+        tracing::warn!(
+            module = spec.module(),
+            %err,
+            "failed to start the thread that resumes the application's stopped processes"
+        );
+    }
+}
+
+fn resume_stopped_processes(spec: &ApplicationSpec, leader: Option<ProcessIdentity>) {
+    let stopped: Vec<ProcessStat> = all_processes().filter(ProcessStat::is_stopped).collect();
+    if stopped.is_empty() {
+        return;
+    }
+    let members = leader.map(list_session_members).unwrap_or_default();
+    // A server that detaches itself leaves the session, but usually keeps its environment.
+    let variables: Vec<String> = spec
+        .environment
+        .build_variables(&CallContext::default(), false)
+        .into_iter()
+        .filter(|(name, _)| IDENTIFYING_VARIABLES.contains(&name.as_str()))
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    let is_application =
+        |pid: u32| members.iter().any(|member| member.pid == pid) || has_variables(pid, &variables);
+    for process in stopped {
+        let identity = ProcessIdentity {
+            pid: process.pid,
+            start: process.start,
+        };
+        let ancestry = iter::successors(Some(process), |child| ProcessStat::read(child.parent));
+        if ancestry
+            .take(MAX_GENERATIONS)
+            .any(|ancestor| is_application(ancestor.pid))
+        {
+            signal_process(identity, Signal::CONT);
+        }
+    }
+    if let Some(systemd) = &spec.systemd {
+        resume_systemd_units(spec, systemd);
+    }
+}
+
+/// Returns true if the process was started with all of `variables`, each given as `NAME=value`.
+fn has_variables(pid: u32, variables: &[String]) -> bool {
+    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    variables.iter().all(|variable| {
+        environment
+            .split(|&byte| byte == 0)
+            .any(|entry| entry == variable.as_bytes())
+    })
+}
+
+/// Resumes the application's unit and the units that are `PartOf=` it, or else its scope.
+fn resume_systemd_units(spec: &ApplicationSpec, systemd: &Systemd) {
+    let launch = spec.application.as_ref().map(|app| &app.launch);
+    let names: Vec<String> = match launch {
+        Some(Launch::Unit(unit)) => {
+            match query_units_and_their_subunits(systemd, std::slice::from_ref(unit)) {
+                Ok(units) => units.into_iter().map(|unit| unit.name).collect(),
+                Err(_) => vec![unit.clone()],
+            }
+        }
+        _ => vec![scope_name(spec.module())],
+    };
+    for name in names {
+        let command = CommandSpec {
+            command: systemd.build_systemctl_command(&["kill", "--signal=SIGCONT"], &name),
+            working_dir: "/".into(),
+            ..CommandSpec::default()
+        };
+        // `systemctl` reports a failure if the unit has no processes.
+        let _ = command.run(None, limits::SYSTEMD_TIMEOUT);
+    }
+}
