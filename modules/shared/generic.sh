@@ -83,6 +83,23 @@ start_application() {
     wait_ready "the application" is_ready processes progress
 }
 
+# kill_unit_and_wait SECONDS: kills the unit, and again whenever it has been started again. Fails on
+# timeout. Each start is killed only once, so that the unit's ExecStopPost= commands can finish.
+kill_unit_and_wait() {
+    unit_deadline=$(($(now) + $1))
+    unit_killed=none
+    until none_running processes; do
+        [ "$(now)" -lt "$unit_deadline" ] || return 1
+        unit_invocation=$(systemctl show --property=InvocationID --value "$UNIT_USED" 2> /dev/null || :)
+        if [ "$unit_invocation" = "$unit_killed" ]; then
+            sleep "$POLL_INTERVAL"
+        else
+            stop_unit "$UNIT_USED"
+            unit_killed=$unit_invocation
+        fi
+    done
+}
+
 stop_application() {
     find_application
     [ -z "$UNIT_USED" ] || control_triggers stop
@@ -91,18 +108,17 @@ stop_application() {
         return
     fi
     if is_forced_stop; then print_line "forcing the application to stop"; else print_line "stopping the application"; fi
-    if [ -n "$UNIT_USED" ]; then
-        stop_unit "$UNIT_USED"
-    elif ! is_forced_stop; then
+    if ! is_forced_stop; then
         # shellcheck disable=SC2046 # one argument per process ID
-        signal TERM $(processes)
-    fi
-    if is_forced_stop; then
+        if [ -n "$UNIT_USED" ]; then stop_unit "$UNIT_USED"; else signal TERM $(processes); fi
+        until none_running processes; do
+            sleep "$POLL_INTERVAL"
+        done
+    elif [ -n "$UNIT_USED" ]; then
+        kill_unit_and_wait 10 || fail "$UNIT_USED did not stop after SIGKILL: see 'systemctl status $UNIT_USED'"
+    else
         kill_and_wait 10 processes || fail "processes did not exit after SIGKILL: $(processes | tr '\n' ' ')"
     fi
-    until none_running processes; do
-        sleep "$POLL_INTERVAL"
-    done
     print_line "the application has stopped"
 }
 

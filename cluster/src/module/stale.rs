@@ -10,6 +10,7 @@ use super::process::{CommandError, CommandSpec, summarize_output};
 use super::systemd::{Systemd, SystemdError};
 use super::{CallContext, limits};
 use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
+use parking_lot::Mutex;
 use std::ffi::OsString;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -30,6 +31,30 @@ pub struct Unit {
     /// The canonical name, including the type suffix.
     pub name: String,
     state: UnitActivity,
+    /// The unit's `InvocationID`, which changes with every start.
+    invocation: String,
+}
+
+/// The permission to kill instances, which another thread can revoke.
+#[derive(Debug, Default)]
+pub struct KillPermit {
+    is_revoked: Mutex<bool>,
+}
+
+impl KillPermit {
+    /// Waits for the commands that are being run under this permit, and prevents further ones.
+    pub fn revoke(&self) {
+        *self.is_revoked.lock() = true;
+    }
+
+    /// Runs `action` and returns true, unless the permit has been revoked.
+    fn run(&self, action: impl FnOnce()) -> bool {
+        let is_revoked = self.is_revoked.lock();
+        if !*is_revoked {
+            action();
+        }
+        !*is_revoked
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,58 +151,84 @@ impl Inspector {
         Ok(Findings { units, instances })
     }
 
-    /// Kills every running instance, and passes a description of it to `report`.
+    /// Kills every running instance, and passes a description of it to `report`. An instance that
+    /// is started in the meantime is killed too. If `permit` is revoked, this returns `Ok` although
+    /// instances may remain.
     ///
     /// There is no clean shutdown, because an application that saves its state on SIGTERM would
     /// overwrite the replica with stale data.
     ///
     /// # Errors
     /// The inspection failed, or an instance is still running after [`limits::STALE_EXIT_TIMEOUT`].
-    pub fn kill_stale_instances(&self, report: impl Fn(&str)) -> Result<(), StaleError> {
+    pub fn kill_stale_instances(
+        &self,
+        permit: &KillPermit,
+        report: impl Fn(&str),
+    ) -> Result<(), StaleError> {
         let mut found = self.find_application_units_and_processes()?;
         if found.is_running() {
-            report(&found.to_string());
-            self.kill_application_units_and_processes(&found);
-            found = self.wait_for_exit()?;
+            permit.run(|| report(&found.to_string()));
+            found = self.kill_until_none_is_running(found, permit)?;
         } else if let Some(evidence) = self.detect_running_application_via_checks() {
             // A passing health check may be observing a process that does not belong to the module.
             // So stop the application, but do not refuse the start if the check still passes.
-            report(&evidence);
-            self.force_stop();
+            permit.run(|| {
+                report(&evidence);
+                self.force_stop();
+            });
         }
         // Reset failed units: starts that our systemd drop-in refused while this node was not
         // primary count towards systemd's start limit, which must not block the real start.
-        self.run_systemctl_on_units(
-            &["reset-failed"],
-            found.unit_names_in_state(UnitActivity::Failed),
-        );
+        permit.run(|| {
+            self.run_systemctl_on_units(
+                &["reset-failed"],
+                found.unit_names_in_state(UnitActivity::Failed),
+            );
+        });
         Ok(())
     }
 
-    fn kill_application_units_and_processes(&self, found: &Findings) {
-        // Kill all units before stopping any. Otherwise, stopping a socket unit would shut its
-        // service down cleanly and let it write stale data.
-        let running = || found.unit_names_in_state(UnitActivity::Running);
-        self.run_systemctl_on_units(&["kill", "--signal=SIGKILL"], running());
-        self.run_systemctl_on_units(&["stop", "--no-block"], running());
-        if !found.instances.is_empty() {
-            self.force_stop();
-        }
-    }
-
-    fn wait_for_exit(&self) -> Result<Findings, StaleError> {
-        let deadline = Instant::now() + limits::STALE_EXIT_TIMEOUT;
+    /// Kills what was `found`, and repeats that after each inspection, because an instance that was
+    /// started after a kill would never exit by itself. Returns the last findings.
+    fn kill_until_none_is_running(
+        &self,
+        mut found: Findings,
+        permit: &KillPermit,
+    ) -> Result<Findings, StaleError> {
+        let mut killed: Vec<Unit> = Vec::new();
+        let mut deadline: Option<Instant> = None;
         let mut pause = limits::PROCESS_POLL_MIN;
-        loop {
-            let found = self.find_application_units_and_processes()?;
-            if !found.is_running() {
-                return Ok(found);
-            }
-            if Instant::now() >= deadline {
-                return Err(StaleError::Survived { found });
-            }
+        while permit.run(|| self.kill_application_units_and_processes(&found, &killed)) {
+            let end = *deadline.get_or_insert_with(|| Instant::now() + limits::STALE_EXIT_TIMEOUT);
+            killed = found.units;
             std::thread::sleep(pause);
             pause = (pause * 2).min(limits::PROCESS_POLL_MAX);
+            found = self.find_application_units_and_processes()?;
+            if !found.is_running() {
+                break;
+            }
+            if Instant::now() >= end {
+                return Err(StaleError::Survived { found });
+            }
+        }
+        Ok(found)
+    }
+
+    /// Kills the instances and running units in `found`. A unit that is unchanged since it was
+    /// `killed` is skipped, because another SIGKILL would hit its `ExecStopPost=` commands.
+    fn kill_application_units_and_processes(&self, found: &Findings, killed: &[Unit]) {
+        let running: Vec<&str> = found
+            .units
+            .iter()
+            .filter(|&unit| unit.state == UnitActivity::Running && !killed.contains(unit))
+            .map(|unit| unit.name.as_str())
+            .collect();
+        // Kill all units before stopping any. Otherwise, stopping a socket unit would shut its
+        // service down cleanly and let it write stale data.
+        self.run_systemctl_on_units(&["kill", "--signal=SIGKILL"], running.iter().copied());
+        self.run_systemctl_on_units(&["stop", "--no-block"], running.iter().copied());
+        if !found.instances.is_empty() {
+            self.force_stop();
         }
     }
 
@@ -317,8 +368,10 @@ pub(super) fn query_units_and_their_subunits(
     names: &[String],
 ) -> Result<Vec<Unit>, SystemdError> {
     let query = |name: &str| {
-        let show = systemd
-            .build_systemctl_command(&["show", "--property=Id,ActiveState,ConsistsOf"], name);
+        let show = systemd.build_systemctl_command(
+            &["show", "--property=Id,ActiveState,ConsistsOf,InvocationID"],
+            name,
+        );
         let output = run_and_capture_output(&build_command_spec(show), limits::SYSTEMD_TIMEOUT)?;
         parse_unit(&output).ok_or_else(|| SystemdError::UnexpectedOutput {
             unit: name.to_owned(),
@@ -355,7 +408,13 @@ fn parse_unit(output: &str) -> Option<(Unit, Vec<String>)> {
     // systemctl quotes names that contain a backslash.
     let unquote = |part: &str| part.trim_matches('"').replace("\\\\", "\\");
     let parts = parts.split_whitespace().map(unquote).collect();
-    Some((Unit { name, state }, parts))
+    let invocation = property("InvocationID").unwrap_or_default().to_owned();
+    let unit = Unit {
+        name,
+        state,
+        invocation,
+    };
+    Some((unit, parts))
 }
 
 fn build_command_spec(command: Vec<OsString>) -> CommandSpec {
@@ -374,6 +433,8 @@ fn run_and_capture_output(spec: &CommandSpec, timeout: Duration) -> Result<Strin
 
 #[cfg(test)]
 mod tests {
+    mod kill;
+
     use super::*;
 
     #[test]

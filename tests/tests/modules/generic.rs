@@ -172,6 +172,24 @@ fn scripts_disable_start_stop_and_kill_systemd_unit() {
     });
 }
 
+/// Regression test: the forced stop waited 10 s for the new instance, and then failed.
+#[test]
+fn forced_stop_kills_a_unit_that_is_started_again() {
+    const START_AGAIN_ONCE: &str = r#"status=$?
+if [ "$verb" = stop ] && mkdir "$STAND_IN/restarted" 2> /dev/null; then "$0" start "$unit"; fi
+exit $status
+"#;
+    with_module_from_template("module-mirror-again", "mirror", |mut rig| {
+        install_fake_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
+        rig.install_stub("systemctl", &[SYSTEMCTL, START_AGAIN_ONCE].concat());
+        rig.set_variable("APP_UNIT", "thing.service");
+        rig.run_script("start").assert_success();
+        rig.force_stop().assert_success();
+        assert!(rig.stub_state_dir().join("restarted").exists());
+        rig.assert_not_running("sleep");
+    });
+}
+
 /// Regression test: the stop script waited forever for a process that was stopped by SIGSTOP.
 #[test]
 fn stop_script_resumes_a_suspended_application() {

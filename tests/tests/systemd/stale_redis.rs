@@ -62,12 +62,9 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
         poll_until_some(RECONCILIATION_TIMEOUT, is_reconciled).is_some(),
         "redis keeps running on the secondary"
     );
-    // The module's thread handles this only after it has seen the instance exit. It would take an
-    // earlier restart for a survivor, and wait for it.
-    two.run_shell_command("understudy reset cache");
 
     // Without the systemd drop-in that blocks the start, redis starts on the secondary and loads
-    // the data of this moment.
+    // the data of this moment. The daemon may still be waiting for the previous instance to exit.
     start_redis_without_drop_in(two);
     send_redis_command(one, "SET key second");
     let swap = one.try_run_shell_command("understudy swap cache");
@@ -80,8 +77,12 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
     );
     pair.wait_in_sync(1);
     assert_eq!(send_redis_command(one, "GET key"), "second");
-    two.run_shell_command(
-        "[ $(understudy log cache | grep -c 'started outside understudy') -ge 2 ]",
+    // Both instances were killed. If the second was started during the first kill, they share one
+    // entry in the module's log.
+    two.run_shell_command("understudy log cache | grep 'started outside understudy'");
+    wait_until(
+        two,
+        "[ $(journalctl -u redis-server | grep -c 'code=killed, status=9/KILL') -ge 2 ]",
     );
 
     // Reboot with redis enabled and the Understudy daemon disabled.

@@ -2,14 +2,14 @@
 //! serving clients (ADR 65).
 //!
 //! Searches for such instances block the module's thread for at most the bounds in
-//! `module::limits`. They run only while this node serves no clients: when the role changes, and
-//! when the periodic inspection of a secondary, which runs in the background, has found one.
+//! `module::limits`. They run there only when the role changes, while this node serves no clients.
+//! A secondary is inspected periodically, and its instances are killed, in the background.
 
 use super::super::node::Node;
 use super::super::parts;
 use super::super::status_store::StatusStore;
 use crate::module::process::CommandError;
-use crate::module::stale::{Findings, InspectionError, Inspector, StaleError};
+use crate::module::stale::{Findings, InspectionError, Inspector, KillPermit, StaleError};
 use crate::module::unit_guard::{DropIns, uses_default_system_directories};
 use cluster_config::Module;
 use cluster_core::failover::ReasonCode;
@@ -46,9 +46,20 @@ pub(super) struct StaleGuard {
     /// The start of the last background inspection.
     inspected_at: Instant,
     inspection: Arc<InspectionResult>,
+    background_kill: Option<BackgroundKill>,
 
     /// True if every running application instance was started after the current mount.
     is_mount_verified: bool,
+}
+
+/// The permit of a thread that kills instances on the secondary. It must be dropped before the
+/// application may run on this node, so that the thread cannot kill a legitimate instance.
+struct BackgroundKill(Arc<KillPermit>);
+
+impl Drop for BackgroundKill {
+    fn drop(&mut self) {
+        self.0.revoke();
+    }
 }
 
 /// The outcome of the last background inspection.
@@ -78,6 +89,7 @@ impl StaleGuard {
             evicted_at: None,
             inspected_at: Instant::now(),
             inspection: Arc::default(),
+            background_kill: None,
             is_mount_verified: false,
         }
     }
@@ -98,10 +110,35 @@ impl StaleGuard {
     /// started there.
     pub(super) fn reconcile_secondary(&mut self) {
         if self.inspection.found_running.swap(false, Ordering::Relaxed) {
-            self.kill_application_on_secondary();
+            self.kill_application_in_background();
         }
         if self.inspected_at.elapsed() >= INSPECTION_INTERVAL {
             self.inspect_application_and_update_drop_ins();
+        }
+    }
+
+    /// Starts a thread that kills the instances on this secondary. The module's thread must not
+    /// wait for them, because it has to respond to a switchover or a failure of the primary.
+    fn kill_application_in_background(&mut self) {
+        let Some(inspector) = self.inspector.clone() else {
+            return;
+        };
+        let permit = Arc::new(KillPermit::default());
+        self.background_kill = Some(BackgroundKill(permit.clone()));
+        let status_store = self.status_store.clone();
+        let kill = move || {
+            if let Err(err) = kill_and_log_instances(&inspector, &permit, &status_store) {
+                let module = &inspector.context.environment.module;
+                status_store.log_notice(module, &err.to_string(), ReasonCode::StaleCheckFailed);
+            }
+        };
+        let thread = std::thread::Builder::new().name("stale-kill".into());
+        if let Err(err) = thread.spawn(kill) {
+            tracing::warn!(
+                module = self.module.name,
+                %err,
+                "failed to start the thread that kills the application on the secondary"
+            );
         }
     }
 
@@ -109,6 +146,7 @@ impl StaleGuard {
     /// they would keep using outdated data. An error cancels the promotion.
     pub(super) fn kill_running_application_before_mount(&mut self) -> Result<(), StaleError> {
         self.is_mount_verified = false;
+        self.background_kill = None;
         let evicted_at = self.evicted_at.take();
         if evicted_at.is_some_and(|at| at.elapsed() < EVICTION_VALIDITY) {
             return Ok(());
@@ -132,6 +170,7 @@ impl StaleGuard {
     /// A running instance may hold the only copy of recent data in memory, so it is not killed.
     pub(super) fn fail_if_application_runs_before_first_mount(&mut self) -> Result<(), StaleError> {
         self.is_mount_verified = false;
+        self.background_kill = None;
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };
@@ -157,18 +196,12 @@ impl StaleGuard {
         self.is_mount_verified = true;
     }
 
-    fn kill_instances_started_before_mount(&self) -> Result<(), StaleError> {
+    fn kill_instances_started_before_mount(&mut self) -> Result<(), StaleError> {
+        self.background_kill = None;
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };
-        inspector.kill_stale_instances(|found| {
-            let text = format!(
-                "the application was started outside understudy ({found}) and may hold stale \
-                 data: killing it"
-            );
-            self.status_store
-                .log_notice(&self.module.name, &text, ReasonCode::StaleInstance);
-        })
+        kill_and_log_instances(inspector, &KillPermit::default(), &self.status_store)
     }
 
     fn log_failure(&self, err: &StaleError) {
@@ -182,6 +215,9 @@ impl StaleGuard {
     /// Installs or removes the systemd drop-ins that keep the application from starting on the
     /// secondary, if `wanted` differs from the previous call.
     pub(super) fn set_systemd_drop_ins_enabled(&mut self, wanted: bool) {
+        if !wanted {
+            self.background_kill = None;
+        }
         if self.guards_units.replace(wanted) != Some(wanted) {
             self.inspect_application_and_update_drop_ins();
         }
@@ -246,6 +282,21 @@ impl Drop for StaleGuard {
     fn drop(&mut self) {
         *self.revision.lock() += 1;
     }
+}
+
+fn kill_and_log_instances(
+    inspector: &Inspector,
+    permit: &KillPermit,
+    status_store: &StatusStore,
+) -> Result<(), StaleError> {
+    inspector.kill_stale_instances(permit, |found| {
+        let text = format!(
+            "the application was started outside understudy ({found}) and may hold stale data: \
+             killing it"
+        );
+        let module = &inspector.context.environment.module;
+        status_store.log_notice(module, &text, ReasonCode::StaleInstance);
+    })
 }
 
 /// The reason why the systemd drop-ins could not be installed or removed.
