@@ -19,6 +19,8 @@ pub mod process;
 
 pub mod stale;
 pub mod systemd;
+#[cfg(test)]
+mod test_script;
 pub mod unit_guard;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

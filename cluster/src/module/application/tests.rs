@@ -5,6 +5,7 @@ use super::*;
 use crate::module::CallContext;
 use crate::module::output::OutputLine;
 use crate::module::process::{ProcessIdentity, ProcessStat, list_session_members, signal_process};
+use crate::module::test_script::write_shell_script;
 use cluster_config::Launch;
 use crossbeam::channel::Receiver;
 use parking_lot::Mutex;
@@ -63,8 +64,7 @@ impl Fixture {
 
     fn write_script(&self, name: &str, text: &str) -> PathBuf {
         let path = self.path("module").join(name);
-        fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_shell_script(&path, text);
         path
     }
 

@@ -430,7 +430,10 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let history = AcceptHistory::default();
         assert!(!probe_tcp(address, LONG, &history).is_err_and(|err| err.is_failure()));
-        drop(listener);
+        // Closing the listener is not enough: a child that another test has just forked holds a
+        // copy of the descriptor until its `exec`.
+        let socket = TcpStream::from(std::os::fd::OwnedFd::from(listener));
+        socket.shutdown(std::net::Shutdown::Both).unwrap();
         assert!(
             probe_tcp(address, LONG, &history)
                 .unwrap_err()

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::module::process::ProcessStat;
+use crate::module::test_script::write_shell_script;
 use cluster_config::{CheckKind, CheckTiming};
 use crossbeam::channel::Receiver;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -42,8 +42,7 @@ impl Fixture {
         on_failure: FailurePolicy,
     ) -> &mut CheckTiming {
         let script = self.temp.path().join(format!("check-{name}"));
-        fs::write(&script, format!("#!/bin/sh\n{text}\n")).unwrap();
-        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+        write_shell_script(&script, text);
         let timing = CheckTiming {
             interval: INTERVAL,
             timeout: LONG,

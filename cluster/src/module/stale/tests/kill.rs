@@ -3,10 +3,10 @@
 use crate::module::checks::{CheckContext, ModuleUnavailable};
 use crate::module::stale::{Inspector, KillPermit};
 use crate::module::systemd::Systemd;
+use crate::module::test_script::write_shell_script;
 use crate::module::{CallContext, Environment};
 use cluster_config::{Application, Launch};
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +14,7 @@ use std::time::Duration;
 /// Writes a script that runs in `directory`.
 fn write_script(directory: &Path, name: &str, text: &str) -> PathBuf {
     let path = directory.join(name);
-    let script = format!("#!/bin/sh\ncd {}\n{text}\n", directory.display());
-    fs::write(&path, script).unwrap();
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    write_shell_script(&path, &format!("cd {}\n{text}", directory.display()));
     path
 }
 
