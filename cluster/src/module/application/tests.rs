@@ -467,8 +467,9 @@ struct ExternalHolder(ProcessIdentity);
 
 impl ExternalHolder {
     fn new(fixture: &Fixture, file: &str) -> ExternalHolder {
+        // The shell must not exit with its child, which is killed first if the PIDs have wrapped.
         let script = format!(
-            "trap '' TERM; sleep 1000 & echo $$ > {}; wait",
+            "trap '' TERM; while :; do sleep 1000 & echo $$ > {}; wait; done",
             fixture.path(file).display()
         );
         let mut command = std::process::Command::new("setsid");
