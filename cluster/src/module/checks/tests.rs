@@ -199,8 +199,9 @@ fn failures_in_grace_period_are_not_reported() {
 fn hung_check_fails_without_delaying_others() {
     let mut fixture = Fixture::new();
     let pid = fixture.temp.path().join("pid");
+    // Only the first run hangs. A later one would rewrite the file and outlive the test.
     let hang = format!(
-        "(sh -c 'echo $$ > {}; sleep 1000') & sleep 1000",
+        "[ -e {0} ] && exit 1; (sh -c 'echo $$ > {0}; sleep 1000') & sleep 1000",
         pid.display()
     );
     let timing = fixture.add_script_check("hang", &hang, FailurePolicy::Restart);
