@@ -129,6 +129,10 @@ pub struct FarmHeartbeat {
     /// The digest of the parameters that the sender has loaded from its configuration.
     #[serde(default)]
     pub configured: u64,
+    /// True if the sender responds to ARP. Its map may name it as the ARP owner although it does
+    /// not. The encoding is positional, so only the last field can be omitted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub answers_arp: bool,
 }
 
 /// The reason for rejecting a heartbeat.
@@ -299,6 +303,7 @@ mod tests {
         let rules = vec![rule; limits::MAX_RULES];
         FarmHeartbeat {
             configured: u64::MAX,
+            answers_arp: true,
             version: VERSION,
             digest: u64::MAX,
             from: 31,

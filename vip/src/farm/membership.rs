@@ -14,12 +14,13 @@
 //!   [`super::reachability`]). It still exchanges heartbeats, and may be the coordinator.
 //! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
 //! - A server that receives heartbeats from an incompatible farm does not start a second one.
+//! - A server does not respond to ARP while it receives heartbeats from another one that does.
 
+mod arp_claim;
 mod conflict;
+mod detached;
 mod drain;
 mod reconfigure;
-
-mod detached;
 
 pub use detached::{ProbeTarget, SavedMembership};
 
@@ -33,6 +34,7 @@ use super::plan::{PeerKnowledge, Plan, record_past_client_assignments};
 use super::reachability::{NetworkState, select_members};
 use super::settings::Settings;
 use super::share::{Member, Members};
+use arp_claim::ArpClaim;
 use conflict::Conflict;
 use drain::Drain;
 use reconfigure::{record_past_rules, select_past_rules};
@@ -72,6 +74,7 @@ struct Peer {
     /// The run for which the server's kernel last responded to a probe, and the time of the
     /// response.
     probe_response: Option<(u64, Duration)>,
+    arp_claim: ArpClaim,
 }
 
 /// A server that is presumed alive because it appears in another server's membership map.
@@ -284,7 +287,7 @@ impl Membership {
         if self
             .loaded
             .as_ref()
-            .is_none_or(|old| old.stamp != plan.stamp)
+            .is_none_or(|old| old.stamp != plan.stamp || old.answers_arp != plan.answers_arp)
         {
             self.next_heartbeat = now;
         }
@@ -629,10 +632,11 @@ impl Membership {
                 joined: self.joined.get(&(member, run)).copied().unwrap_or(epoch),
             }
         };
-        // A server whose daemon is not running still has its connections.
+        // A server still has its connections if only its daemon or its heartbeats have failed.
         let responding = self.find_responding_hosts(now);
         let detached = responding
             .iter()
+            .chain(self.find_one_way_members(now).iter())
             .filter(|member| !connected.contains(*member));
         let seated: Members = live.iter().chain(detached).collect();
         let seats: Vec<MapEntry> = seated.iter().map(entry).collect();
@@ -785,7 +789,10 @@ impl Membership {
             let is_detached = responding.contains(entry.member)
                 && !map.serving.contains(entry.member)
                 && !self.is_connected(entry.member, now);
-            if loaded || is_detached || overdue && !self.is_reachable(entry.member, now) {
+            // A server that does not receive heartbeats from here may follow other maps.
+            let is_cut_off =
+                !self.is_reachable(entry.member, now) || self.is_one_way(entry.member, now);
+            if loaded || is_detached || overdue && is_cut_off {
                 known.released = known.released.with(entry.member);
             }
         }
@@ -819,6 +826,7 @@ impl Membership {
             drains: self.list_drain_commands(now),
             map: self.map.clone(),
             configured: self.configured.compute_digest(),
+            answers_arp: self.is_answering_arp(now),
         }
     }
 }
@@ -857,6 +865,7 @@ impl Peer {
         self.loaded = heartbeat.loaded;
         self.macs.clone_from(&heartbeat.macs);
         self.configured = heartbeat.configured;
+        self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
         is_new_run
     }
 }

@@ -363,10 +363,8 @@ impl Farm {
     }
 
     fn renew_arp_responder_lease(&mut self, now: Duration) {
-        let answers_arp = self
-            .membership
-            .loaded_plan()
-            .is_some_and(|plan| plan.answers_arp);
+        // A yielding server lets the lease expire, in case its rules cannot be replaced.
+        let answers_arp = self.membership.is_answering_arp(now);
         if let Some(loader) = self
             .loader
             .as_mut()

@@ -6,10 +6,12 @@
 //! - A starting server does not create a farm while an incompatible one is running.
 //! - Among incompatible servers that start together, the first in name order creates the farm.
 //! - If two running farms meet, as after a partition, the smaller one stops responding to ARP.
+//!   Until it has, the larger one does not respond (see [`super::arp_claim`]).
 
 use super::super::heartbeat::{FarmHeartbeat, HeartbeatError};
 use super::super::plan::Plan;
 use super::Membership;
+use super::arp_claim::ArpClaim;
 use std::time::Duration;
 
 const OTHER_SERVERS: &str = "its module.toml lists different nodes";
@@ -22,6 +24,7 @@ pub(super) struct Conflict {
     pub(super) last_seen: Duration,
     pub(super) reason: &'static str,
     claim: Claim,
+    pub(super) arp_claim: ArpClaim,
 }
 
 /// An incompatible node's claim to the virtual addresses.
@@ -56,7 +59,7 @@ impl Membership {
         now: Duration,
     ) -> Result<FarmHeartbeat, HeartbeatError> {
         let digest = self.settings.compute_digest();
-        let (reason, claim, err) = match FarmHeartbeat::decode(bytes) {
+        let (reason, claim, arp_claim, err) = match FarmHeartbeat::decode(bytes) {
             Ok(heartbeat) if heartbeat.digest == digest => {
                 self.conflicts.remove(from);
                 return Ok(heartbeat);
@@ -79,15 +82,17 @@ impl Membership {
                 (
                     reason,
                     claim,
+                    ArpClaim::from_heartbeat(&heartbeat),
                     HeartbeatError::Rejected(heartbeat.from, reason),
                 )
             }
-            Err(err) => (OTHER_PROTOCOL, Claim::Unknown, err),
+            Err(err) => (OTHER_PROTOCOL, Claim::Unknown, ArpClaim::Absent, err),
         };
         let conflict = Conflict {
             last_seen: now,
             reason,
             claim,
+            arp_claim,
         };
         self.conflicts.insert(from.to_owned(), conflict);
         Err(err)
@@ -108,9 +113,9 @@ impl Membership {
             .any(|conflict| matches!(conflict.claim, Claim::Running(_)))
     }
 
-    /// Returns true if this server must not respond to ARP, because an incompatible farm does.
+    /// Returns true if this server must not respond to ARP, because another one does.
     pub fn is_yielding(&self, now: Duration) -> bool {
-        now < self.yields_until
+        now < self.yields_until || self.has_competing_arp_owner(now)
     }
 
     /// Removes the conflicts with silent nodes, and yields if another farm has precedence.

@@ -3,6 +3,7 @@
 //! filter rules accept, not the state machines' own view.
 
 mod changes;
+mod one_way;
 mod restart;
 
 use super::super::limits::BUCKETS;
