@@ -129,7 +129,7 @@ pub struct Membership {
     past_rules: Vec<PastRules>,
     /// The nodes whose heartbeats are incompatible, by name.
     conflicts: BTreeMap<String, Conflict>,
-    /// This server does not respond to ARP before this time, because an incompatible farm does.
+    /// This server does not respond to ARP before this time, because another one may.
     yields_until: Duration,
     up: bool,
     network: NetworkState,
@@ -535,6 +535,13 @@ impl Membership {
             // A starting server has not listened for other servers during the pause.
             self.started += pause;
             self.extend_detachment_timeouts(pause);
+        }
+        if pause >= self.settings.lost_after
+            && self.loaded.as_ref().is_some_and(|plan| plan.answers_arp)
+        {
+            // Another server has probably taken the role, but the oldest queued heartbeats do not
+            // show it yet. The outdated rules would reset the connections opened meanwhile.
+            self.yields_until = now + self.settings.lost_after;
         }
         self.last_tick = now;
     }

@@ -521,6 +521,20 @@ fn paused_server_does_not_declare_peers_lost() {
     farm.assert_converged(&[0, 1, 2]);
 }
 
+/// Regression test: a resumed ARP owner renewed its lease and sent an overdue announcement before
+/// it had received the current map.
+#[test]
+fn paused_arp_owner_does_not_respond_with_its_outdated_map() {
+    let mut farm = SimFarm::new(3);
+    farm.run_for(SETTLE_TIME);
+    let mut paused = farm.nodes[0].take().unwrap();
+    farm.run_for(SETTLE_TIME);
+    let actions = paused.tick(farm.now);
+    assert!(!paused.is_answering_arp(farm.now));
+    let withdraws = |action: &Action| matches!(action, Action::Load(plan) if !plan.answers_arp);
+    assert!(actions.iter().any(withdraws));
+}
+
 #[test]
 fn configuration_mismatch_is_rejected_and_reported() {
     let mut farm = SimFarm::new(2);
