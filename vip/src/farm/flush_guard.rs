@@ -1,10 +1,11 @@
 //! Makes the absence of the farm's rules fail closed.
 //!
 //! Without the rules, the ARP owner's kernel receives the packets of all other servers' connections
-//! and resets them. The guard is a second table that drops every packet for a virtual address that
-//! the farm's rules have not tagged. It has the `owner` flag (Linux 5.12), so `nft flush ruleset`
-//! skips it, and the kernel deletes it when the socket that created it is closed. `nft` exits after
-//! each script, so this module encodes the netlink messages itself (ADR 78).
+//! and resets them, and every server responds to ARP. The guard is a second table that drops every
+//! packet and address resolution request for a virtual address that the farm's rules have not
+//! tagged. It has the `owner` flag (Linux 5.12), so `nft flush ruleset` skips it, and the kernel
+//! deletes it when the socket that created it is closed. `nft` exits after each script, so this
+//! module encodes the netlink messages itself (ADR 78).
 
 use super::rules::{self, LocalAddress};
 use rustix::io::Errno;
@@ -124,45 +125,76 @@ fn encode_batch(table: &str, locals: &[LocalAddress]) -> Vec<u8> {
             encode_nested(4, &hook),
             encode_string(7, "filter"),
         ];
-        let rule = [
-            encode_string(2, &name),
-            encode_nested(4, &encode_drop_rule(local.ip)),
-        ];
         messages.push(request(NFT_MSG_NEWCHAIN, NLM_F_CREATE, &chain));
-        messages.push(request(NFT_MSG_NEWRULE, NLM_F_CREATE, &rule));
+        for pattern in list_guarded_packets(local.ip) {
+            let rule = [
+                encode_string(2, &name),
+                encode_nested(4, &encode_drop_rule(&pattern)),
+            ];
+            messages.push(request(NFT_MSG_NEWRULE, NLM_F_CREATE, &rule));
+        }
     }
     messages.push(create_table(NLM_F_ACK));
     messages.push(delimiter(NFNL_MSG_BATCH_END));
     messages.concat()
 }
 
-/// Encodes the expressions of the rule `ip daddr IP meta priority != TAG drop`.
-fn encode_drop_rule(ip: IpAddr) -> Vec<Vec<u8>> {
-    let (ether_type, offset, address) = match ip {
-        IpAddr::V4(ip) => (0x0800_u16, 16, ip.octets().to_vec()),
-        IpAddr::V6(ip) => (0x86dd_u16, 24, ip.octets().to_vec()),
-    };
-    let load_destination = [
-        encode_number(1, NFT_REG_1),
-        encode_number(2, NFT_PAYLOAD_NETWORK_HEADER),
-        encode_number(3, offset),
-        encode_number(4, address.len() as u32),
+/// The packets that one rule of the guard drops unless they are tagged.
+struct PacketPattern {
+    ether_type: u16,
+    /// The required bytes, each with its offset from the network header.
+    fields: Vec<(u32, Vec<u8>)>,
+}
+
+/// Returns the patterns of the packets addressed to `ip`, and of the requests that resolve it.
+fn list_guarded_packets(ip: IpAddr) -> [PacketPattern; 2] {
+    let pattern =
+        |ether_type: u16, fields: Vec<(u32, Vec<u8>)>| PacketPattern { ether_type, fields };
+    match ip {
+        IpAddr::V4(ip) => [
+            pattern(0x0800, vec![(16, ip.octets().to_vec())]),
+            // An ARP request and its target address.
+            pattern(0x0806, vec![(6, vec![0, 1]), (24, ip.octets().to_vec())]),
+        ],
+        IpAddr::V6(ip) => [
+            pattern(0x86dd, vec![(24, ip.octets().to_vec())]),
+            // ICMPv6, a neighbour solicitation, and its target address.
+            pattern(
+                0x86dd,
+                vec![(6, vec![58]), (40, vec![135]), (48, ip.octets().to_vec())],
+            ),
+        ],
+    }
+}
+
+/// Encodes the expressions of the rule `PATTERN meta priority != TAG drop`.
+fn encode_drop_rule(pattern: &PacketPattern) -> Vec<Vec<u8>> {
+    let mut expressions = vec![
+        encode_meta_load(NFT_META_PROTOCOL),
+        encode_comparison(NFT_CMP_EQ, &pattern.ether_type.to_be_bytes()),
     ];
+    for (offset, value) in &pattern.fields {
+        let load = [
+            encode_number(1, NFT_REG_1),
+            encode_number(2, NFT_PAYLOAD_NETWORK_HEADER),
+            encode_number(3, *offset),
+            encode_number(4, value.len() as u32),
+        ];
+        expressions.push(encode_expression("payload", &load));
+        expressions.push(encode_comparison(NFT_CMP_EQ, value));
+    }
     let verdict = encode_nested(2, &[encode_number(1, NF_DROP)]);
     let set_verdict = [
         encode_number(1, NFT_REG_VERDICT),
         encode_nested(2, &[verdict]),
     ];
     let tag = u32::from(rules::FILTERED_PRIORITY) << 16;
-    vec![
-        encode_meta_load(NFT_META_PROTOCOL),
-        encode_comparison(NFT_CMP_EQ, &ether_type.to_be_bytes()),
-        encode_expression("payload", &load_destination),
-        encode_comparison(NFT_CMP_EQ, &address),
+    expressions.extend([
         encode_meta_load(NFT_META_PRIORITY),
         encode_comparison(NFT_CMP_NEQ, &tag.to_ne_bytes()),
         encode_expression("immediate", &set_verdict),
-    ]
+    ]);
+    expressions
 }
 
 fn encode_meta_load(key: u32) -> Vec<u8> {

@@ -590,6 +590,9 @@ impl RulesetBuilder<'_> {
         let [request, announcement] = address_resolution_match_expressions(local.ip);
         if self.plan.is_some_and(|plan| plan.answers_arp) {
             lines.push(format!("{request} meta protocol != @{ARP_LEASE_SET} drop"));
+            lines.push(format!(
+                "{request} meta priority set {FILTERED_PRIORITY:x}:0"
+            ));
         } else {
             lines.extend([format!("{request} drop"), format!("{announcement} drop")]);
         }

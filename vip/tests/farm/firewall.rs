@@ -1,6 +1,7 @@
 //! Tests firewall reloads under long-lived connections.
 
 use crate::clients::LongConnections;
+use crate::interfaces::{assert_only_responder, read_mac};
 use crate::nodes::{Servers, server_name, wait_until};
 use crate::{acquire_test_lock, assert_connections_survived, virtual_endpoints};
 
@@ -28,4 +29,30 @@ fn flushing_the_ruleset_resets_no_connection() {
     let reset = stats.iter().filter(|stats| stats.error.is_some()).count();
     eprintln!("{reset} of {} connections were reset", stats.len());
     assert_connections_survived(&stats, &[]);
+}
+
+/// Regression test: a server that could not restore its rules, for example because its daemon was
+/// frozen, responded to ARP and then dropped the packets of those clients.
+#[test]
+fn server_without_rules_does_not_respond_to_arp() {
+    let _lock = acquire_test_lock();
+    let directory = tempfile::tempdir().unwrap();
+    let link = directory.path().join("nft");
+    let nft = std::env::split_paths(&std::env::var_os("PATH").unwrap())
+        .map(|directory| directory.join("nft"))
+        .find(|path| path.is_file())
+        .unwrap();
+    std::os::unix::fs::symlink(&nft, &link).unwrap();
+    let mut servers = Servers::start(3, 1);
+    servers.kill_daemon(2);
+    servers.settings.nft = link.to_str().unwrap().to_owned();
+    servers.boot_server(2);
+    servers.wait_converged(&[1, 2, 3]);
+
+    std::fs::remove_file(&link).unwrap();
+    servers.lan.hosts[1]
+        .run_command_line("nft flush ruleset", "")
+        .unwrap();
+    assert_only_responder(&servers, read_mac(&servers, 1, "eth0"));
+    std::os::unix::fs::symlink(&nft, &link).unwrap();
 }

@@ -31,12 +31,12 @@ fn read_interface(servers: &Servers, host: usize, name: &str) -> Interface {
     snapshot.interface_by_name(name).unwrap().clone()
 }
 
-fn read_mac(servers: &Servers, host: usize, name: &str) -> MacAddr {
+pub fn read_mac(servers: &Servers, host: usize, name: &str) -> MacAddr {
     read_interface(servers, host, name).mac.unwrap()
 }
 
 /// Asserts that the client's requests for both virtual IPs are answered only by `expected`.
-fn assert_only_responder(servers: &Servers, expected: MacAddr) {
+pub fn assert_only_responder(servers: &Servers, expected: MacAddr) {
     let interface = read_interface(servers, CLIENT, "eth0");
     let client_mac = interface.mac.unwrap();
     for (target, source) in [(V4, "10.9.0.4"), (V6, "fd09::4")] {
