@@ -46,7 +46,10 @@ pub struct Farm {
     /// The time at which this server's expiring permission to respond to ARP must be renewed in the
     /// kernel.
     renew_at: Duration,
-    last_error: Option<String>,
+    /// The error of the last attempt to load new rules.
+    load_error: Option<String>,
+    /// The reason why removed rules or addresses cannot be restored. It is reported only once.
+    repair_error: Option<String>,
     /// The error of the last announcement, while this node responds to ARP.
     announce_error: Option<String>,
     /// The state of the clients' network, as the caller has measured it.
@@ -176,7 +179,8 @@ impl Farm {
             schedule: FarmSchedule::default(),
             retry_at: now,
             renew_at: now,
-            last_error: None,
+            load_error: None,
+            repair_error: None,
             announce_error: None,
             measured_network: NetworkState::Up,
             interface_fault: None,
@@ -321,13 +325,13 @@ impl Farm {
                         module = self.settings.module,
                         "failed to update the farm's nftables rules (will retry): {err}"
                     );
-                    self.last_error = Some(err.to_string());
+                    self.load_error = Some(err.to_string());
                     self.retry_at = now + limits::RETRY_DELAY;
                 }
                 JobResult::Renewed => {}
                 JobResult::PlacementChanged(placement) => self.apply_placement(placement, now),
                 JobResult::Repaired(Ok(())) => {
-                    self.last_error = None;
+                    self.repair_error = None;
                     if !self.notices.iter().any(|notice| notice == REPAIRED_NOTICE) {
                         self.notices.push(REPAIRED_NOTICE.to_owned());
                     }
@@ -347,14 +351,14 @@ impl Farm {
                          and cannot be restored yet: {err}"
                     );
                     self.notices.push(message.clone());
-                    self.last_error = Some(message);
+                    self.repair_error = Some(message);
                 }
             }
         }
     }
 
     fn on_filter_plan_loaded(&mut self, plan: Plan, now: Duration) {
-        self.last_error = None;
+        self.load_error = None;
         self.renew_at = now + self.settings.lost_after / 4;
         self.update_announcements(&plan, now);
         reset_connections_if_evicted(&self.locals, self.membership.loaded_plan(), &plan);
@@ -560,7 +564,9 @@ impl Farm {
                 .map_or(0, |map| map.stamp.epoch),
             serving: self.is_serving(),
             servers,
-            trouble: (self.last_error.clone()).or_else(|| self.announce_error.clone()),
+            trouble: (self.repair_error.clone())
+                .or_else(|| self.load_error.clone())
+                .or_else(|| self.announce_error.clone()),
             conflicts: self
                 .membership
                 .list_conflicts()
@@ -691,3 +697,6 @@ fn generate_run_id() -> u64 {
     hasher.write_u128(since.map_or(0, |since| since.as_nanos()));
     hasher.finish()
 }
+
+#[cfg(test)]
+mod tests;
