@@ -292,7 +292,15 @@ impl Farm {
         // Loading new filter rules changes the state to report to the other servers, which may
         // cause further actions.
         for _ in 0..2 {
-            for action in self.membership.tick(now) {
+            let actions = self.membership.tick(now);
+            if !actions
+                .iter()
+                .any(|action| matches!(action, Action::Load(_)))
+            {
+                // The loaded rules are current, so a failed load is not retried.
+                self.load_error = None;
+            }
+            for action in actions {
                 match action {
                     Action::Load(plan) => self.load_filter_plan(plan, now),
                     Action::Send(heartbeat) => heartbeats.push(heartbeat.encode()),

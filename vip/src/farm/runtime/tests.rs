@@ -29,3 +29,12 @@ fn new_rules_do_not_hide_a_failed_repair() {
     assert!(farm.membership.loaded_plan().unwrap().stamp.epoch > epoch);
     assert!(farm.status(now).trouble.is_some());
 }
+
+/// Regression test: the error remained until the next change of the map.
+#[test]
+fn load_error_ends_when_the_loaded_rules_are_current_again() {
+    let (mut farm, now) = start_single_server();
+    farm.load_error = Some("nft timed out".to_owned());
+    farm.tick(now);
+    assert_eq!(farm.status(now).trouble, None);
+}
