@@ -519,6 +519,13 @@ impl Farm {
         Ok(())
     }
 
+    /// Makes the farm follow a drain setting that this node stores. Call it before every
+    /// [`Farm::tick`], because the other servers may still report a command that the setting has
+    /// superseded while the farm was stopped on this node.
+    pub fn align_local_drain(&mut self, drained: bool, now: Duration) {
+        self.membership.align_local_drain(drained, now);
+    }
+
     /// Returns, for each rule, the server that receives new connections from `client`. `port` is
     /// the client's port; without it, rules with affinity `client-port` have no result.
     pub fn find_client_assignments(

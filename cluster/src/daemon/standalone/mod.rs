@@ -439,6 +439,7 @@ impl FarmMembership {
         let Some(farm) = slot.as_mut() else { return };
         let now = self.node.time_since_daemon_start();
         farm.set_application_ready(serves, now);
+        farm.align_local_drain(self.is_drained(), now);
         let beats = farm.tick(now);
         let notices = farm.take_operator_messages();
         drop(slot);
@@ -461,15 +462,8 @@ impl FarmMembership {
             Some(record_directory.as_path()),
         );
         match created {
-            Ok(mut farm) => {
+            Ok(farm) => {
                 *self.last_error.lock() = None;
-                if *self.drained.lock() {
-                    let _ = farm.set_server_drained(
-                        self.node.name(),
-                        true,
-                        self.node.time_since_daemon_start(),
-                    );
-                }
                 Some(farm)
             }
             Err(err) => {
@@ -601,22 +595,9 @@ impl FarmMembership {
         }
     }
 
-    /// Starts or stops draining. A drained server accepts no new clients.
+    /// Starts or stops draining with the next tick. A drained server accepts no new clients.
     pub fn set_drained(&self, drained: bool) {
         *self.drained.lock() = drained;
-        if let Some(farm) = self.farm.lock().as_mut()
-            && let Err(err) = farm.set_server_drained(
-                self.node.name(),
-                drained,
-                self.node.time_since_daemon_start(),
-            )
-        {
-            tracing::warn!(
-                module = self.module.name,
-                %err,
-                "failed to drain or undrain this farm server"
-            );
-        }
     }
 
     pub fn is_drained(&self) -> bool {

@@ -34,6 +34,13 @@ impl Membership {
         Some(round_up_to_seconds(deadline.saturating_sub(now)))
     }
 
+    /// Issues a drain or undrain command for this server, unless the latest known one agrees.
+    pub fn align_local_drain(&mut self, drained: bool, now: Duration) {
+        if self.is_drained(self.me) != drained {
+            self.set_drained(self.me, drained, now);
+        }
+    }
+
     /// Returns the time limit of a drain command. Repeating the command keeps the deadline.
     pub(super) fn compute_seconds_for_new_drain(&self, member: Member, now: Duration) -> u32 {
         self.drain_seconds_left(member, now)

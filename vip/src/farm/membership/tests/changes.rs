@@ -222,6 +222,24 @@ fn flows_move_at_the_drain_deadline() {
     assert!(routes_flows_to(&farm.plan_for_rule(0, UDP_RULE), 1));
 }
 
+/// Regression test: the other servers' older command overrode one given while the farm was stopped.
+#[test]
+fn stored_drain_setting_overrides_older_commands() {
+    let mut farm = SimFarm::new(3);
+    for drained in [true, false, true] {
+        farm.kill_server(1);
+        farm.run_for(LOSS * 2);
+        farm.start_server(1);
+        for _ in 0..SETTLE_TIME.as_millis() / STEP.as_millis() {
+            let now = farm.now;
+            farm.server_mut(1).align_local_drain(drained, now);
+            farm.step();
+        }
+        let map = farm.server_mut(0).membership_map().unwrap();
+        assert_eq!(map.serving.contains(1), !drained);
+    }
+}
+
 #[test]
 fn weight_zero_has_the_drain_deadline() {
     let mut farm = start_farm_with_udp();
