@@ -527,10 +527,11 @@ impl Membership {
                 .values_mut()
                 .filter_map(|peer| peer.last_seen.as_mut())
             {
-                *last_seen += pause;
+                // A heartbeat may have been processed between the pause and this call.
+                *last_seen = now.min(*last_seen + pause);
             }
             for conflict in self.conflicts.values_mut() {
-                conflict.last_seen += pause;
+                conflict.last_seen = now.min(conflict.last_seen + pause);
             }
             // A starting server has not listened for other servers during the pause.
             self.started += pause;

@@ -535,6 +535,21 @@ fn paused_arp_owner_does_not_respond_with_its_outdated_map() {
     assert!(actions.iter().any(withdraws));
 }
 
+/// Regression test: the sender of the first queued heartbeat counted as reachable for the length of
+/// the pause, even if it had died.
+#[test]
+fn pause_does_not_extend_the_timeout_of_a_later_heartbeat() {
+    let mut farm = SimFarm::new(2);
+    farm.run_for(SETTLE_TIME);
+    let queued = farm.nodes[1].as_mut().unwrap().build_heartbeat(farm.now);
+    let resumed = farm.now + Duration::from_secs(600);
+    let node = farm.nodes[0].as_mut().unwrap();
+    node.on_heartbeat(queued, resumed).unwrap();
+    node.tick(resumed);
+    assert!(node.is_reachable(1, resumed));
+    assert!(!node.is_reachable(1, resumed + LOSS));
+}
+
 #[test]
 fn configuration_mismatch_is_rejected_and_reported() {
     let mut farm = SimFarm::new(2);
