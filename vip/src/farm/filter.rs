@@ -234,7 +234,7 @@ fn run_nft_with_spawn_hook(
         let (out, err) = (text(out), text(err));
         match exit_status? {
             Some(status) if status.success() => Ok(out),
-            Some(_) => Err(classify_nft_error(nft, &err)),
+            Some(_) => Err(classify_nft_error(nft, &err, timeout)),
             None => Err(FilterError::Timeout(timeout)),
         }
     })
@@ -266,7 +266,7 @@ fn wait_with_timeout(child: &mut Child, timeout: Duration) -> io::Result<Option<
 
 /// Classifies the error output of `nft`. A parse error means that `nft` is too old. Any other error
 /// is attributed to the kernel.
-fn classify_nft_error(nft: &str, stderr: &str) -> FilterError {
+fn classify_nft_error(nft: &str, stderr: &str, timeout: Duration) -> FilterError {
     let stderr: String = stderr
         .trim()
         .chars()
@@ -278,21 +278,24 @@ fn classify_nft_error(nft: &str, stderr: &str) -> FilterError {
     if !is_parse_error {
         return FilterError::Kernel(stderr);
     }
-    let version = Command::new(nft)
-        .arg("--version")
-        .stdin(Stdio::null())
-        .output();
-    let version = version
-        .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-        .unwrap_or_default();
     FilterError::TooOld {
-        version: if version.is_empty() {
-            nft.to_owned()
-        } else {
-            version
-        },
+        version: read_nft_version(nft, timeout).unwrap_or_else(|| nft.to_owned()),
         stderr,
     }
+}
+
+/// Returns the output of `nft --version`, or `None` if there is none within `timeout`.
+fn read_nft_version(nft: &str, timeout: Duration) -> Option<String> {
+    let mut child = Command::new(nft)
+        .arg("--version")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .ok()?;
+    wait_with_timeout(&mut child, timeout).ok().flatten()?;
+    let version = read_to_string_lossy(child.stdout.take()?).trim().to_owned();
+    (!version.is_empty()).then_some(version)
 }
 
 /// An error from starting or running a farm.
@@ -729,6 +732,17 @@ mod tests {
             .to_string();
         assert!(
             err.contains("nftables v0.8.1 (Joe)") && err.contains("1.0.6 or newer"),
+            "{err}"
+        );
+    }
+
+    /// Regression test: the query had no timeout, and blocked the thread that renews the ARP lease.
+    #[test]
+    fn hanging_version_query_is_abandoned() {
+        let (_dir, nft) = create_fake_nft("echo 'nftables v0.8.1'; exec sleep 30");
+        let err = classify_nft_error(&nft, "syntax error", Duration::from_millis(50));
+        assert!(
+            matches!(&err, FilterError::TooOld { version, .. } if *version == nft),
             "{err}"
         );
     }
