@@ -356,11 +356,11 @@ impl RulesetBuilder<'_> {
         let servers: Vec<Member> = self.settings.all_members().iter().collect();
         for family in self.used_address_families() {
             for protocol in self.used_protocols() {
-                let (address, timeout) = match protocol {
-                    Protocol::Tcp => (family, limits::TCP_FLOW_TIMEOUT),
-                    Protocol::Udp => (family, limits::UDP_FLOW_TIMEOUT),
+                let timeout = match protocol {
+                    Protocol::Tcp => limits::TCP_FLOW_TIMEOUT,
+                    Protocol::Udp => limits::UDP_FLOW_TIMEOUT,
                 };
-                let kind = if address == Family::V4 {
+                let kind = if family == Family::V4 {
                     "ipv4_addr"
                 } else {
                     "ipv6_addr"

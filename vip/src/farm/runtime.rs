@@ -260,14 +260,8 @@ impl Farm {
             .membership
             .decode_compatible_heartbeat(from, bytes, now);
         // The clients' ARP entries may point to the other farm.
-        if !had_rival
-            && self.membership.has_rival_farm()
-            && self
-                .membership
-                .loaded_plan()
-                .is_some_and(|plan| plan.answers_arp)
-        {
-            self.schedule.start(now);
+        if !had_rival && self.membership.has_rival_farm() {
+            self.restart_announcements(now);
         }
         let heartbeat = heartbeat?;
         let from = member_by_name(&self.settings, from)?;
@@ -345,13 +339,7 @@ impl Farm {
                     }
                     // Announce the addresses again, because the clients' ARP entries may have
                     // changed while the rules or addresses were missing.
-                    if self
-                        .membership
-                        .loaded_plan()
-                        .is_some_and(|plan| plan.answers_arp)
-                    {
-                        self.schedule.start(now);
-                    }
+                    self.restart_announcements(now);
                 }
                 JobResult::Repaired(Err(err)) => {
                     let message = format!(
