@@ -5,7 +5,7 @@
 //! - [`interface`]: finding interfaces.
 //!
 //! [`farm`] shares one address among several servers. [`probe`] measures whether an interface
-//! reaches its network.
+//! reaches its network, and [`route`] whether replies can be routed.
 
 pub mod address;
 pub mod announce;
@@ -14,7 +14,9 @@ pub mod interface;
 pub mod lease;
 pub mod manager;
 pub mod probe;
+mod query;
 mod reset;
+pub mod route;
 mod subnet;
 
 pub use interface::{AddressError, read_network_snapshot};

@@ -33,6 +33,8 @@ const MAX_BATCH_LEN: usize = 512;
 const OVERFLOW_BATCH_LEN: usize = 64;
 /// The rtnetlink multicast group of link notifications.
 const RTMGRP_LINK: u32 = 1;
+/// The multicast groups of IPv4 routes, IPv4 policy rules, IPv6 routes and IPv6 policy rules.
+const ROUTE_GROUPS: u32 = 0x40 | 0x80 | 0x400 | 0x4_0000;
 
 /// A host that the kernel knows on one of this node's links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,10 +50,11 @@ pub struct KnownHost {
 pub struct NetworkReader {
     runtime: tokio::runtime::Runtime,
     link_events: OwnedFd,
+    route_events: OwnedFd,
 }
 
 impl NetworkReader {
-    /// Subscribes to link notifications.
+    /// Subscribes to link and route notifications.
     pub fn open() -> io::Result<NetworkReader> {
         let link_events = rustix::net::socket_with(
             AddressFamily::NETLINK,
@@ -60,23 +63,38 @@ impl NetworkReader {
             None,
         )?;
         rustix::net::bind(&link_events, &SocketAddrNetlink::new(0, RTMGRP_LINK))?;
+        let route_events = crate::query::open_socket(None)?;
+        if let Err(err) = crate::route::ignore_dynamic_routes(&route_events) {
+            tracing::debug!(%err, "failed to filter route notifications");
+        }
+        rustix::net::bind(&route_events, &SocketAddrNetlink::new(0, ROUTE_GROUPS))?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         Ok(NetworkReader {
             runtime,
             link_events,
+            route_events,
         })
     }
 
     /// Returns true if a link may have changed since the last call. This is much cheaper than
     /// reading a snapshot.
     pub fn take_link_change(&self) -> bool {
+        Self::take_notifications(&self.link_events)
+    }
+
+    /// Returns true if a static or default route, or a policy rule, may have changed since the last
+    /// call. This includes every added or removed address, because each has a local route.
+    pub fn take_route_change(&self) -> bool {
+        Self::take_notifications(&self.route_events)
+    }
+
+    fn take_notifications(socket: &OwnedFd) -> bool {
         let mut buffer = [0_u8; 64];
         for count in 0..MAX_BATCH_LEN {
             // Any other error, such as an overflow, may hide a change.
-            let received =
-                rustix::net::recv(&self.link_events, &mut buffer[..], RecvFlags::empty());
+            let received = rustix::net::recv(socket, &mut buffer[..], RecvFlags::empty());
             if matches!(received, Err(Errno::AGAIN)) {
                 return count > 0;
             }

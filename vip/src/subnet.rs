@@ -5,7 +5,9 @@
 
 use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, is_errno, is_in_network};
 use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteScope};
 use rustix::io::Errno;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -108,6 +110,20 @@ pub(crate) async fn set_substitute_route(
     match netlink.handle.route().del(route).execute().await {
         Err(err) if !is_errno(&err, Errno::SRCH) => Err(err.into()),
         _ => Ok(()),
+    }
+}
+
+/// Returns true if a notification reports a change of a route, other than the removal of one that
+/// this module has added.
+pub(crate) fn is_unrelated_route_change(message: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
+    match &message.payload {
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(_)) => true,
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelRoute(route)) => {
+            !route.attributes.iter().any(|attribute| {
+                matches!(attribute, RouteAttribute::Priority(metric) if *metric >= BASE_METRIC)
+            })
+        }
+        _ => false,
     }
 }
 

@@ -9,6 +9,8 @@ use std::time::Instant;
 use support::{Host, Net, parse_desired_address, run_test_in_network_namespace, wait_until};
 use vip::lease::{Lease, remove_leased_addresses};
 use vip::manager::DesiredAddress;
+use vip::probe::NetworkReader;
+use vip::route::{Route, look_up_client_routes};
 
 const V4: &str = "10.0.0.100";
 const V6: &str = "fd00::64";
@@ -202,5 +204,61 @@ fn ipv6_address_restored_without_own_address_has_a_route_until_released() {
         manager.release_addresses("pg").unwrap();
         let routes = node.run_in_namespace(|| support::run_command(&["ip", "-6", "route"]));
         assert!(!routes.contains("fd00::"), "{routes}");
+    });
+}
+
+#[test]
+fn lookups_and_notifications_follow_route_changes() {
+    run_test_in_network_namespace("lookups_and_notifications_follow_route_changes", || {
+        let net = Net::new(1);
+        let node = &net.nodes[0];
+        configure_and_describe_routing(node);
+        let started = node.start_manager();
+        let manager = &started.manager;
+        manager.acquire_addresses("pg", &build_addresses()).unwrap();
+        let reader = node.run_in_namespace(|| NetworkReader::open().unwrap());
+        for (ip, prefix, subnet, default) in [
+            (V4, 24, "10.0.0.0/24", "0.0.0.0/0"),
+            (V6, 64, "fd00::/64", "::/0"),
+        ] {
+            let ip: IpAddr = ip.parse().unwrap();
+            let look_up = || node.run_in_namespace(|| look_up_client_routes(ip, prefix).unwrap());
+            wait_until("the address is local", || look_up().inbound == Route::Local);
+            assert_eq!(look_up().subnet, Some(Route::Direct));
+            let gateway = look_up().remote;
+            assert!(matches!(gateway, Route::Gateway { .. }), "{gateway:?}");
+
+            reader.take_route_change();
+            node.run_ip(&format!("route del {subnet}"));
+            assert!(reader.take_route_change());
+            assert_eq!(look_up().subnet, Some(gateway));
+            node.run_ip(&format!("route replace blackhole {default}"));
+            assert_eq!(look_up().remote, Route::Missing);
+        }
+
+        // The kernel may add a link-local route at any time, so one quiet attempt suffices.
+        wait_until("a dynamic route causes no notification", || {
+            reader.take_route_change();
+            node.run_ip("route add 172.20.0.0/16 dev eth0 proto 186\nroute del 172.20.0.0/16");
+            !reader.take_route_change()
+        });
+    });
+}
+
+#[test]
+fn removed_subnet_route_is_restored() {
+    run_test_in_network_namespace("removed_subnet_route_is_restored", || {
+        let net = Net::new(1);
+        let node = &net.nodes[0];
+        let started = node.start_manager();
+        let address = DesiredAddress {
+            interface: Some("eth0".into()),
+            ..parse_desired_address("192.0.2.7/24")
+        };
+        started.manager.acquire_addresses("pg", &[address]).unwrap();
+        node.run_ip("route del 192.0.2.0/24");
+        wait_until("the route is restored", || {
+            node.run_ip("route show").contains("src 192.0.2.7 ")
+        });
     });
 }

@@ -11,9 +11,13 @@ use crate::announce::{AddressConflict, Announcer};
 use crate::interface::{AddressError, Interface, Netlink, Snapshot};
 use crate::lease::{Lease, Renewer, is_renewal};
 use crate::reset;
-use crate::subnet::{is_foreign_subnet, precedes_own_addresses, set_substitute_route};
+use crate::route::ignore_dynamic_routes;
+use crate::subnet::{
+    is_foreign_subnet, is_unrelated_route_change, precedes_own_addresses, set_substitute_route,
+};
 use futures_util::StreamExt;
 use rtnetlink::MulticastGroup;
+use rtnetlink::sys::AsyncSocket;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
@@ -193,6 +197,9 @@ impl HeldAddress {
         };
         if !is_foreign_subnet(ip, prefix, index, snapshot, &[]) {
             self.set_substitute_route(netlink, index, false).await?;
+        } else if self.has_substitute_route {
+            // Another program may have removed it.
+            self.set_substitute_route(netlink, index, true).await?;
         }
         if self.needs_subnet_route {
             // A route that is still needed is added again, because the kernel removes it when the
@@ -865,7 +872,7 @@ fn send_event(events: &SyncSender<Event>, event: Event) {
     }
 }
 
-/// A subscription to the kernel's netlink notifications about links and addresses.
+/// A subscription to the kernel's netlink notifications about links, addresses and routes.
 struct Notifications {
     source: Option<Source>,
 }
@@ -881,15 +888,24 @@ impl Notifications {
             MulticastGroup::Link,
             MulticastGroup::Ipv4Ifaddr,
             MulticastGroup::Ipv6Ifaddr,
+            MulticastGroup::Ipv4Route,
+            MulticastGroup::Ipv6Route,
         ];
         let source = match rtnetlink::new_multicast_connection(&groups) {
-            Ok((connection, _, messages)) => Some(Source {
-                serving: tokio::spawn(connection),
-                // With many modules, a check after each renewal would be costly.
-                messages: Box::pin(messages.filter_map(|(message, _)| {
-                    std::future::ready((!is_renewal(&message)).then_some(()))
-                })),
-            }),
+            Ok((mut connection, _, messages)) => {
+                if let Err(err) = ignore_dynamic_routes(connection.socket_mut().socket_ref()) {
+                    tracing::debug!(%err, "failed to filter route notifications");
+                }
+                Some(Source {
+                    serving: tokio::spawn(connection),
+                    // A check after each renewal or change of another route would be costly.
+                    messages: Box::pin(messages.filter_map(|(message, _)| {
+                        let is_ignored =
+                            is_renewal(&message) || is_unrelated_route_change(&message);
+                        std::future::ready((!is_ignored).then_some(()))
+                    })),
+                })
+            }
             Err(err) => {
                 tracing::warn!(
                     "failed to subscribe to address notifications, polling every \

@@ -4,6 +4,7 @@
 //! I/O.
 
 mod record;
+mod reply_routes;
 mod routes;
 mod state;
 
@@ -22,10 +23,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use vip::interface::{FindError, Interface, Snapshot, is_in_network};
 use vip::probe::{KnownHost, MacAddr, NetworkReader, Observation, Prober, Received};
+use vip::route::look_up_client_routes;
 
 /// The number of ticks after which addresses, routes and neighbours are read again, even if neither
 /// a link nor a module has changed.
 const REFRESH_TICKS: u32 = 20;
+/// The minimum number of ticks between a refresh and one that a route change causes. It bounds the
+/// cost of route churn, and is far below the time after which a missing route is a failure, so that
+/// all servers suspect a common fault before the first has failed.
+const ROUTE_REFRESH_TICKS: u32 = 2;
 
 /// The monitor's thread, which exits when this value is dropped.
 pub struct MonitorGuard {
@@ -84,6 +90,12 @@ impl Monitor {
         // A route that is restored quickly must be noticed before it counts as a failure.
         let is_route_suspect = (self.modules.values()).any(|module| module.routes.is_suspect());
         if self.reader.take_link_change() || have_modules_changed || is_route_suspect {
+            self.ticks_until_refresh = 0;
+        }
+        // Until then, the notifications stay queued.
+        if self.ticks_until_refresh <= REFRESH_TICKS - ROUTE_REFRESH_TICKS
+            && self.reader.take_route_change()
+        {
             self.ticks_until_refresh = 0;
         }
         if self.ticks_until_refresh == 0 {
@@ -171,6 +183,9 @@ impl Monitor {
         if subnets.is_empty() {
             return Ok(());
         }
+        for watched in self.modules.values_mut() {
+            watched.look_up_routes(&snapshot);
+        }
         let known_hosts = self.reader.read_known_hosts();
         if let Ok(hosts) = &known_hosts {
             for watched in self.modules.values_mut() {
@@ -211,6 +226,28 @@ impl Monitor {
 }
 
 impl WatchedModule {
+    fn look_up_routes(&mut self, snapshot: &Snapshot) {
+        let module = &self.handle.module;
+        if module.kind != ModuleKind::Farm {
+            return;
+        }
+        for address in &module.virtual_ips {
+            let (ip, prefix) = (address.address, address.prefix);
+            let Some(assigned) = snapshot.addresses.iter().find(|other| other.ip == ip) else {
+                self.routes.discard_lookup(ip);
+                continue;
+            };
+            let index = assigned.index;
+            let has_own_subnet = snapshot.addresses.iter().any(|own| {
+                own.index == index && !own.deprecated && is_in_network(ip, own.ip, own.prefix)
+            });
+            match look_up_client_routes(ip, prefix) {
+                Ok(routes) => self.routes.record_lookup(ip, index, has_own_subnet, routes),
+                Err(err) => tracing::debug!(%ip, %err, "failed to look up the routes to clients"),
+            }
+        }
+    }
+
     fn update_routes(&mut self, snapshot: &Snapshot, hosts: &[KnownHost]) {
         if self.handle.module.kind != ModuleKind::Farm {
             return;

@@ -1,10 +1,12 @@
-//! Detects that a farm server has lost its route to remote clients. The kernel deletes routes
+//! Detects that a farm server has lost a route to its clients. The kernel deletes routes
 //! together with their link or address, and does not restore them. This module performs no I/O.
 
+use super::reply_routes::RequiredRoutes;
 use cluster_core::node_health::Condition;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use vip::probe::KnownHost;
+use vip::route::ClientRoutes;
 
 /// The number of ticks after which a missing route is a failure.
 const FAILED_TICKS: u32 = 6;
@@ -16,6 +18,9 @@ pub struct RouteState {
     routed: BTreeSet<IpAddr>,
     /// One of `routed` for whose address family the node has no gateway any more.
     unrouted: Option<IpAddr>,
+    required: BTreeMap<IpAddr, RequiredRoutes>,
+    /// The description of a missing route for each virtual IP that lacks one.
+    lookup_faults: BTreeMap<IpAddr, String>,
     ticks_unrouted: u32,
 }
 
@@ -34,24 +39,52 @@ impl RouteState {
             .find(|&ip| !hosts.iter().any(|host| is_gateway_for(host, ip)));
     }
 
+    /// Records the result of the route lookups for `ip`. See [`RequiredRoutes::evaluate`].
+    pub fn record_lookup(
+        &mut self,
+        ip: IpAddr,
+        index: u32,
+        has_own_subnet: bool,
+        routes: ClientRoutes,
+    ) {
+        let required = self.required.entry(ip).or_default();
+        match required.evaluate(ip, index, has_own_subnet, routes) {
+            Some(fault) => self.lookup_faults.insert(ip, fault),
+            None => self.lookup_faults.remove(&ip),
+        };
+    }
+
+    /// Discards the last lookup for `ip`, whose routes cannot be looked up while it is unassigned.
+    pub fn discard_lookup(&mut self, ip: IpAddr) {
+        self.lookup_faults.remove(&ip);
+    }
+
+    fn has_fault(&self) -> bool {
+        self.unrouted.is_some() || !self.lookup_faults.is_empty()
+    }
+
     /// Advances by one tick.
     pub fn tick(&mut self) {
-        self.ticks_unrouted = match self.unrouted {
-            Some(_) => self.ticks_unrouted.saturating_add(1),
-            None => 0,
+        self.ticks_unrouted = if self.has_fault() {
+            self.ticks_unrouted.saturating_add(1)
+        } else {
+            0
         };
     }
 
     /// Returns true if a route is missing, but not for long enough to be a failure.
     pub fn is_suspect(&self) -> bool {
-        self.unrouted.is_some() && self.ticks_unrouted <= FAILED_TICKS
+        self.has_fault() && self.ticks_unrouted <= FAILED_TICKS
     }
 
     pub fn condition(&self) -> Condition {
-        let Some(ip) = self.unrouted else {
-            return Condition::Healthy;
+        let reason = match (self.unrouted, self.lookup_faults.values().next()) {
+            (Some(ip), _) => {
+                format!("the route through the gateway for the clients of {ip} was removed")
+            }
+            (None, Some(fault)) => fault.clone(),
+            (None, None) => return Condition::Healthy,
         };
-        let reason = format!("the route through the gateway for the clients of {ip} was removed");
         if self.is_suspect() {
             Condition::Suspect(reason)
         } else {
