@@ -142,8 +142,12 @@ pub struct ModuleSnapshot {
     pub here: ModuleState,
     /// The kind of module: `mirror`, `farm` or `service`.
     pub kind: OpenEnum<ModuleKind>,
-    /// True if the module is serving and ready. It determines the result of the health URL.
+    /// True if the module is serving and ready.
     pub serves: bool,
+    /// True if this farm server has no share because of a fault of the client network. Unlike
+    /// `serves`, it does not affect dependent modules. It is known only for the local node.
+    #[serde(skip)]
+    pub is_cut_off: bool,
     pub resync: Option<Resync>,
     /// The state of each directory, if there are several.
     pub directories: Vec<Directory>,
@@ -192,6 +196,11 @@ pub fn format_rfc3339(time: SystemTime) -> String {
 }
 
 impl ModuleSnapshot {
+    /// Returns true if the health URL returns 200.
+    pub fn accepts_clients(&self) -> bool {
+        self.serves && !self.is_cut_off
+    }
+
     /// Creates the status of a module that has no replica.
     pub fn without_replica(
         kind: ModuleKind,

@@ -498,7 +498,7 @@ impl StatusStore {
             .lock()
             .local
             .get(module)
-            .is_some_and(|entry| entry.status.snapshot.serves)
+            .is_some_and(|entry| entry.status.snapshot.accepts_clients())
     }
 
     /// Counts a restart of the application.

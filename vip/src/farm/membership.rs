@@ -406,7 +406,8 @@ impl Membership {
         peer.map_or(self.network, |peer| peer.network)
     }
 
-    fn is_excluded_for_network(&self, member: Member, now: Duration) -> bool {
+    /// Returns true if the map omits `member`, and it has a fault of the clients' network.
+    pub fn is_excluded_for_network(&self, member: Member, now: Duration) -> bool {
         (member == self.me || self.is_connected(member, now))
             && self.network_state_of(member) != NetworkState::Up
             && (self.map.as_ref()).is_some_and(|map| map.find_member_entry(member).is_none())

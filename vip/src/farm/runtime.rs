@@ -425,6 +425,11 @@ impl Farm {
         self.membership.network_state()
     }
 
+    /// Returns true if this node has given up its share because it cannot reach the clients.
+    pub fn is_excluded_for_network(&self, now: Duration) -> bool {
+        (self.membership).is_excluded_for_network(self.local_member, now)
+    }
+
     /// Returns the reason why a virtual address has no usable interface, if any.
     pub fn interface_fault(&self) -> Option<&str> {
         let (reason, _) = self.interface_fault.as_ref()?;

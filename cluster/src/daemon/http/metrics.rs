@@ -318,7 +318,7 @@ fn write_application_health_metrics(
     out.write_gauge(
         "module_serves",
         "1 while the health URL returns 200 OK",
-        all(|module| module.snapshot.serves),
+        all(|module| module.snapshot.accepts_clients()),
     )?;
     let failover = filter_mirror_modules(modules).map(|module| {
         (

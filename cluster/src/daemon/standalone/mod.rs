@@ -342,6 +342,7 @@ impl Standalone {
         };
         snapshot.checks_on = self.checks_on;
         snapshot.here.health = self.network.published.clone();
+        snapshot.is_cut_off = self.is_cut_off();
         snapshot.next_attempt = self.next_attempt.format(
             self.machine.next_attempt(),
             self.node.time_since_daemon_start(),

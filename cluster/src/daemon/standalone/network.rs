@@ -20,6 +20,21 @@ pub(super) struct NetworkHealth {
 }
 
 impl Standalone {
+    /// Returns true if a fault of the client network has cost this server its share, or keeps the
+    /// farm from starting. A server that keeps its share during a common fault is not cut off,
+    /// because a load balancer would otherwise have no server left.
+    pub(super) fn is_cut_off(&self) -> bool {
+        let Some(membership) = &self.farm else {
+            return false;
+        };
+        let now = self.node.time_since_daemon_start();
+        let farm = membership.farm.lock();
+        !self.network.published.is_healthy()
+            && farm
+                .as_ref()
+                .is_none_or(|farm| farm.is_excluded_for_network(now))
+    }
+
     /// Updates the farm and the published condition, and logs a change.
     pub(super) fn update_network_health(&mut self) {
         let Some(membership) = &self.farm else {

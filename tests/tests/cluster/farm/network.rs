@@ -72,6 +72,18 @@ fn wait_until_shared(site: &Site, address: Ipv4Addr) -> usize {
     wait_for_serving(site, 0, &["a", "b"])
 }
 
+/// Waits until the health URL of node `index`, requested from that node, returns `expected`.
+fn wait_for_health_status(site: &Site, index: usize, expected: &str) {
+    let command = "curl --silent --max-time 5 --output /dev/null --write-out '%{http_code}' \
+                   http://127.0.0.1:7480/health/web; true";
+    let mut status = String::new();
+    let found = poll_until_some(REACTION_TIMEOUT, || {
+        status = site.nodes[index].host.run(["sh", "-c", command]);
+        (status.trim() == expected).then_some(())
+    });
+    assert!(found.is_some(), "the health URL returns {status}");
+}
+
 fn assert_other_server_takes_over(site: &Site, address: Ipv4Addr, faulty: usize, cause: &str) {
     let other = 1 - faulty;
     let name = site.nodes[other].name;
@@ -79,6 +91,35 @@ fn assert_other_server_takes_over(site: &Site, address: Ipv4Addr, faulty: usize,
     wait_for_client_distribution(site, address, other, "taken over", &all_served_by(name));
     let text = format!("{}: {cause}", site.nodes[faulty].name);
     wait_for_summary(site, other, "node_suspect", &text);
+    wait_for_health_status(site, faulty, "404");
+    wait_for_health_status(site, other, "200");
+}
+
+/// Regression test: the server kept its share, and its health URL returned 200.
+#[test]
+fn server_without_route_gives_up_its_clients_unless_all_lack_it() {
+    if !NETWORK_FAULTS.should_run() {
+        return;
+    }
+    run_scenario("c-farm-route", SCENARIO_TIMEOUT, |lab| {
+        let (site, address) = start_farm_with_setup(lab, TWO_NETWORKS);
+        let owner = wait_until_shared(&site, address);
+        let change_route = |index: usize, verb: &str| {
+            let (subnet, interface) = (site.host_address(0), site.node_interface(index, 0));
+            let command = format!("ip route {verb} {subnet}/24 dev {interface}");
+            site.nodes[index].host.run(command.split(' '));
+        };
+        change_route(owner, "del");
+        assert_other_server_takes_over(&site, address, owner, "the route to the subnet");
+
+        change_route(1 - owner, "del");
+        wait_for_summary(&site, 0, "node_failed", "the route to the subnet");
+        wait_for_serving(&site, 0, &["a", "b"]);
+        (0..2).for_each(|index| wait_for_health_status(&site, index, "200"));
+
+        (0..2).for_each(|index| change_route(index, "add"));
+        wait_until_shared(&site, address);
+    });
 }
 
 /// Regression test: the ARP owner kept its role, so that no client was served.
