@@ -5,6 +5,7 @@
 
 mod network;
 mod restart;
+mod traffic;
 
 use crate::SCENARIO_TIMEOUT;
 use crate::console::{Browser, ENTER};

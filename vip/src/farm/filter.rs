@@ -15,6 +15,7 @@ use super::plan::Plan;
 use super::rules::{self, LocalAddress, Ruleset};
 use super::settings::{Settings, SettingsError};
 use super::share::{Member, Members};
+use super::traffic::build_counter_rules;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write as _};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -92,14 +93,34 @@ impl Filter {
         self.adopted_runs = adopted_runs;
     }
 
-    /// Like [`Filter::load_ruleset`], but adds the rule that responds to probes.
+    /// Like [`Filter::load_ruleset`], but adds the rule that responds to probes, and the traffic
+    /// counters for `plan`. The farm also runs on a kernel that does not support the counters.
     fn load_ruleset_with_responder(
         &mut self,
         mut rules: Ruleset,
         locals: &[LocalAddress],
+        plan: Option<&Plan>,
     ) -> Result<(), FilterError> {
         host_probe::append_responder(&mut rules, &self.table, locals, self.run);
-        self.load_ruleset(rules)
+        let Some(plan) = plan else {
+            return self.load_ruleset(rules);
+        };
+        let mut with_counters = rules.clone();
+        let counter_rules = build_counter_rules(&self.table, locals, plan);
+        with_counters.text.push_str(&counter_rules);
+        match self.load_ruleset(with_counters) {
+            Err(err @ (FilterError::Kernel(_) | FilterError::TooOld { .. })) => {
+                self.load_ruleset(rules)?;
+                tracing::warn!(
+                    "failed to add packet counters to {}, so the status does not report \
+                     unanswered clients; check that the kernel module nft_fib_netdev is \
+                     available: {err}",
+                    self.table
+                );
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     pub fn table(&self) -> &str {
@@ -553,7 +574,7 @@ impl FilterWorker<'_> {
         );
         let loaded = self
             .filter
-            .load_ruleset_with_responder(ruleset, &self.locals);
+            .load_ruleset_with_responder(ruleset, &self.locals, Some(&plan));
         if loaded.is_ok() {
             self.tracked_runs.extend(&plan.joined);
             self.plan = Some(plan.clone());
@@ -665,7 +686,7 @@ impl FilterWorker<'_> {
             .insert_str(0, &self.build_stale_hook_removal_script());
         let repaired = self
             .filter
-            .load_ruleset_with_responder(same, &self.locals)
+            .load_ruleset_with_responder(same, &self.locals, self.plan.as_ref())
             .map_err(FarmError::from);
         if repaired.is_ok() {
             self.applied_locals.clone_from(&self.locals);

@@ -133,6 +133,14 @@ pub struct FarmHeartbeat {
     /// not. The encoding is positional, so only the last field can be omitted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub answers_arp: bool,
+    /// The servers to which the sender has forwarded connection requests in about the last second.
+    /// The encoding is positional, so only the last field may be omitted.
+    #[serde(default, skip_serializing_if = "has_no_members")]
+    pub forwards_to: Members,
+}
+
+fn has_no_members(members: &Members) -> bool {
+    members.is_empty()
 }
 
 /// The reason for rejecting a heartbeat.
@@ -304,6 +312,7 @@ mod tests {
         FarmHeartbeat {
             configured: u64::MAX,
             answers_arp: true,
+            forwards_to: all_servers,
             version: VERSION,
             digest: u64::MAX,
             from: 31,

@@ -71,6 +71,8 @@ struct Peer {
     macs: Vec<Mac>,
     /// The digest of the parameters in its configuration.
     configured: u64,
+    /// The servers to which it is forwarding connection requests.
+    forwards_to: Members,
     /// The run for which the server's kernel last responded to a probe, and the time of the
     /// response.
     probe_response: Option<(u64, Duration)>,
@@ -133,6 +135,8 @@ pub struct Membership {
     yields_until: Duration,
     up: bool,
     network: NetworkState,
+    /// The servers to which this one is forwarding connection requests.
+    forwards_to: Members,
     joining: bool,
     leaving: bool,
     /// True while `map` is that of the previous daemon and may be outdated.
@@ -189,6 +193,7 @@ impl Membership {
             yields_until: Duration::ZERO,
             up: false,
             network: NetworkState::Up,
+            forwards_to: Members::NONE,
             joining: true,
             leaving: false,
             is_resuming: false,
@@ -353,6 +358,18 @@ impl Membership {
     /// Returns the filter plan whose nftables rules are loaded, if any.
     pub fn loaded_plan(&self) -> Option<&Plan> {
         self.loaded.as_ref()
+    }
+
+    /// Sets the servers to which this one is forwarding connection requests, for its heartbeats.
+    pub fn set_forwarding_targets(&mut self, targets: Members) {
+        self.forwards_to = targets;
+    }
+
+    /// Returns true if a reachable server is forwarding connection requests to this one.
+    pub fn is_forwarding_target(&self, now: Duration) -> bool {
+        (self.peers.iter()).any(|(member, peer)| {
+            peer.forwards_to.contains(self.me) && self.is_reachable(*member, now)
+        })
     }
 
     /// Returns true if an operator has drained `member`.
@@ -836,6 +853,7 @@ impl Membership {
             map: self.map.clone(),
             configured: self.configured.compute_digest(),
             answers_arp: self.is_answering_arp(now),
+            forwards_to: self.forwards_to,
         }
     }
 }
@@ -875,6 +893,7 @@ impl Peer {
         self.macs.clone_from(&heartbeat.macs);
         self.configured = heartbeat.configured;
         self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
+        self.forwards_to = heartbeat.forwards_to;
         is_new_run
     }
 }

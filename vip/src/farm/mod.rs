@@ -15,7 +15,7 @@
 //! - [`heartbeat`] defines the messages between servers.
 //!
 //! [`filter`] runs `nft`, and `host` manages and monitors addresses and sends announcements.
-//! [`Farm`] combines them all.
+//! `traffic` detects unanswered clients. [`Farm`] combines them all.
 
 mod eviction;
 pub mod filter;
@@ -36,6 +36,7 @@ pub mod rules;
 mod runtime;
 pub mod settings;
 pub mod share;
+mod traffic;
 
 pub use filter::FarmError;
 pub use ports::PortRange;

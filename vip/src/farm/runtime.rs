@@ -19,6 +19,7 @@ use super::rules::{self, LocalAddress};
 use super::settings::{Affinity, Settings};
 use super::share;
 use super::share::Member;
+use super::traffic::{TrafficContext, TrafficMonitor};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -62,6 +63,7 @@ pub struct Farm {
     /// The file from which the next daemon adopts this farm, or `None` if it is not recorded.
     record_path: Option<PathBuf>,
     prober: HostProber,
+    traffic: TrafficMonitor,
 }
 
 /// The server that handles a client under one load-balancing rule.
@@ -188,6 +190,7 @@ impl Farm {
             stopped: false,
             record_path,
             prober: HostProber::default(),
+            traffic: TrafficMonitor::default(),
         };
         if let Err(err) = farm.adopt_or_install(now) {
             if let Err(err) = farm.remove_addresses_and_rules() {
@@ -283,6 +286,7 @@ impl Farm {
         let mut heartbeats = Vec::new();
         self.update_network_state(now);
         self.probe_silent_servers(now);
+        self.sample_traffic(now);
         // Loading new filter rules changes the state to report to the other servers, which may
         // cause further actions.
         for _ in 0..2 {
@@ -307,6 +311,27 @@ impl Farm {
             self.announce_addresses();
         }
         heartbeats
+    }
+
+    fn sample_traffic(&mut self, now: Duration) {
+        if self.locals.is_empty() || !self.traffic.is_sample_due(now) {
+            return;
+        }
+        let rules = self.membership.list_rules_in_force();
+        let context = TrafficContext {
+            locals: &self.locals,
+            rules: &rules,
+            is_serving: self.is_serving(),
+            is_forwarding_target: self.membership.is_forwarding_target(now),
+        };
+        let targets = (self.traffic).take_sample(&self.settings.module, &context, now);
+        self.membership.set_forwarding_targets(targets);
+    }
+
+    /// Returns the evidence that this node has answered none of its clients for several seconds, as
+    /// a clause with a hint.
+    pub fn traffic_fault(&self) -> Option<&str> {
+        self.traffic.find_fault()
     }
 
     fn load_filter_plan(&mut self, plan: Plan, now: Duration) {

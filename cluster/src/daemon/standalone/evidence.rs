@@ -33,8 +33,10 @@ impl FarmEvidence {
         if snapshot.serves {
             let has_current_rules =
                 (farm.farm.lock().as_ref()).is_some_and(Farm::accepts_all_assigned_buckets);
+            let traffic_fault = (farm.farm.lock().as_ref())
+                .and_then(|farm| farm.traffic_fault().map(str::to_owned));
             snapshot.farm_problem =
-                describe_problem(&status, has_current_rules, &report.unconfirmed);
+                describe_problem(&status, has_current_rules, &report.unconfirmed).or(traffic_fault);
         }
         for (ip, macs) in report.other_holders {
             let macs = macs.iter().map(ToString::to_string).collect();

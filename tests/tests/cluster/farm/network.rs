@@ -17,7 +17,7 @@ const TWO_NETWORKS: Setup = Setup {
     networks: 2,
     ..Setup::DEFAULT
 };
-const NETWORK_FAULTS: SlowSuite = SlowSuite {
+pub(super) const NETWORK_FAULTS: SlowSuite = SlowSuite {
     name: "network faults of a farm that take long to detect",
     files: &[],
 };
@@ -32,7 +32,7 @@ fn wait_for_summary(site: &Site, index: usize, code: &str, text: &str) {
     assert!(found.is_some(), "not {code} with `{text}`: {summary:#}");
 }
 
-fn read_status(site: &Site, index: usize) -> Value {
+pub(super) fn read_status(site: &Site, index: usize) -> Value {
     site.nodes[index]
         .send_daemon_request("status", &json!({ "module": "web" }))
         .map_or(Value::Null, |status| status["modules"][0].clone())
@@ -59,7 +59,7 @@ fn wait_for_serving(site: &Site, index: usize, names: &[&str]) -> usize {
 }
 
 /// Waits until the farm is healthy and both servers have clients. Returns the ARP owner's index.
-fn wait_until_shared(site: &Site, address: Ipv4Addr) -> usize {
+pub(super) fn wait_until_shared(site: &Site, address: Ipv4Addr) -> usize {
     wait_for_summary(site, 0, "up", "");
     wait_for_serving(site, 0, &["a", "b"]);
     wait_for_client_distribution(
