@@ -423,8 +423,14 @@ impl Membership {
         peer.map_or(self.network, |peer| peer.network)
     }
 
-    /// Returns true if the map omits `member`, and it has a fault of the clients' network.
-    pub fn is_excluded_for_network(&self, member: Member, now: Duration) -> bool {
+    /// Returns true if this server has lost its share to a fault of the clients' network. If the
+    /// fault also interrupts its heartbeats, only its own map still lists it.
+    pub fn is_cut_off(&self, now: Duration) -> bool {
+        self.is_excluded_for_network(self.me, now)
+            || (self.network == NetworkState::Down && self.connected_peers(now).is_empty())
+    }
+
+    fn is_excluded_for_network(&self, member: Member, now: Duration) -> bool {
         (member == self.me || self.is_connected(member, now))
             && self.network_state_of(member) != NetworkState::Up
             && (self.map.as_ref()).is_some_and(|map| map.find_member_entry(member).is_none())

@@ -451,8 +451,8 @@ impl Farm {
     }
 
     /// Returns true if this node has given up its share because it cannot reach the clients.
-    pub fn is_excluded_for_network(&self, now: Duration) -> bool {
-        (self.membership).is_excluded_for_network(self.local_member, now)
+    pub fn is_cut_off(&self, now: Duration) -> bool {
+        self.membership.is_cut_off(now)
     }
 
     /// Returns the reason why a virtual address has no usable interface, if any.

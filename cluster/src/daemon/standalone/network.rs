@@ -30,9 +30,7 @@ impl Standalone {
         let now = self.node.time_since_daemon_start();
         let farm = membership.farm.lock();
         !self.network.published.is_healthy()
-            && farm
-                .as_ref()
-                .is_none_or(|farm| farm.is_excluded_for_network(now))
+            && farm.as_ref().is_none_or(|farm| farm.is_cut_off(now))
     }
 
     /// Updates the farm and the published condition, and logs a change.
