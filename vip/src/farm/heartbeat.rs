@@ -130,8 +130,8 @@ pub struct FarmHeartbeat {
     #[serde(default)]
     pub configured: u64,
     /// True if the sender responds to ARP. Its map may name it as the ARP owner although it does
-    /// not. The encoding is positional, so only the last field can be omitted.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// not.
+    #[serde(default)]
     pub answers_arp: bool,
     /// The servers to which the sender has forwarded connection requests in about the last second.
     /// The encoding is positional, so only the last field may be omitted.
@@ -382,6 +382,22 @@ mod tests {
         let bytes = heartbeat.encode();
         assert!(bytes.len() <= limits::MAX_HEARTBEAT_LEN, "{}", bytes.len());
         assert_eq!(FarmHeartbeat::decode(&bytes).unwrap(), heartbeat);
+    }
+
+    /// Regression test: `forwards_to` took the position of an omitted `answers_arp`.
+    #[test]
+    fn optional_fields_are_encoded_independently() {
+        for answers_arp in [false, true] {
+            for forwards_to in [Members::NONE, Members::first_n(2)] {
+                let heartbeat = FarmHeartbeat {
+                    answers_arp,
+                    forwards_to,
+                    ..build_largest_heartbeat()
+                };
+                let decoded = FarmHeartbeat::decode(&heartbeat.encode()).unwrap();
+                assert_eq!(decoded, heartbeat);
+            }
+        }
     }
 
     #[test]
