@@ -14,13 +14,15 @@
 //!   [`super::reachability`]). It still exchanges heartbeats, and may be the coordinator.
 //! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
 //! - A server that receives heartbeats from an incompatible farm does not start a second one.
-//! - A server does not respond to ARP while it receives heartbeats from another one that does.
+//! - A server does not respond to ARP while it receives heartbeats from another one that does,
+//!   unless only its own map has a serving server. The other one then yields (see `standby`).
 
 mod arp_claim;
 mod conflict;
 mod detached;
 mod drain;
 mod reconfigure;
+mod standby;
 
 pub use detached::{ProbeTarget, SavedMembership};
 
@@ -77,6 +79,8 @@ struct Peer {
     /// response.
     probe_response: Option<(u64, Duration)>,
     arp_claim: ArpClaim,
+    /// True if some server is serving in its membership map.
+    has_serving_server: bool,
 }
 
 /// A server that is presumed alive because it appears in another server's membership map.
@@ -133,6 +137,8 @@ pub struct Membership {
     conflicts: BTreeMap<String, Conflict>,
     /// This server does not respond to ARP before this time, because another one may.
     yields_until: Duration,
+    /// True if another host responded to the latest probe for a virtual address.
+    is_other_responder_seen: bool,
     up: bool,
     network: NetworkState,
     /// The servers to which this one is forwarding connection requests.
@@ -191,6 +197,7 @@ impl Membership {
             past_rules: Vec::new(),
             conflicts: BTreeMap::new(),
             yields_until: Duration::ZERO,
+            is_other_responder_seen: false,
             up: false,
             network: NetworkState::Up,
             forwards_to: Members::NONE,
@@ -899,6 +906,8 @@ impl Peer {
         self.macs.clone_from(&heartbeat.macs);
         self.configured = heartbeat.configured;
         self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
+        self.has_serving_server =
+            (heartbeat.map.as_ref()).is_some_and(|map| !map.serving.is_empty());
         self.forwards_to = heartbeat.forwards_to;
         is_new_run
     }

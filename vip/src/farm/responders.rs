@@ -1,5 +1,6 @@
 //! Measures which other hosts answer ARP requests and neighbour solicitations for a farm's
-//! addresses. The result is evidence for the status, and does not affect the farm.
+//! addresses. The result is evidence for the status. It affects the farm only while no server is
+//! serving (see [`super::Farm::is_on_standby`]).
 //!
 //! A host does not receive its own replies. The ARP owner therefore expects no reply, and every
 //! other member expects one.
@@ -25,6 +26,9 @@ const REPLY_WINDOW: Duration = Duration::from_millis(100);
 /// The time for which a probe counts as evidence. It covers three probes, so that a lost frame is
 /// tolerated.
 const EVIDENCE_LIFETIME: Duration = Duration::from_secs(7);
+/// The number of immediate repetitions of the first probe that is no longer answered. A lost frame
+/// must not make a server on standby announce the addresses.
+const SILENCE_CONFIRMATIONS: usize = 2;
 /// The maximum number of frames that are read after one probe.
 const MAX_FRAMES: usize = 512;
 /// The maximum number of responders that are retained from one probe.
@@ -36,6 +40,12 @@ struct ProbeResult {
     ip: IpAddr,
     sent_at: Instant,
     responders: BTreeSet<MacAddr>,
+}
+
+impl ProbeResult {
+    fn is_answered(&self) -> bool {
+        !self.responders.is_empty()
+    }
 }
 
 /// The deviations from "exactly one host answers for each address".
@@ -57,6 +67,14 @@ struct ProbeHistory {
 }
 
 impl ProbeHistory {
+    /// Returns true if the latest probe for some address was answered.
+    fn has_other_responder(&self) -> bool {
+        self.ips.iter().any(|ip| {
+            let latest = self.results.iter().rfind(|result| result.ip == *ip);
+            latest.is_some_and(ProbeResult::is_answered)
+        })
+    }
+
     fn evaluate(&mut self, is_arp_owner: bool, now: Instant) -> ResponderReport {
         self.owner_since = is_arp_owner.then(|| self.owner_since.unwrap_or(now));
         self.results
@@ -93,22 +111,31 @@ impl ProbeHistory {
 pub struct ResponderMonitor {
     history: ProbeHistory,
     results: Receiver<ProbeResult>,
-    _stop: Sender<()>,
+    /// Requests an immediate probe. The thread exits when it is dropped.
+    requests: Sender<()>,
 }
 
 impl ResponderMonitor {
     /// Starts probing. Addresses that cannot be probed are reported as unconfirmed.
     pub fn start(addresses: Vec<VirtualAddress>) -> ResponderMonitor {
         let ips: Vec<IpAddr> = addresses.iter().map(|address| address.ip).collect();
-        let (stop, stopped) = channel::<()>();
+        let (requests, requested) = channel::<()>();
         let (sender, results) = channel();
         let work = move || {
+            let mut was_answered = false;
             loop {
-                for result in probe_addresses(&addresses) {
+                let mut round = probe_addresses(&addresses);
+                for _ in 0..SILENCE_CONFIRMATIONS {
+                    if was_answered && !round.iter().any(ProbeResult::is_answered) {
+                        round = probe_addresses(&addresses);
+                    }
+                }
+                was_answered = round.iter().any(ProbeResult::is_answered);
+                for result in round {
                     // If the monitor has been dropped, the loop ends below.
                     let _ = sender.send(result);
                 }
-                if stopped.recv_timeout(PROBE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                if requested.recv_timeout(PROBE_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
                     return;
                 }
             }
@@ -126,8 +153,20 @@ impl ResponderMonitor {
                 ..ProbeHistory::default()
             },
             results,
-            _stop: stop,
+            requests,
         }
+    }
+
+    /// Probes once without waiting for the next interval.
+    pub fn request_probe(&self) {
+        // There is no thread if the farm has no addresses.
+        let _ = self.requests.send(());
+    }
+
+    /// Returns true if another host responded to the latest probe for some address, as of the last
+    /// [`ResponderMonitor::evaluate`].
+    pub fn has_other_responder(&self) -> bool {
+        self.history.has_other_responder()
     }
 
     /// Evaluates the recent probes. Call it regularly, because it also records the ARP role.

@@ -64,6 +64,8 @@ pub struct Farm {
     record_path: Option<PathBuf>,
     prober: HostProber,
     traffic: TrafficMonitor,
+    /// True if a server on standby responded to ARP at the last tick.
+    has_responding_standby_peer: bool,
 }
 
 /// The server that handles a client under one load-balancing rule.
@@ -191,6 +193,7 @@ impl Farm {
             record_path,
             prober: HostProber::default(),
             traffic: TrafficMonitor::default(),
+            has_responding_standby_peer: false,
         };
         if let Err(err) = farm.adopt_or_install(now) {
             if let Err(err) = farm.remove_addresses_and_rules() {
@@ -307,10 +310,33 @@ impl Farm {
             self.process_rule_loader_results(now);
         }
         self.renew_arp_responder_lease(now);
+        self.reclaim_clients_from_standby_peer(now);
         if self.schedule.take_due_announcement(now) && !self.membership.is_yielding(now) {
             self.announce_addresses();
         }
         heartbeats
+    }
+
+    /// Announces the addresses when a server on standby starts or stops responding to ARP, because
+    /// it drops the new connections of the clients that it has attracted.
+    fn reclaim_clients_from_standby_peer(&mut self, now: Duration) {
+        let is_responding = self.membership.has_responding_standby_peer(now);
+        if is_responding != self.has_responding_standby_peer {
+            self.has_responding_standby_peer = is_responding;
+            self.restart_announcements(now);
+        }
+    }
+
+    /// Returns true if this node is the ARP owner of a farm without a serving server, and lacks the
+    /// heartbeats of some server. It then responds to ARP only while no other host does.
+    pub fn is_on_standby(&self, now: Duration) -> bool {
+        self.membership.is_on_standby(now)
+    }
+
+    /// Records whether another host responded to the latest probe for a virtual address. It affects
+    /// only a node that [is on standby](Farm::is_on_standby).
+    pub fn set_other_responder_seen(&mut self, is_seen: bool) {
+        self.membership.set_other_responder_seen(is_seen);
     }
 
     fn sample_traffic(&mut self, now: Duration) {

@@ -13,9 +13,27 @@ use vip::farm::responders::{ResponderMonitor, ResponderReport};
 pub(super) struct FarmEvidence {
     /// `None` while the farm is not running on this node.
     monitor: Option<ResponderMonitor>,
+    /// True if the farm was on standby at the last [`FarmEvidence::pass_to_farm`].
+    was_on_standby: bool,
 }
 
 impl FarmEvidence {
+    /// Reports to the farm whether another host responds to ARP.
+    pub(super) fn pass_to_farm(&mut self, membership: &FarmMembership) {
+        let mut slot = membership.farm.lock();
+        let (Some(farm), Some(monitor)) = (slot.as_mut(), self.monitor.as_ref()) else {
+            return;
+        };
+        let is_on_standby = farm.is_on_standby(membership.node.time_since_daemon_start());
+        if is_on_standby && !self.was_on_standby {
+            // The latest reply may be from an owner that has failed since. Established connections
+            // stall until a probe shows that.
+            monitor.request_probe();
+        }
+        self.was_on_standby = is_on_standby;
+        farm.set_other_responder_seen(monitor.has_other_responder());
+    }
+
     /// Completes `snapshot`, whose `addressed` must already be set.
     pub(super) fn add_to_snapshot(&mut self, farm: &FarmMembership, snapshot: &mut ModuleSnapshot) {
         let status = LocalFarm::status(farm);

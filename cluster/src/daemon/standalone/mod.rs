@@ -114,6 +114,7 @@ impl Standalone {
                 let is_up = self.machine.is_serving()
                     || (self.module.application.is_none() && self.machine.is_starting());
                 farm.tick(self.machine.is_active() && self.replaced.is_none(), is_up);
+                self.farm_evidence.pass_to_farm(farm);
             }
             self.publish_status();
         }

@@ -3,6 +3,7 @@
 //! The server that receives no heartbeats cannot tell this from the loss of the other, and takes
 //! the ARP role. Only the server that receives them knows of both owners, so it must yield,
 //! whichever farm is larger. This applies to compatible and incompatible servers alike.
+//! [`super::standby`] describes the exception.
 
 use super::super::heartbeat::FarmHeartbeat;
 use super::super::reachability::NetworkState;
@@ -47,6 +48,7 @@ impl Membership {
     pub(super) fn has_competing_arp_owner(&self, now: Duration) -> bool {
         let has_precedence = |member: Member, claim: ArpClaim| match claim {
             ArpClaim::Absent => false,
+            _ if self.outranks_standby_peer(member, now) => false,
             // The two maps are about to merge. Resuming earlier would announce the addresses with
             // rules that reset the other side's connections.
             ArpClaim::Designated if self.is_connected(member, now) => true,

@@ -115,7 +115,9 @@ impl Membership {
 
     /// Returns true if this server must not respond to ARP, because another one does.
     pub fn is_yielding(&self, now: Duration) -> bool {
-        now < self.yields_until || self.has_competing_arp_owner(now)
+        now < self.yields_until
+            || self.has_competing_arp_owner(now)
+            || (self.is_other_responder_seen && self.is_on_standby(now))
     }
 
     /// Removes the conflicts with silent nodes, and yields if another farm has precedence.
