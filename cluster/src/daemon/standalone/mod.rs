@@ -7,6 +7,7 @@ mod evidence;
 mod heartbeat_parts;
 pub mod leftover_farms;
 mod network;
+mod start_backoff;
 mod table;
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
@@ -26,6 +27,7 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use heartbeat_parts::{Reassembly, split_heartbeat};
 use network::NetworkHealth;
 use parking_lot::Mutex;
+use start_backoff::StartBackoff;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -176,6 +178,7 @@ impl Standalone {
                 self.handle_service_event(event);
             }
             ModuleMessage::ConfigFilesChanged(module) => {
+                self.reset_farm_start_backoff();
                 if let Some(farm) = &self.farm {
                     farm.reconfigure(&module);
                 }
@@ -191,6 +194,9 @@ impl Standalone {
                 }
             }
             ModuleMessage::Health(Component::ClientNetwork, condition) => {
+                if condition != self.network.measured {
+                    self.reset_farm_start_backoff();
+                }
                 self.network.measured = condition
             }
             ModuleMessage::Replaced(message) => {
@@ -242,8 +248,16 @@ impl Standalone {
 
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
         let event = command_to_event(command)?;
+        self.reset_farm_start_backoff();
         self.handle_service_event(event);
         Ok(self.machine.reason_and_code().0.to_owned())
+    }
+
+    /// Retries a failed start of the farm with the next tick, because its cause may be gone.
+    fn reset_farm_start_backoff(&self) {
+        if let Some(farm) = &self.farm {
+            farm.start_backoff.lock().reset();
+        }
     }
 
     fn dry_run_command(&self, command: Command) -> Result<String, Refusal> {
@@ -383,6 +397,7 @@ struct FarmMembership {
     farm: Mutex<Option<Farm>>,
     drained: Mutex<bool>,
     last_error: Mutex<Option<String>>,
+    start_backoff: Mutex<StartBackoff>,
     /// The serial number that marks the parts of the next heartbeat.
     heartbeat_serial: AtomicU8,
     /// The time of the last heartbeat from each node that the module does not list. Such a node
@@ -409,6 +424,7 @@ impl FarmMembership {
             farm: Mutex::new(None),
             drained,
             last_error: Mutex::new(None),
+            start_backoff: Mutex::default(),
             heartbeat_serial: AtomicU8::new(0),
             unlisted_senders: Mutex::default(),
             reassemblies: Mutex::default(),
@@ -428,7 +444,9 @@ impl FarmMembership {
     pub fn tick(&self, runs: bool, serves: bool) {
         let mut slot = self.farm.lock();
         if runs && slot.is_none() {
-            *slot = self.start_farm();
+            let clock = || self.node.time_since_daemon_start();
+            let mut backoff = self.start_backoff.lock();
+            *slot = backoff.attempt(clock, || self.start_farm());
         }
         if !runs && let Some(farm) = slot.take() {
             drop(slot);
