@@ -372,11 +372,12 @@ impl Membership {
         self.forwards_to = targets;
     }
 
-    /// Returns true if a reachable server is forwarding connection requests to this one.
+    /// Returns true if another server is forwarding connection requests to this one. A heartbeat
+    /// describes only the last second, so it expires independently of `lost_after`.
     pub fn is_forwarding_target(&self, now: Duration) -> bool {
-        (self.peers.iter()).any(|(member, peer)| {
-            peer.forwards_to.contains(self.me) && self.is_reachable(*member, now)
-        })
+        let is_recent = |seen: Duration| now.saturating_sub(seen) < Duration::from_secs(1);
+        (self.peers.values())
+            .any(|peer| peer.forwards_to.contains(self.me) && peer.last_seen.is_some_and(is_recent))
     }
 
     /// Returns true if an operator has drained `member`.

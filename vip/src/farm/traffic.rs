@@ -27,6 +27,9 @@ const MIN_SAMPLES: u32 = 3;
 const MIN_SPAN: Duration = Duration::from_secs(4);
 /// The time without a request after which unanswered ones are no longer evidence.
 const EVIDENCE_LIFETIME: Duration = Duration::from_secs(30);
+/// The time without a refusal after which an admitted datagram counts as accepted. The kernel sends
+/// only one ICMP error per second to a client, so a single sample may lack one.
+const REFUSAL_GAP: Duration = Duration::from_secs(3);
 
 // Constants from `linux/netfilter/nf_tables.h`. The high byte of a message type is the subsystem.
 const NFT_MSG_GETOBJ: u16 = (10 << 8) | 19;
@@ -127,11 +130,21 @@ impl TrafficMonitor {
         let mut has_arrivals: Option<bool> = None;
         for comparison in list_comparisons(context.locals, context.rules) {
             let has_requests = has_increased(&comparison.request_counter_name());
-            let has_answers = has_increased(&comparison.answer_counter_name());
+            let mut has_answers = has_increased(&comparison.answer_counter_name());
+            let fault = describe_fault(&comparison);
+            // An application that never replies has no other way to end the warning.
+            if comparison.exchange == Exchange::Refusal
+                && has_requests == Some(false)
+                && has_increased(&comparison.admitted_counter_name()) == Some(true)
+                && (old_silences.get(&fault))
+                    .is_some_and(|old| now >= old.last_request + REFUSAL_GAP)
+            {
+                has_answers = Some(true);
+            }
             if comparison.exchange == Exchange::Connect {
                 has_arrivals = has_arrivals.max(has_requests);
             }
-            record(describe_fault(&comparison), has_requests, has_answers);
+            record(fault, has_requests, has_answers);
         }
         record(
             FORWARDING_FAULT.to_owned(),
@@ -212,6 +225,23 @@ mod tests {
         is_forwarding_target: bool,
         count: impl Fn(u64) -> (u64, u64),
     ) -> Vec<u64> {
+        let build_sample = |comparisons: &[Comparison], second: u64| {
+            let (requests, answers) = count(second);
+            Sample::from([
+                (comparisons[0].request_counter_name(), requests),
+                (comparisons[0].answer_counter_name(), answers),
+            ])
+        };
+        evaluate_samples(Protocol::Tcp, seconds, is_forwarding_target, build_sample)
+    }
+
+    /// Like [`list_faulty_seconds`], but for arbitrary counters of a rule for `protocol`.
+    fn evaluate_samples(
+        protocol: Protocol,
+        seconds: u64,
+        is_forwarding_target: bool,
+        build_sample: impl Fn(&[Comparison], u64) -> Sample,
+    ) -> Vec<u64> {
         let locals = [LocalAddress {
             ip: "10.0.0.100".parse().unwrap(),
             interface: "eth0".into(),
@@ -221,7 +251,7 @@ mod tests {
         }];
         let rules = [Rule {
             name: "http".into(),
-            protocol: Protocol::Tcp,
+            protocol,
             ports: PortRange::single(80),
             affinity: Affinity::ClientIp,
         }];
@@ -231,15 +261,11 @@ mod tests {
             is_serving: true,
             is_forwarding_target,
         };
-        let comparison = list_comparisons(&locals, &rules)[0];
+        let comparisons = list_comparisons(&locals, &rules);
         let mut monitor = TrafficMonitor::default();
         let mut faulty = Vec::new();
         for second in 0..seconds {
-            let (requests, answers) = count(second);
-            let sample = Sample::from([
-                (comparison.request_counter_name(), requests),
-                (comparison.answer_counter_name(), answers),
-            ]);
+            let sample = build_sample(&comparisons, second);
             monitor.evaluate(sample, &context, Duration::from_secs(second));
             if monitor.find_fault().is_some() {
                 faulty.push(second);
@@ -272,6 +298,22 @@ mod tests {
         for count in counts {
             assert!(list_faulty_seconds(60, false, count).is_empty());
         }
+    }
+
+    /// Regression test: for an application that never replies, the warning lasted another 30 s.
+    #[test]
+    fn refusals_are_no_fault_once_datagrams_are_accepted() {
+        let build_sample = |comparisons: &[Comparison], second: u64| {
+            let (datagrams, refusals) = (comparisons[0], comparisons[1]);
+            Sample::from([
+                (datagrams.request_counter_name(), second),
+                (datagrams.answer_counter_name(), second),
+                (refusals.request_counter_name(), second.min(6)),
+                (refusals.answer_counter_name(), 0),
+            ])
+        };
+        let faulty = evaluate_samples(Protocol::Udp, 20, false, build_sample);
+        assert_eq!(faulty, [5, 6, 7, 8]);
     }
 
     #[test]

@@ -550,6 +550,21 @@ fn pause_does_not_extend_the_timeout_of_a_later_heartbeat() {
     assert!(!node.is_reachable(1, resumed + LOSS));
 }
 
+/// Regression test: with a long `lost_after`, the last heartbeat of a silent server was taken as
+/// evidence that forwarded requests did not arrive.
+#[test]
+fn forwarding_report_expires_before_its_sender_is_lost() {
+    let mut farm = SimFarm::new(2);
+    farm.run_for(SETTLE_TIME);
+    let sender = farm.nodes[1].as_mut().unwrap();
+    sender.set_forwarding_targets(Members::first_n(1));
+    farm.run_for(LOSS);
+    let node = farm.nodes[0].as_mut().unwrap();
+    node.settings.lost_after = Duration::from_secs(60);
+    assert!(node.is_forwarding_target(farm.now));
+    assert!(!node.is_forwarding_target(farm.now + SETTLE_TIME));
+}
+
 #[test]
 fn configuration_mismatch_is_rejected_and_reported() {
     let mut farm = SimFarm::new(2);

@@ -54,6 +54,15 @@ impl Comparison {
         self.build_counter_name("answers")
     }
 
+    /// Returns the name of the counter of datagrams that have passed the firewall.
+    pub fn admitted_counter_name(&self) -> String {
+        let datagrams = Comparison {
+            exchange: Exchange::Datagram,
+            ..*self
+        };
+        datagrams.answer_counter_name()
+    }
+
     /// The name contains the ports instead of the rule's index, because counters outlive rules.
     fn build_counter_name(&self, prefix: &str) -> String {
         let exchange = match self.exchange {
