@@ -6,6 +6,7 @@ use crate::daemon::mailbox::ModuleSnapshot;
 use crate::daemon::node::LocalFarm;
 use std::net::IpAddr;
 use vip::farm::Farm;
+use vip::farm::membership::View;
 use vip::farm::responders::{ResponderMonitor, ResponderReport};
 
 /// The measurements of one farm member.
@@ -69,8 +70,12 @@ fn describe_problem(
     has_current_rules: bool,
     unconfirmed: &[IpAddr],
 ) -> Option<String> {
+    let mut servers = status.map.iter().flat_map(|map| &map.servers);
     if status.trouble.is_some() {
         status.trouble.clone()
+    } else if let Some(server) = servers.find(|server| server.view == View::OneWay) {
+        // A third server exchanges heartbeats with both, and cannot detect this by itself.
+        Some(format!("{} does not receive its heartbeats", server.name))
     } else if !has_current_rules {
         Some("the rules for the current distribution of clients are not in effect yet".to_owned())
     } else {
@@ -84,6 +89,18 @@ fn describe_problem(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression test: the status was OK on a server that was connected to both ends of the link.
+    #[test]
+    fn member_reports_a_one_way_link() {
+        let map = serde_json::json!({ "servers": [{ "name": "b", "view": "one_way" }] });
+        let status = FarmOnNode {
+            map: Some(serde_json::from_value(map).unwrap()),
+            ..FarmOnNode::default()
+        };
+        let problem = describe_problem(&status, true, &[]);
+        assert_eq!(problem.unwrap(), "b does not receive its heartbeats");
+    }
 
     #[test]
     fn member_has_a_problem_without_rules_or_an_arp_reply() {
