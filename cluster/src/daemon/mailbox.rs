@@ -148,6 +148,10 @@ pub struct ModuleSnapshot {
     /// `serves`, it does not affect dependent modules. It is known only for the local node.
     #[serde(skip)]
     pub is_cut_off: bool,
+    /// True if this farm server is ready, but no clients are assigned to it, for example because of
+    /// its weight or priority. It is known only for the local node.
+    #[serde(skip)]
+    pub has_no_share: bool,
     pub resync: Option<Resync>,
     /// The state of each directory, if there are several.
     pub directories: Vec<Directory>,
@@ -198,7 +202,7 @@ pub fn format_rfc3339(time: SystemTime) -> String {
 impl ModuleSnapshot {
     /// Returns true if the health URL returns 200.
     pub fn accepts_clients(&self) -> bool {
-        self.serves && !self.is_cut_off
+        self.serves && !self.is_cut_off && !self.has_no_share
     }
 
     /// Creates the status of a module that has no replica.

@@ -4,6 +4,7 @@
 //! selects, also when a server is drained, stopped or dead.
 
 mod network;
+mod operations;
 mod restart;
 mod traffic;
 

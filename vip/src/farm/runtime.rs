@@ -649,6 +649,16 @@ impl Farm {
             && self.membership.loaded_plan().is_some()
     }
 
+    /// Returns true if any clients are assigned to this node. Unlike [`Farm::is_serving`], this is
+    /// false while a server with a higher priority receives all of them. All rules use the same
+    /// assignment.
+    pub fn has_share(&self) -> bool {
+        let owner = Some(self.local_member);
+        self.is_serving()
+            && (self.membership.loaded_plan())
+                .is_some_and(|plan| plan.ranges.iter().any(|range| range.owner == owner))
+    }
+
     /// Returns true if this node accepts new connections from all clients assigned to it. This is
     /// false while another server might still accept some of them.
     pub fn accepts_all_assigned_buckets(&self) -> bool {

@@ -566,7 +566,10 @@ fn write_farm_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> 
     out.write_gauge(
         "farm_drained",
         "1 while this server accepts no new clients",
-        farms().map(|(module, farm)| (build_module_labels(module), bool_to_gauge(farm.drained))),
+        farms().map(|(module, farm)| {
+            let is_drained = farm.drained || module.snapshot.has_no_share;
+            (build_module_labels(module), bool_to_gauge(is_drained))
+        }),
     )?;
     let in_trouble = |farm: &FarmOnNode| {
         farm.trouble.is_some() || farm.map.as_ref().is_some_and(|map| map.trouble.is_some())

@@ -364,6 +364,8 @@ impl Standalone {
         );
         snapshot.addressed = self.farm.as_ref().is_some_and(|farm| farm.answers_arp());
         if let Some(farm) = &self.farm {
+            let has_share = farm.farm.lock().as_ref().is_some_and(Farm::has_share);
+            snapshot.has_no_share = snapshot.serves && !has_share;
             self.farm_evidence.add_to_snapshot(farm, &mut snapshot);
         }
         self.node
