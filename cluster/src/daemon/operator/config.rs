@@ -9,6 +9,7 @@
 
 use super::super::node::{LocalConfig, Node};
 use super::build_refusal_failure;
+use super::push_failure::combine_push_failures;
 use crate::api::{
     ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles,
     ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
@@ -47,7 +48,10 @@ pub fn collect_config_files(config: &LocalConfig) -> Result<ConfigFiles, Failure
 pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
     cluster_config::push::install_config(&node.config.dir, files)
         .map_err(|err| build_config_failure("cannot install the configuration", err))?;
-    reload_config(node)
+    reload_config(node).map_err(|failure| Failure {
+        operation: format!("installed the files, but {}", failure.operation),
+        ..failure
+    })
 }
 
 /// Returns all other nodes, or only the named one.
@@ -61,7 +65,7 @@ fn other_nodes<'a>(
 }
 
 /// Pushes the configuration to other nodes. It is reloaded here first, so an invalid configuration
-/// never leaves this node.
+/// never leaves this node. A failure on one node does not keep the others from receiving it.
 pub fn push_config(
     node: &Arc<Node>,
     only: Option<&str>,
@@ -73,23 +77,32 @@ pub fn push_config(
         Some(reload_config(node)?)
     };
     let packed = collect_config_files(&node.config)?.files;
-    let mut nodes = Vec::new();
+    let (mut nodes, mut failures, mut updated) = (Vec::new(), Vec::new(), Vec::new());
     for member in other_nodes(node, only) {
-        let response = if dry_run {
-            PushOutcome::Differs(diff_config_with_node(node, member.id, &packed)?)
+        let outcome = if dry_run {
+            diff_config_with_node(node, member.id, &packed).map(PushOutcome::Differs)
         } else {
-            PushOutcome::Changed(operator::call_node(
-                node,
-                member.id,
-                &Request::ConfigUnpack {
-                    files: packed.clone(),
-                },
-            )?)
+            let request = Request::ConfigUnpack {
+                files: packed.clone(),
+            };
+            operator::call_node::<ConfigChanges>(node, member.id, &request)
+                .map(PushOutcome::Changed)
         };
-        nodes.push(NodePushResult {
-            node: member.name.clone(),
-            answer: response,
-        });
+        match outcome {
+            Ok(answer) => {
+                if !dry_run {
+                    updated.push(member.name.as_str());
+                }
+                nodes.push(NodePushResult {
+                    node: member.name.clone(),
+                    answer,
+                });
+            }
+            Err(failure) => failures.push((member.name.as_str(), failure)),
+        }
+    }
+    if let Some(failure) = combine_push_failures(&failures, &updated) {
+        return Err(failure);
     }
     if nodes.is_empty() {
         return Err(build_refusal_failure(
@@ -227,11 +240,13 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         .map_err(|problem| invalid(vec![problem]))?;
     let mut loaded = Vec::new();
     for name in &names {
-        loaded.push((
-            name.clone(),
-            cluster_config::load_module(&node.config.dir, name, &node.config.cluster)
-                .map_err(invalid)?,
-        ));
+        let Ok(module) = cluster_config::load_module(&node.config.dir, name, &node.config.cluster)
+        else {
+            // The daemon keeps the nodes with which it started, so the files may be correct.
+            cluster_config::load_module(&node.config.dir, name, &cluster).map_err(invalid)?;
+            return Err(build_outdated_daemon_failure(node.name(), name));
+        };
+        loaded.push((name.clone(), module));
     }
     for (name, module) in loaded {
         let file = format!("modules/{name}");
@@ -274,6 +289,21 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         schema: SCHEMA,
         changes,
     })
+}
+
+/// Builds the failure for a module that is valid only with the current `cluster.toml`.
+fn build_outdated_daemon_failure(node: &str, module: &str) -> Failure {
+    build_refusal_failure(
+        "cannot reload the configuration",
+        format!(
+            "module {module} needs a change of cluster.toml, such as a new node, that was made \
+             after the daemon started"
+        ),
+        &format!(
+            "restart the daemon on {node} (`systemctl restart understudy`), which does not stop \
+             running modules"
+        ),
+    )
 }
 
 /// The timeout of a ping. A running daemon responds immediately.

@@ -6,6 +6,7 @@ pub mod create;
 mod engine;
 mod farm_checks;
 mod first_start;
+mod push_failure;
 pub mod status;
 
 pub(super) use engine::query_engine_status as engine_status;

@@ -100,3 +100,38 @@ fn weights_priorities_and_drains_are_reported() {
         wait_for_only_server(&b, &a);
     });
 }
+
+/// Follows "Adding a server" in `docs/farm.md`.
+#[test]
+fn third_server_is_added_as_documented() {
+    run_scenario("c-farm-third", SCENARIO_TIMEOUT, |lab| {
+        let (hub, a, mut b) = start_two_servers(lab);
+        let mut c = create_node(lab, &hub, "c", 3);
+        join_and_start_daemon(&a, &mut c);
+        a.run_cli(["config", "push"]);
+
+        // Regression test: the error blamed the file and named no node, and `c` received nothing.
+        write_farm(&a, "early", &["a", "b", "c"], "");
+        let (code, output) = a.try_run_cli(["config", "push"]);
+        assert_ne!(code, Some(0), "{output}");
+        for text in [
+            "b: installed the files",
+            "restart the daemon on b",
+            "the push succeeded on c",
+        ] {
+            assert!(output.contains(text), "{output}");
+        }
+        wait_for_http_response(&c, "/health/early", " 200 ");
+
+        b.stop_daemon();
+        b.start_daemon();
+        wait_for_output(&b, "status early", "c is serving (33 %");
+        wait_for_output(&b, "status web", "a is serving (50 %");
+        wait_for_output(&a, "status early", "is running on a, b, c.");
+        a.run_cli(["stop", "web"]);
+        write_farm(&a, "web", &["a", "b", "c"], "");
+        a.run_cli(["config", "push"]);
+        a.run_cli(["start", "web"]);
+        wait_for_output(&b, "status web", "c is serving (33 %");
+    });
+}
