@@ -26,6 +26,7 @@ mod evidence_expiry;
 pub mod http;
 mod mailbox;
 mod mirror;
+mod module_digests;
 mod next_attempt;
 mod node;
 mod operator;
@@ -311,7 +312,7 @@ fn build_node(
         version: options.version.clone(),
         config_digest: digest.clone(),
     };
-    let digests = registry::create_module_digest_cache(&options.config);
+    let digests = Arc::new(module_digests::ModuleDigests::new(&options.config));
     let outboxes = Outboxes::start(&clients, &status_store, &node_info, &digests)
         .map_err(build_startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));

@@ -2,6 +2,7 @@
 //! no other.
 
 use super::mailbox::PeerStatus;
+use super::module_digests::ModuleDigests;
 use super::status_store::StatusStore;
 use crate::net::{Client, Message};
 use cluster_core::NodeId;
@@ -31,6 +32,8 @@ type Job = Box<dyn FnOnce() + Send>;
 enum Outgoing {
     Message(Box<Message>),
     StateChanged,
+    /// The files have changed, which the version of the state does not reflect.
+    DigestsChanged,
 }
 
 struct Route {
@@ -42,6 +45,7 @@ struct Route {
 pub struct Outboxes {
     routes: BTreeMap<NodeId, Route>,
     jobs: Sender<Job>,
+    digests: Arc<ModuleDigests>,
 }
 
 /// The information about this node itself that is sent to the other nodes along with the state of
@@ -55,12 +59,12 @@ pub struct NodeInfo {
 }
 
 impl Outboxes {
-    /// Starts the threads. `digests` returns the current digests of the module directories.
+    /// Starts the threads.
     pub fn start(
         clients: &BTreeMap<NodeId, Arc<Client>>,
         status_store: &Arc<StatusStore>,
         node_info: &NodeInfo,
-        digests: &Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
+        digests: &Arc<ModuleDigests>,
     ) -> std::io::Result<Outboxes> {
         let mut routes = BTreeMap::new();
         for (&node, client) in clients {
@@ -91,7 +95,11 @@ impl Outboxes {
                 .name(format!("work-{number}"))
                 .spawn(move || receiver.iter().for_each(|job| job()))?;
         }
-        Ok(Outboxes { routes, jobs })
+        Ok(Outboxes {
+            routes,
+            jobs,
+            digests: digests.clone(),
+        })
     }
 
     /// Queues `message` for `node`. Messages are sent in order and at most once, and are lost if
@@ -117,6 +125,14 @@ impl Outboxes {
         }
     }
 
+    /// Sends the current digests of the module directories to all other nodes.
+    pub fn broadcast_module_digests(&self) {
+        self.digests.invalidate();
+        for route in self.routes.values() {
+            let _ = route.queue.try_send(Outgoing::DigestsChanged);
+        }
+    }
+
     /// Runs a slow job on a worker thread. The job is dropped if the queue is full.
     pub fn spawn_job(&self, job: impl FnOnce() + Send + 'static) {
         let _ = self.jobs.try_send(Box::new(job));
@@ -127,7 +143,7 @@ struct OutboxWorker {
     client: Arc<Client>,
     status_store: Arc<StatusStore>,
     node_info: NodeInfo,
-    digests: Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
+    digests: Arc<ModuleDigests>,
     acked_version: Arc<AtomicU64>,
 }
 
@@ -144,6 +160,7 @@ impl OutboxWorker {
                         .send_raw_request(&message.encode(), SEND_TIMEOUT),
                 ),
                 Ok(Outgoing::StateChanged) => {}
+                Ok(Outgoing::DigestsChanged) => self.acked_version.store(0, SeqCst),
                 Err(RecvTimeoutError::Timeout) if !self.has_unacknowledged_state() => {
                     self.acked_version.store(0, SeqCst)
                 }
@@ -173,7 +190,7 @@ impl OutboxWorker {
                 .iter()
                 .map(|(name, shown)| (name.clone(), text(shown)))
                 .collect(),
-            digests: (self.digests)(),
+            digests: self.digests.get(),
         };
         if self
             .client

@@ -5,18 +5,14 @@ use super::mirror::{self, Mirror};
 use super::node::{LocalConfig, ModuleHandle, Modules, Node};
 use super::standalone;
 use crate::engine::{Engine, EnginePaths};
-use crate::io_queue::BoundedReader;
-use crate::module::limits::DIGEST_READ_TIMEOUT;
 use crate::module::unit_guard::DropIns;
 use cluster_config::{Boot, Module, ModuleKind};
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use crossbeam::channel::bounded;
-use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use vip::manager::Event as AddressEvent;
 
 /// Returns the modules whose engine, started by an earlier daemon, is running as primary. Their
@@ -27,39 +23,6 @@ pub fn find_local_primary_modules(home: &EnginePaths) -> BTreeSet<String> {
         .into_iter()
         .filter(|name| Engine::is_running_as_primary(home, name))
         .collect()
-}
-
-/// How long the digests of the module directories are cached. They are sent with every state
-/// change, and a failover of many modules must not reread all directories each time.
-const DIGEST_CACHE_TTL: Duration = Duration::from_secs(5);
-
-/// Returns a function that yields the cached digests of the module directories.
-pub fn create_module_digest_cache(
-    config: &Path,
-) -> Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync> {
-    let config = config.to_owned();
-    let reader: BoundedReader<BTreeMap<String, String>> = BoundedReader::new(move || {
-        let names = cluster_config::load::list_module_names(&config).unwrap_or_default();
-        let digest = |name: String| {
-            let digest =
-                cluster_config::load::compute_module_digest(&config.join("modules").join(&name))
-                    .ok()?;
-            Some((name, digest))
-        };
-        names.into_iter().filter_map(digest).collect()
-    });
-    let cache: Mutex<Option<(Instant, BTreeMap<String, String>)>> = Mutex::default();
-    Arc::new(move || {
-        let mut cache = cache.lock();
-        if let Some((at, digests)) = &*cache
-            && at.elapsed() < DIGEST_CACHE_TTL
-        {
-            return digests.clone();
-        }
-        let digests = reader.read(DIGEST_READ_TIMEOUT);
-        *cache = Some((Instant::now(), digests.clone()));
-        digests
-    })
 }
 
 /// Loads and starts all modules of this node. A module that fails to load is logged and skipped.

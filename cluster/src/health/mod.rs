@@ -1036,11 +1036,16 @@ fn warn_about_config_mismatch(module: &ModuleStatus, found: &mut Findings) {
     });
     let Some(first) = known.next() else { return };
     if known.any(|digest| digest != first) {
+        let purpose = if module.kind == ModuleKind::Farm {
+            "weights, priorities and rules then change while the farm runs; to apply other settings"
+        } else {
+            "to apply it"
+        };
         found.add_warning(
             FindingCode::FilesDiffer,
             format!(
                 "the configuration of {} differs between the nodes: compare it with `understudy \
-                 config diff` and update it with `understudy config push`; to apply it on a \
+                 config diff` and update it with `understudy config push`; {purpose} on a \
                  node, stop the module there and run `understudy reload`",
                 module.name
             ),

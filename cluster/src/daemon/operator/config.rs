@@ -277,6 +277,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             registry::remove_module(node, name).to_string(),
         )
     }));
+    node.peers.outboxes.broadcast_module_digests();
     node.console.load_users(&node.config.dir);
     node.console.handle_modules_reloaded();
     node.notify
