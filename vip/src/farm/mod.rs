@@ -17,6 +17,7 @@
 //! [`filter`] runs `nft`, and `host` manages and monitors addresses and sends announcements.
 //! `traffic` detects unanswered clients. [`Farm`] combines them all.
 
+mod change_log;
 mod eviction;
 pub mod filter;
 mod flush_guard;
@@ -38,6 +39,7 @@ pub mod settings;
 pub mod share;
 mod traffic;
 
+pub use change_log::describe_drain;
 pub use filter::FarmError;
 pub use ports::PortRange;
 pub use reachability::NetworkState;

@@ -3,6 +3,7 @@
 
 pub(super) mod adoption;
 
+use super::change_log::ChangeLog;
 use super::eviction::reset_connections_if_evicted;
 use super::filter::Filter;
 use super::filter::{FarmError, JobResult, Loader};
@@ -59,6 +60,7 @@ pub struct Farm {
     interface_fault: Option<(String, Duration)>,
     /// Messages for the operator that have not been collected yet.
     notices: Vec<String>,
+    change_log: ChangeLog,
     stopped: bool,
     /// The file from which the next daemon adopts this farm, or `None` if it is not recorded.
     record_path: Option<PathBuf>,
@@ -189,6 +191,7 @@ impl Farm {
             measured_network: NetworkState::Up,
             interface_fault: None,
             notices: Vec::new(),
+            change_log: ChangeLog::default(),
             stopped: false,
             record_path,
             prober: HostProber::default(),
@@ -605,6 +608,20 @@ impl Farm {
     /// Returns and clears the pending messages for the operator.
     pub fn take_operator_messages(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notices)
+    }
+
+    /// Returns a message for each drain, undrain, passed drain deadline and change of the
+    /// parameters in force since the previous call.
+    pub fn take_change_messages(&mut self) -> Vec<String> {
+        let drained: share::Members = (self.settings.all_members().iter())
+            .filter(|member| self.membership.is_drained(*member))
+            .collect();
+        self.change_log.describe_changes(
+            &self.settings.servers,
+            !self.locals.is_empty(),
+            drained,
+            self.membership.membership_map(),
+        )
     }
 
     /// Returns the status of the farm as seen from this node.

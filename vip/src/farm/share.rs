@@ -46,6 +46,16 @@ impl Shares {
         Shares { mode, values }
     }
 
+    /// Returns how traffic is distributed.
+    pub fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// Returns the weight or priority of each server.
+    pub fn values(&self) -> &[u32] {
+        &self.values
+    }
+
     /// Returns true if the table is valid for a farm of `servers` servers.
     pub fn is_valid(&self, servers: usize) -> bool {
         self.values.len() == servers

@@ -185,6 +185,15 @@ impl Standalone {
             }
             ModuleMessage::Drain(drained) => {
                 if let Some(farm) = &self.farm {
+                    // A running farm logs the drains of all its servers.
+                    let is_running = farm.farm.lock().is_some();
+                    if !is_running && farm.is_drained() != drained {
+                        self.status_store.log_notice(
+                            &self.module.name,
+                            &vip::farm::describe_drain(self.node.name(), drained),
+                            ReasonCode::FarmChanged,
+                        );
+                    }
                     farm.set_drained(drained);
                 }
             }
@@ -463,7 +472,8 @@ impl FarmMembership {
         farm.set_application_ready(serves, now);
         farm.align_local_drain(self.is_drained(), now);
         let beats = farm.tick(now);
-        let notices = farm.take_operator_messages();
+        let mut notices = farm.take_operator_messages();
+        notices.extend(farm.take_change_messages());
         drop(slot);
         notices.iter().for_each(|notice| {
             self.node

@@ -96,8 +96,20 @@ fn weights_priorities_and_drains_are_reported() {
         wait_for_only_server(&b, &a);
         a.run_cli(["drain", "web", "--node", "b"]);
         wait_for_only_server(&a, &b);
+        wait_for_output(&a, "log web", "the drain deadline of b has passed");
         a.run_cli(["undrain", "web", "--node", "b"]);
         wait_for_only_server(&b, &a);
+
+        // Regression test: none of these changes was logged.
+        for event in [
+            "new weights are in force: a = 1, b = 0",
+            "new priorities are in force: a = 1, b = 2",
+            "b is drained",
+            "b is no longer drained",
+        ] {
+            wait_for_output(&a, "log web", event);
+            wait_for_output(&b, "log web", event);
+        }
     });
 }
 
