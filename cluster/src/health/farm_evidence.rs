@@ -1,5 +1,6 @@
 //! The findings that contradict an OK summary of a farm (ADR 75).
 
+use super::farm_network::has_network_fault;
 use crate::api::codes::FindingCode;
 use crate::api::status::{Finding, Level, ModuleOnNode, ModuleStatus};
 use vip::farm::membership::View;
@@ -22,8 +23,17 @@ pub(super) fn list_unconfirmed_members(module: &ModuleStatus) -> Vec<Finding> {
             // A server with weight 0 is configured to have no share.
             let is_as_configured =
                 server.view == View::Member && (server.serving || server.weight == 0);
-            (!is_as_configured)
-                .then(|| format!("{} does not count it as a serving member", module.node))
+            // The summary already reports a network fault, which explains an exclusion.
+            if is_as_configured || has_network_fault(member) {
+                None
+            } else if member.node == module.node {
+                Some("it is not a serving member of the farm".to_owned())
+            } else {
+                Some(format!(
+                    "{} does not count it as a serving member",
+                    module.node
+                ))
+            }
         })
     };
     let serving = module.nodes.iter().filter(|member| member.is_serving());
@@ -102,6 +112,25 @@ mod tests {
         assert_eq!(evaluate_changed_farm("", json!({})).0, Level::Ok);
         let without_share = json!({ "serving": false, "weight": 0 });
         assert_eq!(evaluate_changed_farm(server, without_share).0, Level::Ok);
+    }
+
+    /// Regression test: the summary announced a takeover that had already happened, and a node
+    /// reported that it did not count itself.
+    #[test]
+    fn server_with_a_network_fault_is_reported_once_and_in_the_right_tense() {
+        for (level, advice) in [
+            ("suspect", "If the fault lasts"),
+            ("failed", "have taken over"),
+        ] {
+            let mut farm = make_healthy_farm();
+            farm["nodes"][0]["health"] = json!({ "level": level, "reason": "no carrier" });
+            farm["farm"]["map"]["servers"][0] = json!({ "name": "a", "view": "lost", "weight": 1 });
+            let farm: ModuleStatus = serde_json::from_value(farm).unwrap();
+            let health =
+                evaluate_module_health(&farm, &QuorumStatus::default(), SystemTime::UNIX_EPOCH);
+            assert!(health.next_step.contains(advice), "{health}");
+            assert!(super::list_unconfirmed_members(&farm).is_empty());
+        }
     }
 
     #[test]

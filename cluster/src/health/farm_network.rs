@@ -4,7 +4,7 @@ use super::Classification;
 use super::messages::Case;
 use crate::api::status::{ModuleOnNode, ModuleStatus};
 
-fn has_network_fault(node: &ModuleOnNode) -> bool {
+pub(super) fn has_network_fault(node: &ModuleOnNode) -> bool {
     node.reachable && !node.health.is_healthy()
 }
 
@@ -16,6 +16,9 @@ pub(super) fn classify_network_faults(module: &ModuleStatus) -> Option<Classific
     serving().next()?;
     let case = if serving().all(|node| node.health.has_failed()) {
         Case::AllServersCutOff
+    } else if faulty.health.has_failed() && serving().any(|node| node.health.is_healthy()) {
+        // Under this condition, the farm omits a server from its membership map.
+        Case::ServerExcluded
     } else {
         Case::ServerCutOff
     };

@@ -93,6 +93,7 @@ cases! {
     // Services and farms, which have no replicated data.
     Up
     ServerCutOff
+    ServerExcluded
     AllServersCutOff
     Drained
     AllDrained
@@ -516,6 +517,15 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              {why}.",
             "",
             "Check the network of {node}. If the fault lasts, the servers without one take over.",
+        ),
+        Case::ServerExcluded => (
+            Warning,
+            HealthCode::NodeSuspect,
+            "{module} is running, but not all of its servers can reach the clients' network: \
+             {why}.",
+            "",
+            "Repair the network of {node}. The other servers have taken over its clients, and it \
+             returns automatically.",
         ),
         Case::AllServersCutOff => (
             Critical,

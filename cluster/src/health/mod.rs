@@ -530,7 +530,11 @@ impl MessageRenderer<'_> {
             {
                 return node_status.health.reason().to_owned();
             }
-            _ if matches!(case, Case::ServerCutOff | Case::AllServersCutOff) => {
+            _ if matches!(
+                case,
+                Case::ServerCutOff | Case::ServerExcluded | Case::AllServersCutOff
+            ) =>
+            {
                 return farm_network::describe_network_faults(self.module);
             }
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
