@@ -5,9 +5,14 @@ use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleSnapshot;
 use crate::daemon::node::LocalFarm;
 use std::net::IpAddr;
+use std::time::Duration;
 use vip::farm::Farm;
 use vip::farm::membership::View;
 use vip::farm::responders::{ResponderMonitor, ResponderReport};
+
+/// The time for which a member may wait for the rules of a new distribution without a warning. It
+/// takes a round of heartbeats until all servers have loaded them.
+const RULE_UPDATE_GRACE: Duration = Duration::from_secs(3);
 
 /// The measurements of one farm member.
 #[derive(Default)]
@@ -16,6 +21,9 @@ pub(super) struct FarmEvidence {
     monitor: Option<ResponderMonitor>,
     /// True if the farm was on standby at the last [`FarmEvidence::pass_to_farm`].
     was_on_standby: bool,
+    /// The last time at which the current rules were in effect. `None` if they have not been since
+    /// this member began to serve.
+    rules_current_at: Option<Duration>,
 }
 
 impl FarmEvidence {
@@ -35,6 +43,16 @@ impl FarmEvidence {
         farm.set_other_responder_seen(monitor.has_other_responder());
     }
 
+    /// Records whether the current rules are in effect. Returns true if they are, or if their
+    /// update is not overdue yet.
+    fn record_rule_state(&mut self, are_current: bool, now: Duration) -> bool {
+        if are_current {
+            self.rules_current_at = Some(now);
+        }
+        self.rules_current_at
+            .is_some_and(|at| now < at + RULE_UPDATE_GRACE)
+    }
+
     /// Completes `snapshot`, whose `addressed` must already be set.
     pub(super) fn add_to_snapshot(&mut self, farm: &FarmMembership, snapshot: &mut ModuleSnapshot) {
         let status = LocalFarm::status(farm);
@@ -52,10 +70,14 @@ impl FarmEvidence {
         if snapshot.serves {
             let has_current_rules =
                 (farm.farm.lock().as_ref()).is_some_and(Farm::accepts_all_assigned_buckets);
+            let has_current_rules =
+                self.record_rule_state(has_current_rules, farm.node.time_since_daemon_start());
             let traffic_fault = (farm.farm.lock().as_ref())
                 .and_then(|farm| farm.traffic_fault().map(str::to_owned));
             snapshot.farm_problem =
                 describe_problem(&status, has_current_rules, &report.unconfirmed).or(traffic_fault);
+        } else {
+            self.rules_current_at = None;
         }
         for (ip, macs) in report.other_holders {
             let macs = macs.iter().map(ToString::to_string).collect();
@@ -100,6 +122,17 @@ mod tests {
         };
         let problem = describe_problem(&status, true, &[]);
         assert_eq!(problem.unwrap(), "b does not receive its heartbeats");
+    }
+
+    /// Regression test: every new membership map, as at a drain deadline, caused a brief warning.
+    #[test]
+    fn update_of_the_rules_is_a_problem_only_when_overdue() {
+        let mut evidence = FarmEvidence::default();
+        let now = Duration::from_secs(1);
+        assert!(!evidence.record_rule_state(false, now));
+        assert!(evidence.record_rule_state(true, now));
+        assert!(evidence.record_rule_state(false, now + RULE_UPDATE_GRACE / 2));
+        assert!(!evidence.record_rule_state(false, now + RULE_UPDATE_GRACE));
     }
 
     #[test]
