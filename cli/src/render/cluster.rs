@@ -193,6 +193,7 @@ fn state_colour_code(on: &ModuleOnNode) -> &'static str {
         Readiness::Ready => "32",
         Readiness::Transient => "33",
         Readiness::NotReady if on.reason_code == ReasonCode::Stopped => "0",
+        Readiness::NotReady if on.reason_code == ReasonCode::Drained => "33",
         Readiness::NotReady => "31",
     }
 }

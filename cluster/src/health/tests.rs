@@ -602,7 +602,7 @@ fn farm_server_without_client_network_is_named_with_the_cause() {
 #[test]
 fn failed_server_is_reported_while_another_is_drained() {
     let up = json!({ "state": "UP" });
-    let drained = json!({ "state": "UP", "readiness": "transient", "reason_code": "drained" });
+    let drained = json!({ "state": "UP", "readiness": "not_ready", "reason_code": "drained" });
     let mut farm = override_node_status_fields(
         override_node_status_fields(make_healthy_status(), 0, &drained),
         1,

@@ -96,6 +96,10 @@ fn weights_priorities_and_drains_are_reported() {
         wait_for_only_server(&b, &a);
         a.run_cli(["drain", "web", "--node", "b"]);
         wait_for_only_server(&a, &b);
+        // Regression test: a drained server was shown as ready `soon`.
+        let status: serde_json::Value =
+            serde_json::from_str(&b.run_cli(["status", "web", "--json"])).expect("JSON");
+        assert_eq!(status["modules"][0]["readiness"], "not_ready");
         wait_for_output(&a, "log web", "the drain deadline of b has passed");
         a.run_cli(["undrain", "web", "--node", "b"]);
         wait_for_only_server(&b, &a);
