@@ -166,6 +166,10 @@ fn nginx_on_two_nodes_shares_one_address() {
             "shared",
             &are_clients_spread_over_both_servers,
         );
+        // Regression test: a server was named for a client that cannot reach an IPv4 farm.
+        let (code, output) = site.nodes[0].try_run_cli(["farm", "whose", "fd00::1", "web"]);
+        assert_ne!(code, Some(0), "{output}");
+        assert!(output.contains("no virtual IPv6 address"), "{output}");
         // An application script could run this command on any node.
         site.nodes[0].run_cli(["drain", "web", "--node", "a"]);
         wait_for_client_distribution(&site, address, 1, "all at b", &all_served_by("b"));

@@ -475,6 +475,19 @@ pub fn find_farm_servers_for_client(
             "specify the client as IP or IP:PORT",
         )
     })?;
+    let has_only_other_family = node.modules.get(module).is_some_and(|handle| {
+        let addresses = &handle.module.virtual_ips;
+        !addresses.is_empty()
+            && (addresses.iter()).all(|virtual_ip| virtual_ip.address.is_ipv4() != ip.is_ipv4())
+    });
+    if has_only_other_family {
+        let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
+        return Err(build_usage_failure(
+            operation,
+            format!("{ip} is an {family} address, but {module} has no virtual {family} address"),
+            "specify the address from which the client connects to the farm",
+        ));
+    }
     let advice = "start it, or run the command on a node where it is running";
     let rules = farm.servers_assigned_to_client(ip, port).ok_or_else(|| {
         build_refusal_failure(
