@@ -182,7 +182,8 @@ pub fn wait_for_module_state(args: &WaitArgs, global: &Global) -> EngineResult {
 /// requires the node to be ready.
 fn has_reached_state(node_status: &ModuleOnNode, state: State) -> bool {
     let is_inactive = matches!(state, State::Stop | State::Wait);
-    node_status.reachable && node_status.state == state && (is_inactive || node_status.is_ready())
+    let is_settled = is_inactive || node_status.is_ready() || node_status.is_drained();
+    node_status.reachable && node_status.state == state && is_settled
 }
 
 fn print_wait_result(

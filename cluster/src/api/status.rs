@@ -503,4 +503,9 @@ impl ModuleOnNode {
     pub fn is_serving(&self) -> bool {
         self.is_primary() && self.is_ready()
     }
+
+    /// Returns true for a farm server whose application is running but gets no new clients.
+    pub fn is_drained(&self) -> bool {
+        self.is_primary() && self.reason_code == ReasonCode::Drained
+    }
 }

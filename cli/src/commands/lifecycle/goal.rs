@@ -150,18 +150,15 @@ impl Goal {
         events: &[Entry],
         waited: Duration,
     ) -> Progress {
+        let is_running = node_status.is_serving() || node_status.is_drained();
         match self.kind {
-            CommandKind::Start if node_status.is_serving() || is_replicating(node_status) => {
-                Progress::Completed
-            }
+            CommandKind::Start if is_running || is_replicating(node_status) => Progress::Completed,
             CommandKind::Promote if node_status.is_serving() => Progress::Completed,
             CommandKind::Start | CommandKind::Promote => {
                 self.evaluate_startup_progress(node_status)
             }
             CommandKind::Stop => self.evaluate_stop_progress(node_status, status, waited),
-            CommandKind::Restart
-                if node_status.is_serving() && self.has_changed_state(node_status) =>
-            {
+            CommandKind::Restart if is_running && self.has_changed_state(node_status) => {
                 Progress::Completed
             }
             CommandKind::Restart => match status
@@ -467,6 +464,20 @@ mod tests {
     }
 
     const NOW: Duration = Duration::ZERO;
+
+    /// Regression test: the commands waited until their timeout.
+    #[test]
+    fn start_and_restart_complete_on_a_drained_server() {
+        let before = build_module_status(&[("a", "STOP", "not_ready", "stopped", "1")]);
+        let drained = build_module_status(&[("a", "UP", "not_ready", "drained", "2")]);
+        for kind in [CommandKind::Start, CommandKind::Restart] {
+            let goal = build_goal(kind, &["a"], &before);
+            assert_eq!(
+                goal.evaluate_progress(&drained, &[], NOW),
+                Progress::Completed
+            );
+        }
+    }
 
     #[test]
     fn start_completes_when_all_targets_have_started() {

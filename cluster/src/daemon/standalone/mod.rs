@@ -343,7 +343,7 @@ impl Standalone {
         let (reason, code) = self.machine.reason_and_code();
         let drained = self.farm.as_ref().is_some_and(|farm| farm.is_drained());
         let readiness = match self.machine.state() {
-            State::Up if drained => Readiness::NotReady,
+            State::Up if drained && self.machine.is_serving() => Readiness::NotReady,
             State::Up if self.machine.is_serving() => Readiness::Ready,
             State::Stop | State::Wait => Readiness::NotReady,
             _ => Readiness::Transient,
