@@ -131,6 +131,7 @@ pub fn run(
     crate::watchdog::start_notifier().map_err(build_startup_failure)?;
     let cluster = load_config(&options.config)?;
     let local_id = find_local_node(&cluster, options.node.as_deref())?;
+    require_local_address(&cluster, local_id)?;
     // Load the certificate first, so that an unusable one does not leave the daemon half started.
     let http_security = http::TlsEndpoint::from_config(&cluster.http)?;
     // Override the caller's umask, so that files created by root are not writable by others and
@@ -246,6 +247,27 @@ fn find_local_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Fail
             "select the node with --node",
         )),
     }
+}
+
+/// Fails if this machine has none of the node's addresses. The listeners accept missing addresses,
+/// so a daemon with the wrong `--node` would otherwise run without being reachable.
+fn require_local_address(cluster: &Cluster, local_id: NodeId) -> Result<(), Failure> {
+    let local_nodes = cluster_config::check::find_local_nodes(cluster);
+    if local_nodes.iter().any(|node| node.id == local_id) {
+        return Ok(());
+    }
+    let node = &cluster.nodes[usize::from(local_id.0)];
+    let addresses: Vec<String> = (node.networks.iter())
+        .map(|network| network.bind.to_string())
+        .collect();
+    let cause = format!(
+        "this machine has none of the addresses of node {} ({})",
+        node.name,
+        addresses.join(", ")
+    );
+    let err = std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, cause);
+    let hint = "configure one of them on an interface, or correct --node or cluster.toml";
+    Err(build_operation_failure(CANNOT_START, err, hint))
 }
 
 fn build_node(

@@ -51,6 +51,41 @@ fn primary_without_carrier_hands_over() {
     });
 }
 
+/// Adds or deletes a node's own address on one network.
+fn change_own_address(site: &Site, node_index: usize, network_index: usize, verb: &str) {
+    let ip = site.node_address(node_index, network_index);
+    let interface = site.node_interface(node_index, network_index);
+    let command = format!("ip address {verb} {ip}/24 dev {interface}");
+    site.nodes[node_index].host.run(command.split(' '));
+}
+
+/// Regression test: the daemon exited because it could not listen for HTTP on the missing address.
+#[test]
+fn daemon_starts_without_one_address_and_uses_it_later() {
+    run_scenario("c-late-address", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            networks: 2,
+            ..Setup::default()
+        };
+        let mut site = Site::start_in_sync(lab, setup);
+        site.nodes[1].stop_daemon();
+        change_own_address(&site, 1, 1, "del");
+        site.nodes[1].start_daemon();
+        change_own_address(&site, 1, 1, "add");
+        let command = format!(
+            "curl --silent --max-time 5 --output /dev/null --write-out '%{{http_code}}' \
+             http://{}:7480/health/unknown; true",
+            site.node_address(1, 1)
+        );
+        let is_address_used = || {
+            let status = site.nodes[0].host.run(["sh", "-c", command.as_str()]);
+            (status.trim() != "000" && site.are_all_networks_up(0)).then_some(())
+        };
+        assert!(poll_until_some(REACTION_TIMEOUT, is_address_used).is_some());
+        site.wait_in_sync_with_primary(0);
+    });
+}
+
 /// There is neither a gateway nor a witness, so the nodes must discover the clients' host.
 #[test]
 fn primary_cut_off_with_carrier_hands_over() {

@@ -177,7 +177,13 @@ fn bind_listeners(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener
     let mut listeners = Vec::new();
     for &ip in addresses {
         let address = SocketAddr::new(ip, port);
-        match TcpListener::bind(address) {
+        // One of the node's networks may be configured only after the daemon has started.
+        let bound = if ip.is_loopback() {
+            TcpListener::bind(address)
+        } else {
+            crate::net::listen(address)
+        };
+        match bound {
             Ok(listener) => listeners.push(listener),
             // A host without IPv6 is not an error.
             Err(_) if ip == IpAddr::V6(Ipv6Addr::LOCALHOST) => {}

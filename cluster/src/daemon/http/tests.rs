@@ -20,6 +20,14 @@ use std::time::Duration;
 /// A timeout that no successful operation reaches.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Regression test: the daemon exited if one of the node's addresses was missing.
+#[test]
+fn listener_is_bound_before_its_address_is_configured() {
+    let absent = std::net::IpAddr::from([203, 0, 113, 2]);
+    let listeners = super::bind_listeners(&[absent], 0).unwrap();
+    assert_eq!(listeners[0].local_addr().unwrap().ip(), absent);
+}
+
 /// A fake data source that holds the set of serving modules.
 #[derive(Default)]
 struct FakeSource(Mutex<BTreeSet<String>>);
