@@ -15,6 +15,9 @@ pub const TICK: Duration = Duration::from_millis(250);
 const SUSPECT_PROBES: u32 = 4;
 /// The number of unanswered probes per neighbour after which the interface has failed.
 const FAILED_PROBES: u32 = 12;
+/// The number of accumulated lost rounds after which a flapping interface is suspect. It is far
+/// enough below [`FAILED_PROBES`] that both nodes suspect a common fault before either has failed.
+const SUSPECT_LOST_ROUNDS: u32 = FAILED_PROBES / 2;
 /// A neighbour that has missed this many more probes than another one has left on its own.
 const DEPARTED_PROBES: u32 = 3;
 /// The number of responses after which a neighbour's silence can prove a failure. By then the peer
@@ -98,6 +101,9 @@ pub struct InterfaceState {
     timing: Timing,
     neighbors: BTreeMap<IpAddr, Neighbor>,
     ticks_without_link: u32,
+    /// The probe rounds without a link or a response, less those with one, up to
+    /// [`FAILED_PROBES`]. A brief recovery therefore does not cancel the preceding interruption.
+    lost_rounds: u32,
     ticks_until_probe: u32,
     ticks_until_recovered: u32,
     condition: Condition,
@@ -110,6 +116,7 @@ impl InterfaceState {
             timing,
             neighbors: BTreeMap::new(),
             ticks_without_link: 0,
+            lost_rounds: 0,
             ticks_until_probe: 0,
             ticks_until_recovered: 0,
             condition: Condition::Healthy,
@@ -201,6 +208,9 @@ impl InterfaceState {
             }
             None if self.ticks_until_recovered > 0 => {
                 self.ticks_until_recovered -= 1;
+                if self.ticks_until_recovered == 0 {
+                    self.lost_rounds = 0;
+                }
                 Condition::Suspect(format!("interface {} has only just recovered", self.name))
             }
             None => Condition::Healthy,
@@ -210,7 +220,17 @@ impl InterfaceState {
 
     fn record_link_fault(&mut self, fault: &str) {
         let reason = format!("interface {} {fault}", self.name);
-        self.condition = if self.ticks_without_link >= self.timing.link_failure {
+        let has_failed = self.ticks_without_link >= self.timing.link_failure;
+        if has_failed {
+            // A switch that has restarted needs the full time to begin forwarding.
+            self.lost_rounds = 0;
+        } else if self
+            .ticks_without_link
+            .is_multiple_of(self.timing.probe_interval)
+        {
+            self.record_lost_round();
+        }
+        self.condition = if has_failed || self.lost_rounds >= FAILED_PROBES {
             Condition::Failed(reason)
         } else {
             Condition::Suspect(reason)
@@ -218,6 +238,10 @@ impl InterfaceState {
         self.ticks_without_link = self.ticks_without_link.saturating_add(1);
         self.ticks_until_recovered = self.timing.recovery;
         self.discard_unanswered_probes();
+    }
+
+    fn record_lost_round(&mut self) {
+        self.lost_rounds = (self.lost_rounds + 1).min(FAILED_PROBES);
     }
 
     fn record_response(&mut self, ip: IpAddr, mac: MacAddr) {
@@ -299,9 +323,18 @@ impl InterfaceState {
             let is_suspect = self.neighbors.values().any(is_missed);
             return is_suspect.then(|| Condition::Suspect(reason()));
         };
-        if silent_rounds >= FAILED_PROBES && self.has_independent_host(ESTABLISHED_RESPONSES) {
+        // Earlier interruptions count only during another one, so that a recovery takes effect at
+        // once. The response to the latest probe may still arrive.
+        let lost_rounds = if silent_rounds > 1 {
+            self.lost_rounds
+        } else {
+            0
+        };
+        let has_failed = silent_rounds.max(lost_rounds) >= FAILED_PROBES;
+        let is_suspect = silent_rounds >= SUSPECT_PROBES || lost_rounds >= SUSPECT_LOST_ROUNDS;
+        if has_failed && self.has_independent_host(ESTABLISHED_RESPONSES) {
             Some(Condition::Failed(reason()))
-        } else if silent_rounds >= SUSPECT_PROBES && self.has_independent_host(1) {
+        } else if is_suspect && self.has_independent_host(1) {
             Some(Condition::Suspect(reason()))
         } else {
             None
@@ -314,6 +347,13 @@ impl InterfaceState {
             return Vec::new();
         }
         self.ticks_until_probe = self.timing.probe_interval;
+        if self.count_silent_rounds().is_some_and(|rounds| rounds > 0)
+            && self.has_independent_host(ESTABLISHED_RESPONSES)
+        {
+            self.record_lost_round();
+        } else {
+            self.lost_rounds = self.lost_rounds.saturating_sub(1);
+        }
         let mut probes = Vec::new();
         for (&target, neighbor) in &mut self.neighbors {
             let mut send = |delivery| probes.push(Probe { target, delivery });
@@ -417,6 +457,43 @@ mod tests {
             assert_eq!(history, "H".repeat(7) + &"S".repeat(16) + &"F".repeat(77));
             let history = network.run(14, Link::Up, &hosts[..1]);
             assert_eq!(history, "FSSSSSSSSSSSSH");
+        }
+    }
+
+    /// Returns the history of ten interruptions of `down` ticks, each followed by `up` good ticks.
+    fn flap(link: Link, down: usize, up: usize) -> String {
+        let hosts = [PEER, GATEWAY];
+        let mut network = Network::with_responding(&hosts);
+        let mut history = String::new();
+        for _ in 0..10 {
+            history += &network.run(down, link, &[]);
+            history += &network.run(up, Link::Up, &hosts);
+        }
+        assert!(network.run(16, Link::Up, &hosts).ends_with('H'));
+        history
+    }
+
+    /// Regression test: one response cancelled any number of lost probes.
+    #[test]
+    fn flapping_interface_fails_after_being_suspect() {
+        for (link, down, up) in [(Link::Up, 18, 2), (Link::Up, 6, 2), (Link::NoCarrier, 5, 1)] {
+            let history = flap(link, down, up);
+            let (before, after) = history.split_once('F').expect(&history);
+            assert!(before.ends_with("SSSSSSSS"), "{history}");
+            assert!(!after.contains('H'), "{history}");
+        }
+        assert!(flap(Link::Up, 18, 2)[..40].contains('F'));
+    }
+
+    #[test]
+    fn isolated_interruptions_do_not_accumulate() {
+        for (link, down, up) in [
+            (Link::Up, 18, 16),
+            (Link::Up, 2, 2),
+            (Link::NoCarrier, 5, 13),
+        ] {
+            let history = flap(link, down, up);
+            assert!(!history.contains('F'), "{history}");
         }
     }
 
