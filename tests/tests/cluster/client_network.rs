@@ -1,10 +1,16 @@
 //! A node loses the client network while a second network between the nodes stays up.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use testbed::SlowSuite;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
+
+const ADDRESS_LOSS: SlowSuite = SlowSuite {
+    name: "loss of a primary's own address",
+    files: &[],
+};
 
 /// Waits until both nodes have probed the hub, which runs the clients, often enough to rely on it.
 /// Each probe recreates the node's entry in the hub's neighbour table.
@@ -83,6 +89,17 @@ fn daemon_starts_without_one_address_and_uses_it_later() {
         };
         assert!(poll_until_some(REACTION_TIMEOUT, is_address_used).is_some());
         site.wait_in_sync_with_primary(0);
+    });
+}
+
+/// Regression test: the primary kept a virtual IP to whose subnet it had no route.
+#[test]
+fn primary_without_own_address_hands_over() {
+    if !ADDRESS_LOSS.should_run() {
+        return;
+    }
+    assert_client_network_loss_causes_handover("c-no-address", |site, lost| {
+        change_own_address(site, 0, 0, if lost { "del" } else { "add" })
     });
 }
 

@@ -3,6 +3,7 @@
 //! probed once for all its modules. `state` and `routes` make the decisions; this file performs the
 //! I/O.
 
+mod mirror_routes;
 mod record;
 mod reply_routes;
 mod routes;
@@ -14,6 +15,7 @@ use cluster_config::{Cluster, ModuleKind, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::node_health::{Component, Condition};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
+use mirror_routes::MirrorAddress;
 use record::NeighborRecord;
 use routes::RouteState;
 use state::{InterfaceState, Link, Role, TICK, Timing};
@@ -77,8 +79,10 @@ struct WatchedModule {
     handle: ModuleHandle,
     /// The name of the interface of each monitored virtual IP, or `None` if none was ever found.
     placements: BTreeMap<IpAddr, Option<String>>,
-    /// The state of the routes to remote clients. It is updated only for farms.
+    /// The state of the routes to the clients. It is not updated for services.
     routes: RouteState,
+    /// For each virtual IP of a mirror, true if the node has had an own address in its subnet.
+    had_own_subnet: BTreeMap<IpAddr, bool>,
     /// The last condition that the module's current thread has been sent.
     reported: Option<Condition>,
 }
@@ -136,13 +140,18 @@ impl Monitor {
         if self.modules.len() == previous_count && handles.len() == previous_count {
             return false;
         }
+        let timing = Timing::from_profile(&self.node.config.cluster.profile);
         for (name, handle) in handles.iter() {
             self.modules
                 .entry(name.clone())
                 .or_insert_with(|| WatchedModule {
                     handle: handle.clone(),
                     placements: BTreeMap::new(),
-                    routes: RouteState::default(),
+                    routes: match handle.module.kind {
+                        ModuleKind::Mirror => RouteState::for_mirror(timing),
+                        _ => RouteState::default(),
+                    },
+                    had_own_subnet: BTreeMap::new(),
                     reported: None,
                 });
         }
@@ -185,6 +194,7 @@ impl Monitor {
         }
         for watched in self.modules.values_mut() {
             watched.look_up_routes(&snapshot);
+            watched.look_up_mirror_routes(&snapshot, &virtual_ips);
         }
         let known_hosts = self.reader.read_known_hosts();
         if let Ok(hosts) = &known_hosts {
@@ -248,10 +258,36 @@ impl WatchedModule {
         }
     }
 
-    fn update_routes(&mut self, snapshot: &Snapshot, hosts: &[KnownHost]) {
-        if self.handle.module.kind != ModuleKind::Farm {
+    fn look_up_mirror_routes(&mut self, snapshot: &Snapshot, virtual_ips: &[IpAddr]) {
+        let module = &self.handle.module;
+        if module.kind != ModuleKind::Mirror {
             return;
         }
+        for address in &module.virtual_ips {
+            let ip = address.address;
+            let name = self.placements.get(&ip).and_then(|name| name.as_deref());
+            let Some(interface) = name.and_then(|name| snapshot.interface_by_name(name)) else {
+                // A missing interface is reported as such.
+                self.routes.discard_lookup(ip);
+                continue;
+            };
+            let placed = MirrorAddress {
+                ip,
+                prefix: address.prefix,
+                index: interface.index,
+                is_interface_named: address.interface.is_some(),
+            };
+            placed.record_routes(
+                &mut self.routes,
+                self.had_own_subnet.entry(ip).or_default(),
+                snapshot,
+                virtual_ips,
+                look_up_client_routes,
+            );
+        }
+    }
+
+    fn update_routes(&mut self, snapshot: &Snapshot, hosts: &[KnownHost]) {
         let placed = self.placements.iter().filter_map(|(ip, name)| {
             let interface = snapshot.interface_by_name(name.as_deref()?)?;
             Some((*ip, interface.index))

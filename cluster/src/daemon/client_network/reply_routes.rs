@@ -1,5 +1,5 @@
-//! Detects that a farm server has lost a route that the clients of a virtual IP depend on. This
-//! module performs no I/O.
+//! Detects that a node has lost a route that the clients of a virtual IP depend on. This module
+//! performs no I/O.
 //!
 //! The configuration does not state where the clients are, so a route is required once it has
 //! existed.
@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use vip::route::{ClientRoutes, Route};
 
 /// The routes that one virtual IP has had.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct RequiredRoutes {
     had_local_route: bool,
     had_direct_route: bool,

@@ -1,7 +1,8 @@
-//! Detects that a farm server has lost a route to its clients. The kernel deletes routes
-//! together with their link or address, and does not restore them. This module performs no I/O.
+//! Detects that a node has lost a route to a module's clients. The kernel deletes routes together
+//! with their link or address, and does not restore them. This module performs no I/O.
 
 use super::reply_routes::RequiredRoutes;
+use super::state::Timing;
 use cluster_core::node_health::Condition;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,9 +23,52 @@ pub struct RouteState {
     /// The description of a missing route for each virtual IP that lacks one.
     lookup_faults: BTreeMap<IpAddr, String>,
     ticks_unrouted: u32,
+    /// The limits of a mirror, which are those of its links. `None` for a farm.
+    timing: Option<Timing>,
+    ticks_until_recovered: u32,
+    /// For each virtual IP that a mirror holds, its entries of `routed` and `required` from before
+    /// it was acquired.
+    before_acquisition: BTreeMap<IpAddr, (bool, RequiredRoutes)>,
 }
 
 impl RouteState {
+    pub fn for_mirror(timing: Timing) -> RouteState {
+        RouteState {
+            timing: Some(timing),
+            ..RouteState::default()
+        }
+    }
+
+    /// Records that a mirror holds `ip`. Call this before its routes are recorded.
+    pub fn record_held(&mut self, ip: IpAddr) {
+        let required = self.required.get(&ip).cloned().unwrap_or_default();
+        let current = (self.routed.contains(&ip), required);
+        self.before_acquisition.entry(ip).or_insert(current);
+    }
+
+    /// Records that a mirror does not hold `ip`. Routes that were first seen while it did may
+    /// depend on the address or on the application's scripts, so they are no longer required. After
+    /// a failure they remain so if the interface has an own address through which they can return,
+    /// because the module would otherwise fail back to this node.
+    pub fn record_released(&mut self, ip: IpAddr, has_own_address: bool) {
+        let Some((was_routed, required)) = self.before_acquisition.remove(&ip) else {
+            return;
+        };
+        if has_own_address && self.condition().has_failed() {
+            return;
+        }
+        self.required.insert(ip, required);
+        if !was_routed {
+            self.routed.remove(&ip);
+        }
+    }
+
+    /// Records that the node lacks the own address that provides the route to the subnet of `ip`.
+    pub fn record_lost_address(&mut self, ip: IpAddr) {
+        let fault = format!("the node has lost its own address in the subnet of {ip}");
+        self.lookup_faults.insert(ip, fault);
+    }
+
     /// Compares the gateways in `hosts` with earlier ones. `placed` yields each virtual IP with the
     /// index of its interface. Any gateway replaces a lost one, because routes may move.
     pub fn update(&mut self, placed: impl Iterator<Item = (IpAddr, u32)>, hosts: &[KnownHost]) {
@@ -70,11 +114,19 @@ impl RouteState {
         } else {
             0
         };
+        // A single tick may result from a lookup that raced with a move of the virtual IP.
+        self.ticks_until_recovered = match self.timing {
+            Some(timing) if self.ticks_unrouted > 1 => timing.recovery,
+            _ => self.ticks_until_recovered.saturating_sub(1),
+        };
     }
 
     /// Returns true if a route is missing, but not for long enough to be a failure.
     pub fn is_suspect(&self) -> bool {
-        self.has_fault() && self.ticks_unrouted <= FAILED_TICKS
+        let limit = self
+            .timing
+            .map_or(FAILED_TICKS, |timing| timing.link_failure);
+        self.has_fault() && self.ticks_unrouted <= limit
     }
 
     pub fn condition(&self) -> Condition {
@@ -83,6 +135,10 @@ impl RouteState {
                 format!("the route through the gateway for the clients of {ip} was removed")
             }
             (None, Some(fault)) => fault.clone(),
+            (None, None) if self.ticks_until_recovered > 0 => {
+                let reason = "the routes to the clients have only just been restored";
+                return Condition::Suspect(reason.to_owned());
+            }
             (None, None) => return Condition::Healthy,
         };
         if self.is_suspect() {

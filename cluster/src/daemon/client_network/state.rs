@@ -34,11 +34,11 @@ pub type EstablishedHosts = BTreeMap<IpAddr, [u8; 6]>;
 /// The time limits, in ticks.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    link_failure: u32,
+    pub link_failure: u32,
     probe_interval: u32,
     /// How long an interface stays suspect after a fault. When a fault of both nodes ends, the
     /// first node to notice must not look healthy while the other is still failed.
-    recovery: u32,
+    pub recovery: u32,
 }
 
 impl Timing {
