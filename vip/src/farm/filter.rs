@@ -611,6 +611,13 @@ impl FilterWorker<'_> {
         Some(placement)
     }
 
+    /// Returns true if an interface has changed since [`FilterWorker::follow_interfaces`] last ran.
+    fn are_locals_outdated(&self) -> bool {
+        let interfaces = host::list_interfaces();
+        let placement = Placement::resolve(&self.settings.addresses, &self.locals, &interfaces);
+        !interfaces.is_empty() && placement.locals != self.locals
+    }
+
     /// Returns the script that detaches the rules from interfaces that are no longer used.
     fn build_stale_hook_removal_script(&self) -> String {
         (self.locals.iter().zip(&self.applied_locals).enumerate())
@@ -675,6 +682,8 @@ impl FilterWorker<'_> {
     /// the address.
     fn restore_rules_and_addresses(&mut self) -> Option<JobResult> {
         self.last_repair = Some(Instant::now());
+        // An address on another interface has no filter, whether or not the rules can be loaded.
+        let strays_removed = self.locals.iter().try_for_each(host::remove_stray_address);
         let none = BTreeSet::new();
         let mut same = match &self.plan {
             Some(plan) => {
@@ -691,11 +700,7 @@ impl FilterWorker<'_> {
         if repaired.is_ok() {
             self.applied_locals.clone_from(&self.locals);
         }
-        let repaired = repaired.and_then(|()| {
-            (self.locals.iter())
-                .try_for_each(host::remove_stray_address)
-                .map_err(FarmError::from)
-        });
+        let repaired = repaired.and_then(|()| strays_removed.map_err(FarmError::from));
         let mut missing = self.locals.iter().filter(|local| !host::is_assigned(local));
         let repaired = repaired.and_then(|()| {
             missing
@@ -706,6 +711,11 @@ impl FilterWorker<'_> {
             self.restore_local_pins();
             // The guard's chain is lost if its interface was deleted and recreated.
             self.install_flush_guard();
+        }
+        if repaired.is_err() && self.are_locals_outdated() {
+            // The event for the change is still queued, and causes the next attempt without delay.
+            self.repair_error.get_or_insert_default();
+            return None;
         }
         let repair_error = repaired.as_ref().err().map(ToString::to_string);
         let should_report = repair_error.is_none() || repair_error != self.repair_error;

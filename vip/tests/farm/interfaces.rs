@@ -1,13 +1,13 @@
 //! The clients' view when a server has several interfaces, or when its interface changes.
 
 use crate::clients::LongConnections;
-use crate::nodes::{Servers, V4, V6, wait_until};
+use crate::nodes::{BY_PORT, Servers, V4, V6, wait_until};
 use crate::{
     acquire_test_lock, assert_connections_survived, assert_new_connections_served,
     virtual_endpoints,
 };
 use std::collections::BTreeSet;
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 use testbed::SlowSuite;
 use vip::interface::Interface;
@@ -155,6 +155,50 @@ fn connections_survive_changes_of_mac_addresses() {
     }
     assert_connections_survived(&connections.stop(), &[]);
     assert_new_connections_served(&servers, 3, CLIENT);
+}
+
+/// Regression test: a rename detached the filter, and the server reset the other servers'
+/// connections from outside the subnet until it had loaded new rules.
+#[test]
+fn renamed_interface_resets_no_connection_while_rules_cannot_be_loaded() {
+    let _lock = acquire_test_lock();
+    let directory = tempfile::tempdir().unwrap();
+    let link = directory.path().join("nft");
+    let nft = std::env::split_paths(&std::env::var_os("PATH").unwrap())
+        .map(|directory| directory.join("nft"))
+        .find(|path| path.is_file())
+        .unwrap();
+    std::os::unix::fs::symlink(&nft, &link).unwrap();
+    let mut servers = Servers::start(3, 1);
+    servers.kill_daemon(2);
+    servers.settings.nft = link.to_str().unwrap().to_owned();
+    servers.boot_server(2);
+    servers.wait_converged(&[1, 2, 3]);
+    for number in 1..=3 {
+        run_ip(&servers, number, "route add 172.30.0.4/32 dev eth0");
+    }
+    // Server 2 distributes all packets, like an ARP owner, but does not need `nft` for a lease.
+    let mac = read_mac(&servers, 2, "eth0");
+    let lines = format!(
+        "address add 172.30.0.4/32 dev eth0\n\
+         route add {V4}/32 dev eth0 src 172.30.0.4\n\
+         neighbour replace {V4} lladdr {mac} dev eth0"
+    );
+    run_ip(&servers, CLIENT, &lines);
+    let endpoint = SocketAddr::new(V4.parse().unwrap(), BY_PORT);
+    let connections = LongConnections::start(&servers.lan.hosts[CLIENT - 1], &[endpoint], 20);
+
+    std::fs::remove_file(&link).unwrap();
+    run_ip(&servers, 2, "link set eth0 name lan0");
+    wait_until("loading the rules has failed", || {
+        servers.farm_status(2).trouble.is_some()
+    });
+    std::os::unix::fs::symlink(&nft, &link).unwrap();
+    wait_until("the rules are loaded", || {
+        servers.farm_status(2).trouble.is_none()
+    });
+    connections.wait_for_responses();
+    assert_connections_survived(&connections.stop(), &[]);
 }
 
 /// Regression test: the farm read its interface only once, at start.

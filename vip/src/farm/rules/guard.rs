@@ -8,6 +8,11 @@
 //! Local containers, virtual machines and VPN clients use this host as a router, so their packets
 //! are accepted. They arrive on a virtual interface, from outside the subnet of the virtual address.
 //!
+//! Recent kernels attach an ingress hook by name, and detach it when the interface is renamed. The
+//! farm's own interface is therefore also recognised by its index, and stays closed until the rules
+//! have been loaded for its new name. Otherwise it would pass as the interface of a container, and
+//! the kernel would reset the other servers' connections.
+//!
 //! Neighbour solicitations need no rule, because the kernel responds to them only on the interface
 //! that has the address.
 
@@ -40,6 +45,9 @@ pub(super) fn build_guard_rules(
         let family = Family::from_ip(ip).nft_keyword();
         let lines = if ip.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
         let misdirected = format!("{family} daddr {ip} {elsewhere}");
+        if let Some(index) = local.interface_index {
+            let _ = writeln!(lines, "    {misdirected}iif {index} drop");
+        }
         for kind in VIRTUAL_INTERFACE_KINDS {
             let _ = writeln!(
                 lines,
