@@ -188,6 +188,27 @@ impl Address {
         Ok(())
     }
 
+    /// Removes the address from every interface that has it as a virtual address in `snapshot`,
+    /// because its own may have been renamed. Returns false if there is none.
+    pub(crate) async fn remove_from_all_interfaces(
+        &self,
+        netlink: &Netlink,
+        snapshot: &Snapshot,
+    ) -> Result<bool, AddressError> {
+        let interfaces = snapshot.list_interfaces_with_virtual_ip(self.ip, &self.interface);
+        for interface in &interfaces {
+            let address = Address {
+                ip: self.ip,
+                prefix: self.prefix,
+                interface: interface.name.clone(),
+            };
+            address
+                .remove_from_interface(netlink, interface.index)
+                .await?;
+        }
+        Ok(!interfaces.is_empty())
+    }
+
     fn list_assignments<'a>(&self, snapshot: &'a Snapshot, index: u32) -> Vec<&'a AssignedAddress> {
         let is_this = |other: &&AssignedAddress| other.ip == self.ip && other.index == index;
         snapshot.addresses.iter().filter(is_this).collect()

@@ -103,6 +103,24 @@ impl Snapshot {
             .any(|address| address.ip == ip && address.index == index)
     }
 
+    /// Returns the interfaces from which the virtual address `ip` must be removed. It was added to
+    /// the interface `name`, which may have been renamed since. On other interfaces, only a
+    /// deprecated address counts, because any other was not added as a virtual address.
+    pub(crate) fn list_interfaces_with_virtual_ip(
+        &self,
+        ip: IpAddr,
+        name: &str,
+    ) -> Vec<&Interface> {
+        let has_virtual_ip = |interface: &&Interface| {
+            self.addresses.iter().any(|address| {
+                address.ip == ip
+                    && address.index == interface.index
+                    && (interface.name == name || (address.deprecated && !interface.loopback))
+            })
+        };
+        self.interfaces.iter().filter(has_virtual_ip).collect()
+    }
+
     /// Selects the interface for `ip`: the one named `interface_name`, or else the one that has an
     /// address in the same network. Addresses in `ignored` are not considered; they are other
     /// virtual addresses, which may be on any interface.

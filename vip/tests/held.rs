@@ -351,6 +351,39 @@ fn address_is_restored_on_recreated_interface() {
     });
 }
 
+/// Regression test: the removal used the old name of the interface, found nothing and succeeded, so
+/// two nodes had the address after a switchover.
+#[test]
+fn addresses_are_removed_from_renamed_interface() {
+    run_test_in_network_namespace("addresses_are_removed_from_renamed_interface", || {
+        let net = Net::new(1);
+        let node = &net.nodes[0];
+        let manager = node.start_manager().manager;
+        let record = node.held_addresses_file_path();
+        manager
+            .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+            .unwrap();
+        node.run_ip("link set eth0 name lan0");
+        manager.release_addresses("pg").unwrap();
+        assert!(!node.has_address(V4) && !node.has_address(V6));
+
+        // The record that a killed daemon leaves has the old name too.
+        manager
+            .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+            .unwrap();
+        let leftover = record.with_extension("leftover");
+        std::fs::copy(&record, &leftover).unwrap();
+        node.run_ip("link set lan0 name lan1");
+        // An address that another program has added elsewhere must remain.
+        node.run_ip("address add 10.0.0.100/32 dev lo");
+        let removed = node.run_in_namespace(|| Manager::clean_stale_addresses(&leftover).unwrap());
+        assert_eq!(removed.len(), 2);
+        node.run_ip("address del 10.0.0.100/32 dev lo");
+        assert!(!node.has_address(V4) && !node.has_address(V6));
+        assert!(node.has_address("10.0.0.11") && node.has_address("fd00::11"));
+    });
+}
+
 /// After the daemon is killed, the next one removes its leftover addresses and no others.
 #[test]
 fn addresses_of_dead_daemon_are_removed() {

@@ -408,18 +408,13 @@ async fn remove_stale_addresses(
                 retained.push(entry);
                 continue;
             }
-            let Some(interface) = snapshot
-                .interface_by_name(&entry.interface)
-                .filter(|interface| snapshot.has_address(entry.ip, interface.index))
-            else {
-                continue;
-            };
             match entry
                 .to_address()
-                .remove_from_interface(&netlink, interface.index)
+                .remove_from_all_interfaces(&netlink, &snapshot)
                 .await
             {
-                Ok(()) => removed.push(entry.to_address()),
+                Ok(true) => removed.push(entry.to_address()),
+                Ok(false) => {}
                 Err(err) => {
                     failure = Some(VipError::Address {
                         operation: "remove",

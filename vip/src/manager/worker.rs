@@ -577,8 +577,7 @@ impl Worker {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Stops announcing an address and removes it. If its interface no longer exists, neither does
-    /// the address.
+    /// Stops announcing an address and removes it, even if its interface has been renamed.
     async fn remove_from_interface(&mut self, position: usize) -> Result<(), VipError> {
         let entry = &mut self.entries[position];
         let (ip, name) = (entry.address.ip, entry.address.interface.clone());
@@ -596,25 +595,23 @@ impl Worker {
             .read_network_snapshot()
             .await
             .map_err(VipError::ListInterfaces)?;
+        let holders = snapshot.list_interfaces_with_virtual_ip(ip, &name);
         // A failure must not keep the address on this node.
-        if let Some(interface) = snapshot.interface_by_name(&name)
+        if let Some(interface) = snapshot
+            .interface_by_name(&name)
+            .or(holders.first().copied())
             && let Err(err) = entry
                 .set_substitute_route(&self.netlink, interface.index, false)
                 .await
         {
             tracing::warn!("failed to remove the route to the subnet of {ip}: {err}");
         }
-        match snapshot
-            .interface_by_name(&name)
-            .filter(|interface| snapshot.has_address(ip, interface.index))
-        {
-            Some(interface) => entry
-                .address
-                .remove_from_interface(&self.netlink, interface.index)
-                .await
-                .map_err(failed),
-            None => Ok(()),
-        }
+        entry
+            .address
+            .remove_from_all_interfaces(&self.netlink, &snapshot)
+            .await
+            .map(drop)
+            .map_err(failed)
     }
 
     async fn remove_stray_address(&self, address: &Address) -> Result<bool, VipError> {
