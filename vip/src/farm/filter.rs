@@ -9,6 +9,7 @@ use super::heartbeat::HeartbeatError;
 use super::host::{self, HostError, HostEvent};
 use super::host_probe;
 use super::limits;
+use super::link::read_mtu;
 use super::local_flows::build_pin_scripts;
 use super::placement::Placement;
 use super::plan::Plan;
@@ -365,6 +366,8 @@ pub enum JobResult {
     Repaired(Result<(), FarmError>),
     /// The interface of a virtual address has changed. The rules are being adapted.
     PlacementChanged(Placement),
+    /// The new MTU of the interface of each virtual address, if it is known.
+    MtusChanged(Vec<Option<u32>>),
 }
 
 /// A handle to the filter thread. At most one job of each kind is in flight.
@@ -433,7 +436,10 @@ impl Loader {
         match &results {
             Some(JobResult::Loaded(..)) => self.loading = false,
             Some(JobResult::Renewed) => self.renewing = false,
-            Some(JobResult::Repaired(_) | JobResult::PlacementChanged(_)) | None => {}
+            Some(
+                JobResult::Repaired(_) | JobResult::PlacementChanged(_) | JobResult::MtusChanged(_),
+            )
+            | None => {}
         }
         results
     }
@@ -459,6 +465,7 @@ fn run_worker(
         locals: locals.to_vec(),
         applied_locals: locals.to_vec(),
         interface_fault: None,
+        mtus: Vec::new(),
         tracked_runs: BTreeMap::new(),
         plan: None,
         repair_error: None,
@@ -467,6 +474,7 @@ fn run_worker(
     };
     worker.tracked_runs = std::mem::take(&mut worker.filter.adopted_runs);
     worker.install_flush_guard();
+    worker.report_mtus(outbox);
     loop {
         let job = match worker.repair_error {
             // Count from the last attempt, or the lease renewals would postpone the next one.
@@ -495,6 +503,9 @@ fn run_worker(
                 {
                     break;
                 }
+                if matches!(event, HostEvent::AddressesChanged | HostEvent::Tick) {
+                    worker.report_mtus(outbox);
+                }
                 worker.handle_host_event(&event)
             }
             Err(RecvTimeoutError::Timeout) => worker.restore_rules_and_addresses(),
@@ -516,6 +527,8 @@ struct FilterWorker<'a> {
     applied_locals: Vec<LocalAddress>,
     /// The reason why one of `locals` cannot be served.
     interface_fault: Option<String>,
+    /// The last reported MTU for each of `locals`.
+    mtus: Vec<Option<u32>>,
     /// For each server, the membership epoch in which it joined the farm after its latest start.
     /// The nftables sets track only the connections that it has accepted since then.
     tracked_runs: BTreeMap<Member, u64>,
@@ -541,6 +554,16 @@ impl FilterWorker<'_> {
                 "failed to protect the farm against `nft flush ruleset`, which needs Linux 5.12 or \
                  later; reload the firewall without that command, or connections are reset: {err}"
             );
+        }
+    }
+
+    /// Reads the MTUs of the interfaces, and reports them if they have changed.
+    fn report_mtus(&mut self, outbox: &Sender<JobResult>) {
+        let mtus: Vec<Option<u32>> = self.locals.iter().map(read_mtu).collect();
+        if mtus != self.mtus {
+            self.mtus.clone_from(&mtus);
+            // A send error means that the farm has stopped.
+            let _ = outbox.send(JobResult::MtusChanged(mtus));
         }
     }
 

@@ -134,13 +134,12 @@ pub struct FarmHeartbeat {
     #[serde(default)]
     pub answers_arp: bool,
     /// The servers to which the sender has forwarded connection requests in about the last second.
-    /// The encoding is positional, so only the last field may be omitted.
-    #[serde(default, skip_serializing_if = "has_no_members")]
+    #[serde(default)]
     pub forwards_to: Members,
-}
-
-fn has_no_members(members: &Members) -> bool {
-    members.is_empty()
+    /// The MTU of the sender's interface for each virtual address, if it is known. The encoding is
+    /// positional, so only the last field may be omitted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mtus: Vec<Option<u32>>,
 }
 
 /// The reason for rejecting a heartbeat.
@@ -313,6 +312,7 @@ mod tests {
             configured: u64::MAX,
             answers_arp: true,
             forwards_to: all_servers,
+            mtus: vec![Some(u32::MAX); limits::MAX_ADDRESSES],
             version: VERSION,
             digest: u64::MAX,
             from: 31,
@@ -389,13 +389,16 @@ mod tests {
     fn optional_fields_are_encoded_independently() {
         for answers_arp in [false, true] {
             for forwards_to in [Members::NONE, Members::first_n(2)] {
-                let heartbeat = FarmHeartbeat {
-                    answers_arp,
-                    forwards_to,
-                    ..build_largest_heartbeat()
-                };
-                let decoded = FarmHeartbeat::decode(&heartbeat.encode()).unwrap();
-                assert_eq!(decoded, heartbeat);
+                for mtus in [Vec::new(), vec![None, Some(1400)]] {
+                    let heartbeat = FarmHeartbeat {
+                        answers_arp,
+                        forwards_to,
+                        mtus,
+                        ..build_largest_heartbeat()
+                    };
+                    let decoded = FarmHeartbeat::decode(&heartbeat.encode()).unwrap();
+                    assert_eq!(decoded, heartbeat);
+                }
             }
         }
     }

@@ -21,6 +21,7 @@ mod arp_claim;
 mod conflict;
 mod detached;
 mod drain;
+mod mtu;
 mod reconfigure;
 mod standby;
 
@@ -71,6 +72,7 @@ struct Peer {
     lowest: Option<Member>,
     loaded: MapVersion,
     macs: Vec<Mac>,
+    mtus: Vec<Option<u32>>,
     /// The digest of the parameters in its configuration.
     configured: u64,
     /// The servers to which it is forwarding connection requests.
@@ -121,6 +123,8 @@ pub struct Membership {
     me: Member,
     run: u64,
     macs: Vec<Mac>,
+    /// The MTU of this server's interface for each virtual address, if it is known.
+    mtus: Vec<Option<u32>>,
     peers: BTreeMap<Member, Peer>,
     map: Option<MembershipMap>,
     /// The time at which `map` was adopted.
@@ -187,6 +191,7 @@ impl Membership {
             me,
             run,
             macs,
+            mtus: Vec::new(),
             peers,
             map: None,
             adopted_at: now,
@@ -863,6 +868,7 @@ impl Membership {
                 .as_ref()
                 .map_or(MapVersion::default(), |plan| plan.stamp),
             macs: self.macs.clone(),
+            mtus: self.mtus.clone(),
             drains: self.list_drain_commands(now),
             map: self.map.clone(),
             configured: self.configured.compute_digest(),
@@ -905,6 +911,7 @@ impl Peer {
         self.lowest = heartbeat.lowest;
         self.loaded = heartbeat.loaded;
         self.macs.clone_from(&heartbeat.macs);
+        self.mtus.clone_from(&heartbeat.mtus);
         self.configured = heartbeat.configured;
         self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
         self.has_serving_server =

@@ -25,6 +25,7 @@ pub mod heartbeat;
 mod host;
 mod host_probe;
 pub mod limits;
+mod link;
 mod local_flows;
 pub mod membership;
 pub mod parameters;

@@ -363,6 +363,12 @@ impl Farm {
         self.traffic.find_fault()
     }
 
+    /// Returns a clause with a hint if another server has a smaller MTU than this node, and would
+    /// therefore drop the large packets of this node's clients as the ARP owner.
+    pub fn describe_mtu_mismatch(&self, now: Duration) -> Option<String> {
+        self.membership.describe_mtu_mismatch(now)
+    }
+
     fn load_filter_plan(&mut self, plan: Plan, now: Duration) {
         match &mut self.loader {
             Some(loader) if now >= self.retry_at => loader.start_loading_nft_rules(plan),
@@ -385,6 +391,7 @@ impl Farm {
                     self.retry_at = now + limits::RETRY_DELAY;
                 }
                 JobResult::Renewed => {}
+                JobResult::MtusChanged(mtus) => self.membership.set_mtus(mtus),
                 JobResult::PlacementChanged(placement) => self.apply_placement(placement, now),
                 JobResult::Repaired(Ok(())) => {
                     self.repair_error = None;

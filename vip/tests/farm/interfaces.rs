@@ -157,6 +157,28 @@ fn connections_survive_changes_of_mac_addresses() {
     assert_new_connections_served(&servers, 3, CLIENT);
 }
 
+/// Regression test: the status was OK although the ARP owner dropped the large requests of the other
+/// servers' clients.
+#[test]
+fn different_mtus_are_reported() {
+    let _lock = acquire_test_lock();
+    let servers = Servers::start(3, 1);
+    let describe =
+        |number: usize| servers.with_farm(number, |farm, now| farm.describe_mtu_mismatch(now));
+    run_ip(&servers, 1, "link set eth0 mtu 1400");
+    wait_until("the affected servers name all MTUs", || {
+        [2, 3].into_iter().all(|number| {
+            describe(number)
+                .is_some_and(|text| text.contains("n1 has 1400, n2 has 1500, n3 has 1500"))
+        })
+    });
+    assert_eq!(describe(1), None);
+    run_ip(&servers, 1, "link set eth0 mtu 1500");
+    wait_until("the difference is no longer reported", || {
+        (1..=3).all(|number| describe(number).is_none())
+    });
+}
+
 /// Regression test: a rename detached the filter, and the server reset the other servers'
 /// connections from outside the subnet until it had loaded new rules.
 #[test]

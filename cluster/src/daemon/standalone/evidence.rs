@@ -74,8 +74,13 @@ impl FarmEvidence {
                 self.record_rule_state(has_current_rules, farm.node.time_since_daemon_start());
             let traffic_fault = (farm.farm.lock().as_ref())
                 .and_then(|farm| farm.traffic_fault().map(str::to_owned));
+            let now = farm.node.time_since_daemon_start();
+            let mtu_mismatch =
+                (farm.farm.lock().as_ref()).and_then(|farm| farm.describe_mtu_mismatch(now));
             snapshot.farm_problem =
-                describe_problem(&status, has_current_rules, &report.unconfirmed).or(traffic_fault);
+                describe_problem(&status, has_current_rules, &report.unconfirmed)
+                    .or(traffic_fault)
+                    .or(mtu_mismatch);
         } else {
             self.rules_current_at = None;
         }
