@@ -133,6 +133,9 @@ pub struct FarmHeartbeat {
     /// not.
     #[serde(default)]
     pub answers_arp: bool,
+    /// The servers in `map` whose kernels have recently responded to the sender's own probes.
+    #[serde(default)]
+    pub responding_hosts: Members,
     /// The servers to which the sender has forwarded connection requests in about the last second.
     #[serde(default)]
     pub forwards_to: Members,
@@ -220,6 +223,7 @@ impl FarmHeartbeat {
         let reject = |reason| Err(HeartbeatError::Rejected(self.from, reason));
         if !is_known(self.from)
             || !within(self.hears)
+            || !within(self.responding_hosts)
             || self.lowest.is_some_and(|member| !is_known(member))
         {
             return reject(
@@ -311,6 +315,7 @@ mod tests {
         FarmHeartbeat {
             configured: u64::MAX,
             answers_arp: true,
+            responding_hosts: all_servers,
             forwards_to: all_servers,
             mtus: vec![Some(u32::MAX); limits::MAX_ADDRESSES],
             version: VERSION,

@@ -11,7 +11,8 @@
 //!   accept. The old owner releases the bucket before the new owner takes it.
 //! - A server that has just started accepts nothing until it is in a membership map.
 //! - A server that cannot reach the clients' network is omitted from the map like a lost one (see
-//!   [`super::reachability`]). It still exchanges heartbeats, and may be the coordinator.
+//!   [`super::reachability`]). It still exchanges heartbeats, and may be the coordinator, so no
+//!   decision of the coordinator may depend on its own access to that network.
 //! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
 //! - A server that receives heartbeats from an incompatible farm does not start a second one.
 //! - A server does not respond to ARP while it receives heartbeats from another one that does,
@@ -80,6 +81,8 @@ struct Peer {
     /// The run for which the server's kernel last responded to a probe, and the time of the
     /// response.
     probe_response: Option<(u64, Duration)>,
+    /// The number and run ID of each server whose kernel responds to this server's probes.
+    responding_runs: Vec<(Member, u64)>,
     arp_claim: ArpClaim,
     /// True if some server is serving in its membership map.
     has_serving_server: bool,
@@ -873,6 +876,7 @@ impl Membership {
             map: self.map.clone(),
             configured: self.configured.compute_digest(),
             answers_arp: self.is_answering_arp(now),
+            responding_hosts: self.find_locally_probed_hosts(now),
             forwards_to: self.forwards_to,
         }
     }
@@ -913,6 +917,7 @@ impl Peer {
         self.macs.clone_from(&heartbeat.macs);
         self.mtus.clone_from(&heartbeat.mtus);
         self.configured = heartbeat.configured;
+        self.responding_runs = detached::list_responding_runs(heartbeat);
         self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
         self.has_serving_server =
             (heartbeat.map.as_ref()).is_some_and(|map| !map.serving.is_empty());

@@ -4,10 +4,13 @@
 //! server is *detached* while its daemon is silent and its kernel still responds to probes for that
 //! run. It loses its share and the ARP role like a lost server, but keeps its entry in the map, so
 //! the packets of its connections still reach it.
+//!
+//! Probes use the clients' network, which the coordinator may have lost, even without knowing it
+//! yet. All servers therefore probe, and report the responses in their heartbeats.
 
-use super::super::heartbeat::{FarmHeartbeat, Mac, MembershipMap, PastDistribution};
+use super::super::heartbeat::{FarmHeartbeat, Mac, MapEntry, MembershipMap, PastDistribution};
 use super::super::share::{Member, Members};
-use super::Membership;
+use super::{Membership, Peer};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -100,20 +103,47 @@ impl Membership {
 
     /// Records that a server's kernel has responded to a probe for `run`.
     pub fn record_probe_response(&mut self, run: u64, now: Duration) {
+        let before = self.find_locally_probed_hosts(now);
         for peer in self.peers.values_mut().filter(|peer| peer.run == run) {
             peer.probe_response = Some((run, now));
         }
+        if self.find_locally_probed_hosts(now) != before {
+            // The coordinator must learn of the response before it declares the server lost.
+            self.next_heartbeat = now;
+        }
     }
 
-    /// Returns the servers in the map whose kernel has responded within `lost_after`.
+    /// Returns the servers in the map whose kernel responds to this server or to a reachable one.
     pub(super) fn find_responding_hosts(&self, now: Duration) -> Members {
+        self.select_seats(|seat, peer| {
+            self.has_recent_probe_response(peer, now)
+                || self.peers.iter().any(|(member, reporter)| {
+                    reporter.responding_runs.contains(&(seat.member, seat.run))
+                        && self.is_reachable(*member, now)
+                })
+        })
+    }
+
+    /// Returns the servers in the map whose kernel responds to this server. Only these are reported
+    /// in heartbeats, because servers that repeated each other's reports would do so forever.
+    pub(super) fn find_locally_probed_hosts(&self, now: Duration) -> Members {
+        self.select_seats(|_, peer| self.has_recent_probe_response(peer, now))
+    }
+
+    fn has_recent_probe_response(&self, peer: &Peer, now: Duration) -> bool {
+        peer.probe_response.is_some_and(|(run, received)| {
+            run == peer.run && now.saturating_sub(received) < self.settings.lost_after
+        })
+    }
+
+    /// Returns the other servers in the map that are still in the listed run, are not leaving, and
+    /// satisfy `predicate`.
+    fn select_seats(&self, predicate: impl Fn(&MapEntry, &Peer) -> bool) -> Members {
         let seats = self.map.iter().flat_map(|map| &map.seats);
         seats
             .filter_map(|seat| {
                 let peer = self.peers.get(&seat.member)?;
-                let (run, received) = peer.probe_response?;
-                let is_recent = now.saturating_sub(received) < self.settings.lost_after;
-                (is_recent && run == seat.run && run == peer.run && !peer.leaving)
+                (peer.run == seat.run && !peer.leaving && predicate(seat, peer))
                     .then_some(seat.member)
             })
             .collect()
@@ -128,6 +158,15 @@ impl Membership {
             }
         }
     }
+}
+
+/// Returns the number and run ID of each server whose kernel responds to the heartbeat's sender.
+pub(super) fn list_responding_runs(heartbeat: &FarmHeartbeat) -> Vec<(Member, u64)> {
+    let seats = heartbeat.map.iter().flat_map(|map| &map.seats);
+    seats
+        .filter(|seat| heartbeat.responding_hosts.contains(seat.member))
+        .map(|seat| (seat.member, seat.run))
+        .collect()
 }
 
 /// Returns true if the heartbeat's map is a saved one that has not been confirmed. In all other

@@ -1,9 +1,10 @@
 //! Simulates daemons that exit while their hosts keep running.
 
 use super::super::SavedMembership;
-use super::{LOSS, SETTLE_TIME, STEP, SimFarm};
+use super::{LOSS, SETTLE_TIME, STEP, SimFarm, set_network_state};
 use crate::farm::heartbeat::MembershipMap;
 use crate::farm::limits::BUCKETS;
+use crate::farm::reachability::NetworkState;
 use crate::farm::share::Member;
 use std::time::Duration;
 
@@ -21,8 +22,14 @@ impl SimFarm {
     }
 
     fn run_while_hosts_respond(&mut self, time: Duration) {
+        self.run_while_hosts_respond_except_to(None, time);
+    }
+
+    /// Runs while the probes of all servers other than `cut_off` receive a response.
+    fn run_while_hosts_respond_except_to(&mut self, cut_off: Option<Member>, time: Duration) {
         for _ in 0..time.as_millis() / STEP.as_millis() {
-            for node in self.nodes.iter_mut().flatten() {
+            let nodes = self.nodes.iter_mut().flatten();
+            for node in nodes.filter(|node| Some(node.me) != cut_off) {
                 for target in node.list_probe_targets(self.now) {
                     node.record_probe_response(target.run, self.now);
                 }
@@ -127,4 +134,41 @@ fn flows_do_not_return_to_a_server_whose_daemon_exits() {
     farm.run_while_hosts_respond(farm.settings.drain_timeout + SETTLE_TIME);
     let map = farm.map_of_first_live_node();
     assert!(map.down.contains(2) && map.evicted.contains(2), "{map:?}");
+}
+
+/// Regression test: only the coordinator's own probes counted, so the server lost its entry.
+#[test]
+fn restart_keeps_the_entry_while_the_coordinator_lacks_the_client_network() {
+    // The first two states apply while the fault is being detected.
+    for state in [NetworkState::Up, NetworkState::Suspect, NetworkState::Down] {
+        let mut farm = start_three_servers();
+        // The buckets of an excluded server move at once, because no client reaches it.
+        farm.check_overlap = false;
+        set_network_state(&mut farm, 0, state);
+        farm.run_for(SETTLE_TIME);
+        farm.check_overlap = true;
+        let before = farm.map_of_first_live_node();
+        for member in [1, 2] {
+            let saved = farm.exit_daemon(member);
+            farm.run_while_hosts_respond_except_to(Some(0), SETTLE_TIME);
+            let map = farm.map_of_first_live_node();
+            assert_eq!(map.seats, before.seats, "{state:?}");
+            assert!(!map.serving.contains(member), "{state:?}");
+
+            farm.resume_daemon(member, saved);
+            farm.run_while_hosts_respond_except_to(Some(0), SETTLE_TIME);
+            let map = farm.map_of_first_live_node();
+            assert_eq!((&map.seats, map.serving), (&before.seats, before.serving));
+        }
+    }
+}
+
+#[test]
+fn reported_probe_response_expires_with_the_reporting_server() {
+    let mut farm = start_three_servers();
+    farm.kill_server(1);
+    farm.run_while_hosts_respond_except_to(Some(0), SETTLE_TIME);
+    farm.kill_server(2);
+    farm.run_for(SETTLE_TIME);
+    farm.assert_converged(&[0]);
 }
