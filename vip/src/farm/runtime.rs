@@ -54,7 +54,8 @@ pub struct Farm {
     repair_error: Option<String>,
     /// The error of the last announcement, while this node responds to ARP.
     announce_error: Option<String>,
-    /// The state of the clients' network, as the caller has measured it.
+    /// The state of the clients' network, as the caller has measured it. Until then, an adopted
+    /// farm is suspect if the previous daemon knew of a fault.
     measured_network: NetworkState,
     /// The reason why a virtual address has no usable interface, and the time since when.
     interface_fault: Option<(String, Duration)>,
@@ -506,11 +507,15 @@ impl Farm {
             Some(_) => NetworkState::Down,
         };
         let state = self.measured_network.max(interface_state);
-        if state < self.membership.network_state() {
+        let previous = self.membership.network_state();
+        if state < previous {
             // Announcements during the fault were lost, and the switch may have restarted.
             self.restart_announcements(now);
         }
         self.membership.set_network_state(state, now);
+        if state != previous {
+            self.save_record();
+        }
     }
 
     /// Makes a change of this node's interfaces known to the other servers and to the clients.

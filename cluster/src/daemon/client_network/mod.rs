@@ -119,7 +119,11 @@ impl Monitor {
             let index = watched.interface.as_ref()?.index;
             Some((index, watched.state.list_established_hosts()))
         });
-        self.record.store(established.collect());
+        let faults = self.interfaces.values().filter_map(|watched| {
+            let index = watched.interface.as_ref()?.index;
+            Some((index, watched.state.save_fault()?))
+        });
+        self.record.store(established.collect(), faults.collect());
         for module in self.modules.values_mut() {
             module.routes.tick();
             if module.handle.module.kind != ModuleKind::Service {
@@ -227,6 +231,9 @@ impl Monitor {
                     let mut hosts = self.record.hosts(index);
                     hosts.retain(|&ip, _| watched.scope.can_probe(ip));
                     watched.state.restore_established_hosts(hosts);
+                    if let Some(silent_rounds) = self.record.fault(index) {
+                        watched.state.restore_fault(silent_rounds);
+                    }
                 }
                 watched.update_neighbors(index, &cluster_hosts, &known_hosts);
             }

@@ -1,6 +1,6 @@
 //! Records the established neighbours in the run directory. A daemon that starts during a fault
 //! receives no responses, and without this record could not distinguish the fault from a link that
-//! has no other hosts.
+//! has no other hosts. Faults in progress are recorded too, so that a restart does not end them.
 
 use super::state::EstablishedHosts;
 use serde::{Deserialize, Serialize};
@@ -14,10 +14,15 @@ const SCHEMA: u32 = 1;
 /// and has a new index.
 pub type HostsByInterface = BTreeMap<u32, EstablishedHosts>;
 
+/// The result of `InterfaceState::save_fault` for each interface that is not healthy, by index.
+pub type FaultsByInterface = BTreeMap<u32, u32>;
+
 #[derive(Serialize, Deserialize)]
 struct Content {
     schema: u32,
     interfaces: HostsByInterface,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    faults: FaultsByInterface,
 }
 
 /// The file `neighbors.json`. Errors only cause the neighbours to be forgotten.
@@ -25,6 +30,7 @@ pub struct NeighborRecord {
     path: PathBuf,
     /// The neighbours that were loaded, or last passed to [`NeighborRecord::store`].
     interfaces: HostsByInterface,
+    faults: FaultsByInterface,
 }
 
 impl NeighborRecord {
@@ -32,13 +38,17 @@ impl NeighborRecord {
     /// schema.
     pub fn load(directory: &Path) -> NeighborRecord {
         let path = directory.join("neighbors.json");
-        let interfaces = fs::read(&path)
+        let (interfaces, faults) = fs::read(&path)
             .ok()
             .and_then(|text| serde_json::from_slice::<Content>(&text).ok())
             .filter(|content| content.schema == SCHEMA)
-            .map(|content| content.interfaces)
+            .map(|content| (content.interfaces, content.faults))
             .unwrap_or_default();
-        NeighborRecord { path, interfaces }
+        NeighborRecord {
+            path,
+            interfaces,
+            faults,
+        }
     }
 
     /// Returns the recorded neighbours of the interface with this index.
@@ -46,14 +56,20 @@ impl NeighborRecord {
         self.interfaces.get(&index).cloned().unwrap_or_default()
     }
 
-    /// Replaces the file if the neighbours have changed.
-    pub fn store(&mut self, interfaces: HostsByInterface) {
-        if interfaces == self.interfaces {
+    /// Returns the recorded fault of the interface with this index, or `None` if it was healthy.
+    pub fn fault(&self, index: u32) -> Option<u32> {
+        self.faults.get(&index).copied()
+    }
+
+    /// Replaces the file if the neighbours or faults have changed.
+    pub fn store(&mut self, interfaces: HostsByInterface, faults: FaultsByInterface) {
+        if interfaces == self.interfaces && faults == self.faults {
             return;
         }
         let content = Content {
             schema: SCHEMA,
             interfaces,
+            faults,
         };
         let written = serde_json::to_vec(&content)
             .map_err(io::Error::from)
@@ -64,6 +80,7 @@ impl NeighborRecord {
             let _ = fs::remove_file(&self.path);
         }
         self.interfaces = content.interfaces;
+        self.faults = content.faults;
     }
 }
 
@@ -78,14 +95,17 @@ mod tests {
         let load = || NeighborRecord::load(directory.path());
         let hosts = EstablishedHosts::from([(IpAddr::from([10, 0, 0, 9]), [2, 0, 0, 0, 0, 9])]);
         let interfaces = HostsByInterface::from([(3, hosts.clone())]);
-        load().store(interfaces.clone());
+        let faults = FaultsByInterface::from([(3, 9)]);
+        load().store(interfaces.clone(), FaultsByInterface::new());
+        load().store(interfaces.clone(), faults.clone());
         let mut record = load();
         assert_eq!(record.hosts(3), hosts);
         assert!(record.hosts(4).is_empty());
+        assert_eq!((record.fault(3), record.fault(4)), (Some(9), None));
 
         let text = fs::read_to_string(&record.path).unwrap();
         fs::write(&record.path, text.replace("\"schema\":1", "\"schema\":2")).unwrap();
-        record.store(interfaces);
+        record.store(interfaces, faults);
         assert!(load().hosts(3).is_empty());
     }
 }

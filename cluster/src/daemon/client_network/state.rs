@@ -18,6 +18,8 @@ const FAILED_PROBES: u32 = 12;
 /// The number of accumulated lost rounds after which a flapping interface is suspect. It is far
 /// enough below [`FAILED_PROBES`] that both nodes suspect a common fault before either has failed.
 const SUSPECT_LOST_ROUNDS: u32 = FAILED_PROBES / 2;
+/// The number of probes that a new daemon sends before a recorded fault can be a failure.
+const RECHECK_PROBES: u32 = 3;
 /// A neighbour that has missed this many more probes than another one has left on its own.
 const DEPARTED_PROBES: u32 = 3;
 /// The number of responses after which a neighbour's silence can prove a failure. By then the peer
@@ -158,6 +160,26 @@ impl InterfaceState {
                 ..Neighbor::new(Role::Discovered)
             };
             self.neighbors.insert(ip, neighbor);
+        }
+    }
+
+    /// Returns `None` if the interface is healthy, and otherwise the number of unanswered probes
+    /// with which the next daemon continues. The number is constant during a lasting fault.
+    pub fn save_fault(&self) -> Option<u32> {
+        let silent_rounds = (self.count_silent_rounds())
+            .filter(|&rounds| rounds >= SUSPECT_PROBES)
+            .map_or(0, |rounds| rounds.min(FAILED_PROBES - RECHECK_PROBES));
+        (!self.condition.is_healthy()).then_some(silent_rounds)
+    }
+
+    /// Continues the fault that [`InterfaceState::save_fault`] returned in the previous daemon. The
+    /// interface is suspect until it has recovered or has failed again. Call it after
+    /// [`InterfaceState::restore_established_hosts`].
+    pub fn restore_fault(&mut self, silent_rounds: u32) {
+        // This outlasts the time needed to detect any fault again.
+        self.ticks_until_recovered = self.timing.recovery;
+        for neighbor in self.neighbors.values_mut() {
+            neighbor.unanswered = silent_rounds;
         }
     }
 
@@ -537,10 +559,17 @@ mod tests {
 
     /// Returns the interface as a new daemon sees it, if the peer and `other` responded before.
     fn restart_daemon(other: u8) -> Network {
-        let previous = Network::with_responding(&[PEER, other]);
+        continue_after(&Network::with_responding(&[PEER, other]))
+    }
+
+    /// Returns the interface as the daemon that follows `previous` sees it.
+    fn continue_after(previous: &Network) -> Network {
         let mut network = Network::new(&[]);
         let hosts = previous.state.list_established_hosts();
         network.state.restore_established_hosts(hosts);
+        if let Some(silent_rounds) = previous.state.save_fault() {
+            network.state.restore_fault(silent_rounds);
+        }
         let configured = BTreeMap::from([(to_ip(PEER), Role::Peer)]);
         network.state.set_configured_hosts(&configured);
         network
@@ -550,6 +579,32 @@ mod tests {
     fn restored_hosts_prove_a_failure_after_a_restart() {
         let history = restart_daemon(CLIENT).run(100, Link::Up, &[]);
         assert_eq!(history, "H".repeat(7) + &"S".repeat(16) + &"F".repeat(77));
+    }
+
+    /// Regression test: the interface was healthy for 2 s, and the detection started again.
+    #[test]
+    fn restart_continues_a_fault() {
+        for (ticks_before, suspect_ticks) in [(12, 11), (100, 5)] {
+            let mut previous = Network::with_responding(&[PEER, CLIENT]);
+            previous.run(ticks_before, Link::Up, &[]);
+            let history = continue_after(&previous).run(30, Link::Up, &[]);
+            let expected = "S".repeat(suspect_ticks) + &"F".repeat(30 - suspect_ticks);
+            assert_eq!(history, expected);
+        }
+    }
+
+    #[test]
+    fn fault_that_ended_during_a_restart_is_not_a_failure() {
+        for link in [Link::Up, Link::NoCarrier] {
+            let mut previous = Network::with_responding(&[PEER, CLIENT]);
+            previous.run(100, link, &[]);
+            let history = continue_after(&previous).run(100, Link::Up, &[PEER, CLIENT]);
+            assert!(
+                history.starts_with('S') && history.ends_with('H'),
+                "{history}"
+            );
+            assert!(!history.contains('F'), "{history}");
+        }
     }
 
     #[test]

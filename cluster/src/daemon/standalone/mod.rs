@@ -203,10 +203,10 @@ impl Standalone {
                 }
             }
             ModuleMessage::Health(Component::ClientNetwork, condition) => {
-                if condition != self.network.measured {
+                if condition != self.network.measured.clone().unwrap_or_default() {
                     self.reset_farm_start_backoff();
                 }
-                self.network.measured = condition
+                self.network.measured = Some(condition)
             }
             ModuleMessage::Replaced(message) => {
                 self.replaced = Some(message.clone());

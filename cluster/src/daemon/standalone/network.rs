@@ -12,8 +12,8 @@ use vip::farm::{Farm, NetworkState};
 /// A farm server's access to the clients' network.
 #[derive(Default)]
 pub(super) struct NetworkHealth {
-    /// The last report of the client network monitor.
-    pub(super) measured: Condition,
+    /// The last report of the client network monitor, or `None` before the first one.
+    pub(super) measured: Option<Condition>,
     /// The worse of `measured` and the farm's own finding. It is healthy while the module is
     /// stopped.
     pub(super) published: Condition,
@@ -38,11 +38,11 @@ impl Standalone {
         let Some(membership) = &self.farm else {
             return;
         };
-        let measured = &self.network.measured;
+        let measured = self.network.measured.as_ref();
         let condition = match membership.farm.lock().as_mut() {
             Some(farm) => exchange_condition(farm, measured),
             // The fault may be the reason why the farm cannot start.
-            None if self.machine.is_active() => measured.clone(),
+            None if self.machine.is_active() => measured.cloned().unwrap_or_default(),
             None => Condition::Healthy,
         };
         if condition == self.network.published {
@@ -60,12 +60,16 @@ impl Standalone {
 }
 
 /// Passes `measured` to the farm, and returns the worse of it and the farm's interface fault.
-fn exchange_condition(farm: &mut Farm, measured: &Condition) -> Condition {
-    farm.set_measured_network_state(match measured {
-        Condition::Healthy => NetworkState::Up,
-        Condition::Suspect(_) => NetworkState::Suspect,
-        Condition::Failed(_) => NetworkState::Down,
-    });
+fn exchange_condition(farm: &mut Farm, measured: Option<&Condition>) -> Condition {
+    // Without a measurement, an adopted farm keeps the state that the previous daemon left.
+    if let Some(measured) = measured {
+        farm.set_measured_network_state(match measured {
+            Condition::Healthy => NetworkState::Up,
+            Condition::Suspect(_) => NetworkState::Suspect,
+            Condition::Failed(_) => NetworkState::Down,
+        });
+    }
+    let measured = measured.cloned().unwrap_or_default();
     match farm.interface_fault() {
         Some(reason) if !measured.has_failed() => {
             if farm.network_state() == NetworkState::Down {
@@ -74,6 +78,6 @@ fn exchange_condition(farm: &mut Farm, measured: &Condition) -> Condition {
                 Condition::Suspect(reason.to_owned())
             }
         }
-        _ => measured.clone(),
+        _ => measured,
     }
 }

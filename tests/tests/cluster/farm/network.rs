@@ -152,6 +152,34 @@ fn arp_owner_cut_off_with_carrier_gives_up_its_clients() {
     });
 }
 
+/// Regression test: the server regained its share until the new daemon had detected the fault.
+#[test]
+fn excluded_server_stays_excluded_when_its_daemon_restarts() {
+    if !NETWORK_FAULTS.should_run() {
+        return;
+    }
+    run_scenario("c-farm-readmit", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, address) = start_farm_with_setup(lab, TWO_NETWORKS);
+        wait_until_shared(&site, address);
+        wait_until_hub_is_probed(&site);
+        site.set_port_forwarding(1, 0, false);
+        assert_other_server_takes_over(&site, address, 1, "no host responds");
+        let read_epoch = |site: &Site| read_status(site, 0)["farm"]["map"]["epoch"].as_u64();
+        let epoch = read_epoch(&site).expect("the farm has a map");
+
+        site.nodes[1].stop_daemon();
+        site.nodes[1].start_daemon();
+        let has_failed = poll_until_some(REACTION_TIMEOUT, || {
+            (read_status(&site, 1)["nodes"][1]["health"]["level"] == "failed").then_some(())
+        });
+        assert!(has_failed.is_some(), "{:#}", read_status(&site, 1));
+        assert_eq!(read_epoch(&site), Some(epoch), "the map has changed");
+
+        site.set_port_forwarding(1, 0, true);
+        wait_until_shared(&site, address);
+    });
+}
+
 #[test]
 fn farm_recovers_after_all_servers_lost_their_carrier() {
     if !NETWORK_FAULTS.should_run() {

@@ -9,6 +9,7 @@
 //! yet. All servers therefore probe, and report the responses in their heartbeats.
 
 use super::super::heartbeat::{FarmHeartbeat, Mac, MapEntry, MembershipMap, PastDistribution};
+use super::super::reachability::NetworkState;
 use super::super::share::{Member, Members};
 use super::{Membership, Peer};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,9 @@ pub struct SavedMembership {
     past_distributions: Vec<PastDistribution>,
     /// The number, run ID and MAC addresses of the other servers in `map`.
     peers: Vec<(Member, u64, Vec<Mac>)>,
+    /// True if the server's access to the clients' network was suspect or down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_network_fault: bool,
 }
 
 /// A silent server whose kernel must be probed.
@@ -56,6 +60,7 @@ impl Membership {
             map: self.map.clone(),
             past_distributions: self.past_distributions.clone(),
             peers: peers.collect(),
+            has_network_fault: self.network != NetworkState::Up,
         }
     }
 
@@ -68,6 +73,10 @@ impl Membership {
         self.run = saved.run;
         self.heartbeat_number = saved.heartbeat_number.saturating_add(HEARTBEAT_NUMBER_GAP);
         self.past_distributions = saved.past_distributions;
+        if saved.has_network_fault {
+            // The fault may have ended since. A suspect server neither regains nor loses its entry.
+            self.network = NetworkState::Suspect;
+        }
         for (member, run, macs) in saved.peers {
             if let Some(peer) = self.peers.get_mut(&member) {
                 peer.run = run;

@@ -128,6 +128,7 @@ impl Farm {
 
     fn adopt(&mut self, record: FarmRecord, now: Duration) -> Result<(), FarmError> {
         self.membership.resume(record.membership, now);
+        self.measured_network = self.membership.network_state();
         let mut filter = Filter::new(&self.settings.nft, &self.settings.module);
         let map = self.membership.membership_map();
         let seats = map.iter().flat_map(|map| &map.seats);

@@ -172,3 +172,50 @@ fn reported_probe_response_expires_with_the_reporting_server() {
     farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0]);
 }
+
+/// Regression test: the new daemon reported no fault until it had measured one.
+#[test]
+fn excluded_server_stays_excluded_after_a_restart() {
+    for (cut_off, others) in [(0, [1, 2]), (2, [0, 1])] {
+        for downtime in [LOSS / 4, SETTLE_TIME] {
+            let mut farm = start_three_servers();
+            // The buckets of an excluded server move at once, because no client reaches it.
+            farm.check_overlap = false;
+            set_network_state(&mut farm, cut_off, NetworkState::Down);
+            farm.run_for(SETTLE_TIME);
+            farm.check_overlap = true;
+            let before = farm.map_of_first_live_node();
+            let saved = farm.exit_daemon(cut_off);
+            farm.run_for(downtime);
+            farm.resume_daemon(cut_off, saved);
+            farm.run_for(SETTLE_TIME);
+            farm.assert_converged(&others);
+            assert_eq!(farm.map_of_first_live_node(), before);
+
+            set_network_state(&mut farm, cut_off, NetworkState::Up);
+            farm.run_for(SETTLE_TIME);
+            farm.assert_converged(&[0, 1, 2]);
+        }
+    }
+}
+
+#[test]
+fn common_fault_that_ended_during_a_restart_costs_no_entry() {
+    let mut farm = start_three_servers();
+    let before = farm.map_of_first_live_node();
+    for state in [NetworkState::Suspect, NetworkState::Down] {
+        (0..3).for_each(|member| set_network_state(&mut farm, member, state));
+        farm.run_for(LOSS);
+    }
+    for member in [0, 1] {
+        set_network_state(&mut farm, member, NetworkState::Suspect);
+    }
+    let saved = farm.exit_daemon(2);
+    farm.run_while_hosts_respond(SETTLE_TIME);
+    for member in [0, 1] {
+        set_network_state(&mut farm, member, NetworkState::Up);
+    }
+    farm.resume_daemon(2, saved);
+    farm.run_while_hosts_respond(SETTLE_TIME);
+    assert_eq!(farm.map_of_first_live_node().seats, before.seats);
+}
