@@ -277,7 +277,7 @@ impl Mirror {
         let mut due = Instant::now() + self.tick_interval();
         loop {
             crate::watchdog::record_progress();
-            match mailbox.recv_deadline(due) {
+            match receive_without_spinning(mailbox, due) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(message) => {
                     let is_duplicate = self.is_unchanged_peer_state(&message);
@@ -509,6 +509,18 @@ pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
         policy.stop_timeout = app.stop_timeout;
     }
     policy
+}
+
+/// Like [`Receiver::recv_deadline`], which spins and yields four times before it sleeps. The
+/// threads of idle modules wake together, so each of those yields would be a context switch.
+fn receive_without_spinning<T>(
+    receiver: &Receiver<T>,
+    deadline: Instant,
+) -> Result<T, RecvTimeoutError> {
+    let mut select = crossbeam::channel::Select::new();
+    select.recv(receiver);
+    let ready = (select.select_deadline(deadline)).map_err(|_| RecvTimeoutError::Timeout)?;
+    Ok(ready.recv(receiver)?)
 }
 
 /// The tick interval while a timer is pending.
