@@ -31,7 +31,7 @@ impl AcceptStall {
     }
 }
 
-/// What the probes of one check have observed about its listeners since the application started.
+/// The listen queue history of each listener of one check, since the application started.
 #[derive(Debug, Default)]
 pub struct AcceptHistory {
     listeners: Mutex<BTreeMap<SocketAddr, QueueHistory>>,
