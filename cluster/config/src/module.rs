@@ -70,6 +70,7 @@ impl Module {
             name: replicate.name.clone(),
             path: replicate.directory.clone(),
             exclude: replicate.exclude.clone(),
+            volume: None,
         };
         self.replicate.iter().map(options).collect()
     }

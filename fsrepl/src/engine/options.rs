@@ -5,6 +5,7 @@ pub use crate::replica::Ack;
 
 pub use fsrepl_net::transport::Transport;
 use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::volume::VolumeOptions;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -42,6 +43,9 @@ pub struct DirectoryOptions {
     pub path: PathBuf,
     /// Anchored patterns of the paths that are not replicated. A secondary uses the primary's.
     pub exclude: Vec<String>,
+    /// Set if the directory holds the image of a block volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeOptions>,
 }
 
 impl DirectoryOptions {
@@ -51,6 +55,7 @@ impl DirectoryOptions {
             name: "data".into(),
             path,
             exclude,
+            volume: None,
         }
     }
 }

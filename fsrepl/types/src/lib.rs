@@ -6,3 +6,4 @@
 pub mod identity;
 pub mod limits;
 pub mod report;
+pub mod volume;

@@ -43,6 +43,7 @@ mod tests {
             name: name.to_owned(),
             path: format!("/srv/{name}").into(),
             exclude: Vec::new(),
+            volume: None,
         });
         let clauses = describe_changed_disks(&members, &directories);
         assert_eq!(clauses.len(), 2, "{clauses:?}");

@@ -504,6 +504,7 @@ mod tests {
                     name: (*name).to_owned(),
                     path: temp.path().join(index.to_string()),
                     exclude: Vec::new(),
+                    volume: None,
                 })
                 .collect();
             Replica { temp, directories }

@@ -39,6 +39,7 @@ impl TestReplica {
                 name: name.into(),
                 path,
                 exclude: Vec::new(),
+                volume: None,
             }
         };
         let directories = Vec::from(["data", "wal"].map(create_directory));
