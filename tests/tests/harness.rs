@@ -11,6 +11,7 @@ use std::time::Duration;
 use tests::engine::poll_until_some;
 use tests::hosts::{Host, find_only_child_pid, send_signal};
 use tests::lab::run_scenario;
+use tests::machines::{Kernel, run_volume_scenario_in_guest};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -185,4 +186,24 @@ fn stuck_scenario_fails_at_deadline() {
         let a = lab.start_host("a");
         a.run(["sleep", "1000"]);
     });
+}
+
+fn check_volume_guest(kernel: Kernel, release: &'static str) {
+    let limit = Duration::from_secs(300);
+    run_volume_scenario_in_guest("volume-guest", kernel, 512, limit, move |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        assert!(a.run(["uname", "-r"]).starts_with(release));
+        a.block_incoming(lab.link_hosts(&a, &b).first.0);
+        a.create_small_disk("disk", "xfs", 300);
+    });
+}
+
+#[test]
+fn guest_with_linux_6_1_has_loop_devices_xfs_and_nftables() {
+    check_volume_guest(Kernel::Linux6_1, "6.1.");
+}
+
+#[test]
+fn guest_with_linux_6_12_has_loop_devices_xfs_and_nftables() {
+    check_volume_guest(Kernel::Linux6_12, "6.12.");
 }

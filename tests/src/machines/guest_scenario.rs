@@ -6,7 +6,7 @@
 //! guest is idle. Emulation therefore cannot delay a heartbeat, and timings are those of one slow
 //! processor shared by all simulated hosts.
 
-use super::initrd::{self, Content};
+use super::initrd::{self, Content, Kernel};
 use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use crate::lab::{Lab, helper_binary, run_scenario, understudy_binary};
 use std::fs;
@@ -27,7 +27,7 @@ for name in proc sys dev; do $b mount --move /$name $name; done
 $b ln -s /run var/run
 export PATH=/usr/sbin:/usr/bin UNDERSTUDY_IN_GUEST=1
 exec $b switch_root . /bin/sh -c 'cat "$UNDERSTUDY_BIN" > /dev/null
-mkfs.ext4 -q /dev/ram0 && mount /dev/ram0 /var/tmp && "$PROGRAM" --exact "$TEST" --nocapture --color never > /dev/ttyS1 2>&1
+mkfs.ext4 -q -E nodiscard,assume_storage_prezeroed=1 $DISK && mount $DISK /var/tmp && "$PROGRAM" --exact "$TEST" --nocapture --color never > /dev/ttyS1 2>&1
 stty -F /dev/ttyS1 sane # returns when all is sent
 echo b > /proc/sysrq-trigger'
 "#;
@@ -35,16 +35,67 @@ echo b > /proc/sysrq-trigger'
 /// QEMU arguments. CPU features that are expensive to emulate are disabled: byte-wise string copies
 /// and five-level paging.
 const QEMU_ARGS: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off,memory-backend=memory -accel \
-     tcg -icount shift=0 -cpu max,-cx16,-erms,-fsrm,-la57,-smap -m 1536 -object \
-     memory-backend-memfd,id=memory,size=1536M,share=on -nodefaults -no-user-config -display \
-     none -no-reboot -device vhost-user-fs-pci,chardev=outside,tag=outside";
+     tcg -icount shift=0 -cpu max,-cx16,-erms,-fsrm,-la57,-smap -nodefaults -no-user-config \
+     -display none -no-reboot -device vhost-user-fs-pci,chardev=outside,tag=outside";
 const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 reboot=t no_timer_check \
      mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
 
-/// Like [`run_scenario`], but runs in a guest. The calling test must do nothing else, because it is
-/// executed again there.
+/// The size of the disk that holds the scratch directory, in bytes.
+const SCRATCH_DISK_SIZE: u64 = 8 << 30;
+
+/// The storage of a guest's scratch directory.
+#[derive(Clone, Copy)]
+enum ScratchDisk {
+    /// The guest's memory, whose latency does not depend on the host's load.
+    Memory,
+    /// A sparse file on the host.
+    HostFile,
+}
+
+struct GuestOptions {
+    kernel: Kernel,
+    memory_mib: u32,
+    modules: &'static [&'static str],
+    scratch_disk: ScratchDisk,
+}
+
+/// Like [`run_scenario`], but runs in a guest with Linux 6.1 and NFS. The calling test must do
+/// nothing else, because it is executed again there.
 pub fn run_scenario_in_guest(
     name: &str,
+    limit: Duration,
+    body: impl FnOnce(&Arc<Lab>) + Send + 'static,
+) {
+    let guest = GuestOptions {
+        kernel: Kernel::Linux6_1,
+        memory_mib: 1536,
+        modules: &["base", "scenario", "ramdisk", "nfs"],
+        scratch_disk: ScratchDisk::Memory,
+    };
+    run_in_guest(name, guest, limit, body);
+}
+
+/// Like [`run_scenario_in_guest`], but the guest has loop devices, XFS and nftables instead of NFS,
+/// and its scratch directory uses none of its memory.
+pub fn run_volume_scenario_in_guest(
+    name: &str,
+    kernel: Kernel,
+    memory_mib: u32,
+    limit: Duration,
+    body: impl FnOnce(&Arc<Lab>) + Send + 'static,
+) {
+    let guest = GuestOptions {
+        kernel,
+        memory_mib,
+        modules: &["base", "scenario", "loop", "xfs", "nftables"],
+        scratch_disk: ScratchDisk::HostFile,
+    };
+    run_in_guest(name, guest, limit, body);
+}
+
+fn run_in_guest(
+    name: &str,
+    guest: GuestOptions,
     limit: Duration,
     body: impl FnOnce(&Arc<Lab>) + Send + 'static,
 ) {
@@ -71,7 +122,26 @@ pub fn run_scenario_in_guest(
                 path.canonicalize().expect("find a program").display()
             )
         });
-        let disk = "$b rmmod brd; $b insmod /modules/*-brd.ko rd_nr=1 rd_size=4194304";
+        let host = lab.start_host("guest");
+        let mut qemu = host.command("qemu-system-x86_64");
+        let disk = match guest.scratch_disk {
+            ScratchDisk::Memory => format!(
+                "$b rmmod brd; $b insmod /modules/*-brd.ko rd_nr=1 rd_size={}\n\
+                 export DISK=/dev/ram0",
+                SCRATCH_DISK_SIZE >> 10
+            ),
+            ScratchDisk::HostFile => {
+                let image = lab.dir.join("scratch.img");
+                fs::File::create(&image)
+                    .and_then(|file| file.set_len(SCRATCH_DISK_SIZE))
+                    .expect("create the scratch disk");
+                qemu.arg("-drive").arg(format!(
+                    "if=virtio,format=raw,cache=unsafe,file={}",
+                    image.display()
+                ));
+                "export DISK=/dev/vda".to_owned()
+            }
+        };
         let init_script = format!(
             "{}export TEST={test}\n{disk}\n{INIT_SCRIPT}",
             programs.concat()
@@ -80,14 +150,14 @@ pub fn run_scenario_in_guest(
             &lab.dir,
             &Content {
                 init_script: &init_script,
-                modules: &["modules", "scenario"],
+                kernel: guest.kernel,
+                modules: guest.modules,
                 programs: &[],
                 key: None,
             },
         );
-        let [socket, console, test_output] = ["files.sock", "console.log", "said"]
+        let [socket, console, test_output] = ["files.sock", "console.log", "output.log"]
             .map(|name| lab.dir.join(name).display().to_string());
-        let host = lab.start_host("guest");
         host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
         let mut virtiofsd = host.command("/usr/lib/qemu/virtiofsd");
         virtiofsd.args([
@@ -97,10 +167,14 @@ pub fn run_scenario_in_guest(
         ]);
         let mut virtiofsd = virtiofsd.spawn().expect("run nsenter");
         poll_until_some(DEFAULT_TIMEOUT, || fs::metadata(&socket).ok()).expect("virtiofsd listens");
-        let mut qemu = host.command("qemu-system-x86_64");
+        let memory = format!("{}M", guest.memory_mib);
         qemu.args(QEMU_ARGS.split_whitespace())
+            .args(["-m", &memory, "-object"])
+            .arg(format!(
+                "memory-backend-memfd,id=memory,size={memory},share=on"
+            ))
             .arg("-kernel")
-            .arg(initrd::kernel_path())
+            .arg(guest.kernel.image_path())
             .arg("-initrd")
             .arg(archive)
             .args(["-append", KERNEL_CMDLINE]);

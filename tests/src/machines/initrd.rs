@@ -34,10 +34,12 @@ exec /bin/hand machine
 
 /// The content of an initramfs, in addition to busybox.
 pub struct Content<'a> {
+    /// The kernel whose modules are included.
+    pub kernel: Kernel,
     /// The commands that init runs once devices and modules are available. `$b` is the path of
     /// busybox.
     pub init_script: &'a str,
-    /// The directories of kernel modules, as created by `tests/setup`, in load order.
+    /// The groups of kernel modules to load, as defined in `tests/setup`.
     pub modules: &'a [&'a str],
     /// The programs to include, each as its name in the guest and its path on the host.
     pub programs: &'a [(&'a str, PathBuf)],
@@ -45,18 +47,36 @@ pub struct Content<'a> {
     pub key: Option<&'a Path>,
 }
 
-/// Returns the path of the guest kernel.
-pub fn kernel_path() -> PathBuf {
-    locate_guest_file("kernel")
+/// One of Debian's cloud kernels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kernel {
+    Linux6_1,
+    Linux6_12,
 }
 
-fn locate_guest_file(name: &str) -> PathBuf {
+impl Kernel {
+    /// Returns the path of the kernel's image.
+    pub fn image_path(self) -> PathBuf {
+        self.locate_file("kernel")
+    }
+
+    fn locate_file(self, name: &str) -> PathBuf {
+        let version = match self {
+            Kernel::Linux6_1 => "6.1",
+            Kernel::Linux6_12 => "6.12",
+        };
+        locate_guest_file(&format!("{version}/{name}"))
+    }
+}
+
+/// Returns the path of a file that `tests/setup` has unpacked for guests.
+pub fn locate_guest_file(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../target/tools/guest")
+        .join("../target/tools/guests")
         .join(name);
     assert!(
         path.exists(),
-        "the guest's {name} is missing: run tests/setup"
+        "the guest's {name} is missing: run tests/setup --full"
     );
     path
 }
@@ -72,7 +92,8 @@ pub fn build_initramfs_for_pair(dir: &Path, key: &Path) -> PathBuf {
         dir,
         &Content {
             init_script: PAIR_INIT_SCRIPT,
-            modules: &["modules"],
+            kernel: Kernel::Linux6_1,
+            modules: &["base"],
             programs: &programs,
             key: Some(key),
         },
@@ -106,15 +127,16 @@ fn write_archive(
     if let Some(key) = content.key {
         archive.add_private_file(KEY_PATH.trim_start_matches('/'), key)?;
     }
-    for (index, directory) in content.modules.iter().enumerate() {
-        let mut modules: Vec<_> =
-            fs::read_dir(locate_guest_file(directory))?.collect::<Result<_, _>>()?;
-        modules.sort_by_key(fs::DirEntry::file_name);
-        for module in modules {
-            archive.add_executable_file(
-                &format!("modules/{index}-{}", module.file_name().to_string_lossy()),
-                &module.path(),
-            )?;
+    let mut modules = BTreeSet::new();
+    for group in content.modules {
+        let list = fs::read_to_string(content.kernel.locate_file(&format!("{group}.modules")))?;
+        for name in list.lines() {
+            if modules.insert(name.to_owned()) {
+                archive.add_executable_file(
+                    &format!("modules/{:02}-{name}.ko", modules.len()),
+                    &content.kernel.locate_file(&format!("{name}.ko")),
+                )?;
+            }
         }
     }
     let mut libraries = BTreeSet::new();

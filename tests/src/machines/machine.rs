@@ -183,7 +183,7 @@ impl Machine {
             .collect();
         args.extend([
             "-kernel".into(),
-            initrd::kernel_path().display().to_string(),
+            initrd::Kernel::Linux6_1.image_path().display().to_string(),
             "-initrd".into(),
             self.initrd.display().to_string(),
         ]);

@@ -22,7 +22,8 @@ mod record;
 mod resync_scope;
 
 pub use disk::{CacheLoss, Disk};
-pub use guest_scenario::run_scenario_in_guest;
+pub use guest_scenario::{run_scenario_in_guest, run_volume_scenario_in_guest};
+pub use initrd::Kernel;
 pub use nbd::serve_nbd;
 pub use power_cut_pair::{PowerCutKind, PowerCutPair, random_power_cut_sequence};
 
@@ -35,6 +36,6 @@ pub const GUESTS: testbed::SlowSuite = testbed::SlowSuite {
         "/usr/sbin/libvirtd",
         "/usr/sbin/rpc.nfsd",
         "target/tools/bin/qemu-ga",
-        "target/tools/guest/ready",
+        "target/tools/guests/ready",
     ],
 };

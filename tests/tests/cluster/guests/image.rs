@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use tests::machines::initrd::{self, Content};
+use tests::machines::initrd::{self, Content, Kernel};
 
 /// The script that the guest runs once its devices are ready. Any input event counts as the power
 /// button.
@@ -54,12 +54,13 @@ pub fn build_kernel_and_initrd(dir: &Path) -> [PathBuf; 2] {
     let programs = [("qemu-ga", tests::lab::tool_path("qemu-ga"))];
     let content = Content {
         init_script: GUEST_SCRIPT,
-        modules: &["modules", "button"],
+        kernel: Kernel::Linux6_1,
+        modules: &["base", "button"],
         programs: &programs,
         key: None,
     };
     [
-        initrd::kernel_path(),
+        content.kernel.image_path(),
         initrd::build_initramfs(dir, &content),
     ]
 }
