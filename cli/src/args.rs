@@ -7,10 +7,12 @@ mod help;
 mod setup;
 #[cfg(test)]
 mod surface_tests;
+mod volume;
 
 pub use cluster::*;
 pub use directory::*;
 pub use setup::*;
+pub use volume::*;
 
 use clap::{Args, Parser, Subcommand};
 use fsrepl::engine::options::RuntimeDirs;
@@ -163,6 +165,8 @@ pub enum Command {
     Notify(NotifyArgs),
     /// Create modules from templates
     Module(ModuleCommandArgs),
+    /// Create, list and grow replicated block devices
+    Volume(VolumeArgs),
     /// Create a module from a SafeKit or keepalived configuration
     Import(ImportArgs),
     /// Generate a key file for a pair of servers
@@ -257,6 +261,8 @@ enum InvalidValue {
     Rate,
     #[error("expected a size, such as 10GiB or 500MB, or 0")]
     Size,
+    #[error("expected a whole number with a unit, such as 100GiB, 500GB or 2TiB")]
+    VolumeSize,
     #[error("expected a pattern anchored at the root of DIR, such as /cache/** or /lock")]
     ExcludePattern,
     #[error("expected a name without control characters")]

@@ -17,7 +17,9 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     fsrepl::panics::install_exit_on_panic_hook();
-    if let Some(code) = fsrepl::engine::mount::writeback::helper::run_if_requested() {
+    if let Some(code) = fsrepl::engine::mount::writeback::helper::run_if_requested()
+        .or_else(fsrepl::engine::volume::helper::run_if_requested)
+    {
         return code;
     }
     let result = match args::Cli::try_parse() {

@@ -7,12 +7,12 @@ use crate::engine::api::{
     ConflictCopyInfo, DataAtRisk, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,
 };
 use crate::output::to_single_line;
-pub use ::cluster::health::format_bytes;
 use ::cluster::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::engine::control::estimate::Estimate;
 use fsrepl::engine::options::Ack;
 use fsrepl::verify::{Difference, DifferenceKind};
+pub use fsrepl_types::report::format_bytes;
 use std::fmt::Display;
 use std::time::{Duration, SystemTime};
 

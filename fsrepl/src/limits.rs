@@ -332,6 +332,29 @@ pub const WRITEBACK_RESTART_BACKOFF: (Duration, Duration) =
 pub const WRITEBACK_ERROR_BYTES: u64 = 1024;
 /// How long a forced unmount waits for the writeback of mappings that are still in use.
 pub const FORCED_WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time for which a primary that could not mount waits for its secondary to start a resync.
+pub const FAILED_MOUNT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two probes of a volume.
+pub const VOLUME_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The limit for a request to a volume helper that copies or checks a whole volume.
+pub const VOLUME_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The interval at which such a request is checked for progress or cancellation.
+pub const VOLUME_WAIT_INTERVAL: Duration = Duration::from_millis(100);
+/// The time without a completed block request after which the unmount of a volume is abandoned.
+pub const VOLUME_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time that a volume helper has to release its volume after its engine has exited.
+pub const VOLUME_HELPER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of messages that a volume helper buffers between two probes.
+pub const VOLUME_PENDING_NOTICES: usize = 16;
+/// The bytes that must remain free beside a thick image, for the replica's metadata.
+pub const VOLUME_SPACE_MARGIN: u64 = 32 << 20;
+/// The time for which the removal of a loop device waits for its last user.
+pub const LOOP_DETACH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause between two attempts to remove a loop device.
+pub const LOOP_DETACH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of characters of a file system tool's output that an error message includes.
+pub const TOOL_OUTPUT_CHARS: usize = 500;
 /// Maximum paths listed by a scan for out-of-band modifications.
 pub const OUT_OF_BAND_PATHS: usize = 20;
 /// Maximum ID ranges of unmodified objects in a request for a conflict copy after out-of-band

@@ -283,6 +283,31 @@ pub fn unshare_fs_attributes() -> Sys<()> {
     int_result_or_errno(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
+/// Runs `operation` in a new thread that may change its root, working directory and mount namespace
+/// without affecting the rest of the process.
+pub fn run_in_disposable_thread<T: Send>(
+    operation: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || {
+            unshare_fs_attributes()?;
+            operation()
+        })?;
+        (thread.join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Moves the calling thread into a copy of its mount namespace, from which no mount propagates.
+pub fn enter_new_mount_namespace() -> Sys<()> {
+    use rustix::mount::{MountPropagationFlags, mount_change};
+    // SAFETY: `CLONE_NEWNS` affects neither memory nor descriptors.
+    int_result_or_errno(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
+    mount_change(
+        "/",
+        MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
+    )
+}
+
 /// Sets the umask of the calling thread (see [`unshare_fs_attributes`]).
 pub fn umask(mask: u32) {
     // SAFETY: cannot fail and touches no memory.
@@ -455,6 +480,108 @@ pub fn read_btrfs_fsid(fd: BorrowedFd<'_>) -> Sys<[u8; 16]> {
         )
     })?;
     Ok(info[16..32].try_into().expect("sixteen bytes"))
+}
+
+/// A request to `/dev/loop-control`.
+#[derive(Clone, Copy, Debug)]
+pub enum LoopControl {
+    /// Creates a device. Fails with `EEXIST` if it exists.
+    Add = 0x4c80,
+    /// Removes a device. Fails with `EBUSY` if it is attached or open.
+    Remove = 0x4c81,
+}
+
+/// Creates or removes the loop device with this index.
+pub fn control_loop_device(control: BorrowedFd<'_>, request: LoopControl, index: u32) -> Sys<()> {
+    let (request, index) = (request as libc::Ioctl, libc::c_ulong::from(index));
+    // SAFETY: both requests take an integer and access no memory of this process.
+    int_result_or_errno(unsafe { libc::ioctl(control.as_raw_fd(), request, index) }).map(drop)
+}
+
+/// Attaches `image` to the loop `device`, with 512-byte sectors and direct I/O. The kernel detaches
+/// it when the device is closed for the last time.
+pub fn attach_loop_device(device: BorrowedFd<'_>, image: BorrowedFd<'_>) -> Sys<()> {
+    const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
+    const LO_FLAGS_AUTOCLEAR: u32 = 4;
+    const LO_FLAGS_DIRECT_IO: u32 = 16;
+    /// `struct loop_config`, in which the fields that stay zero are merged.
+    #[repr(C, align(8))]
+    struct LoopConfig {
+        fd: i32,
+        block_size: u32,
+        before_flags: [u8; 52],
+        flags: u32,
+        after_flags: [u8; 240],
+    }
+    const _: () = assert!(size_of::<LoopConfig>() == 304);
+    let config = LoopConfig {
+        fd: image.as_raw_fd(),
+        block_size: 512,
+        before_flags: [0; 52],
+        flags: LO_FLAGS_AUTOCLEAR | LO_FLAGS_DIRECT_IO,
+        after_flags: [0; 240],
+    };
+    // SAFETY: `config` has the layout that the request expects, and the kernel only reads it.
+    let result = unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE, &raw const config) };
+    int_result_or_errno(result).map(drop)
+}
+
+/// Sets the size of the loop `device` to the current size of its file.
+pub fn update_loop_device_size(device: BorrowedFd<'_>) -> Sys<()> {
+    const LOOP_SET_CAPACITY: libc::Ioctl = 0x4c07;
+    // SAFETY: the request ignores its argument.
+    int_result_or_errno(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_CAPACITY, 0) }).map(drop)
+}
+
+/// Grows the data section of the XFS that contains `fd` to `size` bytes. Never shrinks it.
+pub fn grow_xfs(fd: BorrowedFd<'_>, size: u64) -> Sys<()> {
+    const XFS_IOC_FSGEOMETRY_V1: libc::Ioctl = 0x8070_5864;
+    const XFS_IOC_FSGROWFSDATA: libc::Ioctl = 0x4010_586e;
+    /// `struct xfs_fsop_geom_v1`, in which the unused fields are merged.
+    #[derive(Default)]
+    #[repr(C)]
+    struct Geometry {
+        block_size: u32,
+        unused: [u32; 6],
+        max_inode_percent: u32,
+        blocks: u64,
+        remainder: [u64; 9],
+    }
+    /// `struct xfs_growfs_data`.
+    #[repr(C)]
+    struct Growth {
+        blocks: u64,
+        max_inode_percent: u32,
+    }
+    let (fd, mut geometry) = (fd.as_raw_fd(), Geometry::default());
+    // SAFETY: the request encodes the size of `geometry`, and the kernel writes no more than that.
+    int_result_or_errno(unsafe { libc::ioctl(fd, XFS_IOC_FSGEOMETRY_V1, &raw mut geometry) })?;
+    let growth = Growth {
+        blocks: size / u64::from(geometry.block_size.max(1)),
+        max_inode_percent: geometry.max_inode_percent,
+    };
+    if growth.blocks <= geometry.blocks {
+        return Ok(());
+    }
+    // SAFETY: the request encodes the size of `growth`, and the kernel only reads it.
+    int_result_or_errno(unsafe { libc::ioctl(fd, XFS_IOC_FSGROWFSDATA, &raw const growth) })
+        .map(drop)
+}
+
+/// Thaws the file system that contains `fd`. Fails with `EINVAL` if it is not frozen.
+pub fn thaw_file_system(fd: BorrowedFd<'_>) -> Sys<()> {
+    const FITHAW: libc::Ioctl = 0xc004_5878;
+    // SAFETY: the request ignores its argument.
+    int_result_or_errno(unsafe { libc::ioctl(fd.as_raw_fd(), FITHAW, 0) }).map(drop)
+}
+
+/// Makes all further I/O fail on the ext4 or XFS that contains `fd`, without flushing anything.
+pub fn shut_down_file_system(fd: BorrowedFd<'_>) -> Sys<()> {
+    const FS_IOC_SHUTDOWN: libc::Ioctl = 0x8004_587d;
+    let no_log_flush: u32 = 2;
+    // SAFETY: the kernel reads one `u32` from the argument.
+    let result = unsafe { libc::ioctl(fd.as_raw_fd(), FS_IOC_SHUTDOWN, &raw const no_log_flush) };
+    int_result_or_errno(result).map(drop)
 }
 
 /// Calls lseek(2) for `SEEK_DATA` or `SEEK_HOLE`. The descriptor may be shared, because this crate
@@ -727,24 +854,12 @@ pub fn exit_now(code: i32) -> ! {
 /// thread.
 #[cfg(test)]
 pub fn run_in_private_mount_namespace<T: Send>(test: impl FnOnce() -> T + Send) -> T {
-    use rustix::mount::{MountPropagationFlags, mount_change};
-    use rustix::thread::{UnshareFlags, unshare_unsafe};
     testbed::require_root();
-    let run = || {
-        // SAFETY: `NEWNS` does not affect descriptors. The thread gets a private working directory
-        // and root, which these tests do not need to share.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }.expect("these tests run as root");
-        mount_change(
-            "/",
-            MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
-        )
-        .expect("failed to make the mounts private");
-        test()
-    };
-    std::thread::scope(|scope| match scope.spawn(run).join() {
-        Ok(value) => value,
-        Err(panic) => std::panic::resume_unwind(panic),
-    })
+    let result = run_in_disposable_thread(|| {
+        enter_new_mount_namespace()?;
+        Ok(test())
+    });
+    result.expect("these tests run as root")
 }
 
 /// Mounts a FUSE file system that looks like an engine's but never replies. Closing the returned

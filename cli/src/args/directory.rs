@@ -95,6 +95,8 @@ pub struct MountArgs {
     /// Maximum resync rate, such as 50MiB/s [default: unlimited]
     #[arg(long, value_name = "SIZE/s", value_parser = parse_rate)]
     pub resync_max_rate: Option<u64>,
+    #[command(flatten)]
+    pub block: super::MountVolumeArgs,
     /// Mount the file system layer without replication or activity log, for benchmarks
     #[arg(long, hide = true)]
     pub passthrough: bool,

@@ -10,8 +10,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Set up",
         &[
-            "init", "invite", "join", "module", "import", "config", "reload", "console", "notify",
-            "demo",
+            "init", "invite", "join", "module", "volume", "import", "config", "reload", "console",
+            "notify", "demo",
         ],
     ),
     (

@@ -17,6 +17,7 @@ mod support;
 mod switch;
 mod unit;
 mod verify;
+mod volume;
 
 use crate::args::{Cli, Command, Global};
 
@@ -72,6 +73,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Fence(args) => fence::run_fence_confirm_command(args, global),
         Command::Notify(args) => config::run_notify_test(args, global),
         Command::Module(args) => module::run_module_subcommand(args, global),
+        Command::Volume(args) => volume::run_volume_command(args, global),
         Command::Import(args) => import::run_import_command(args, global),
         Command::Keygen(args) => process::run_keygen(args, global),
         #[cfg(feature = "demo")]

@@ -31,9 +31,13 @@ pub fn run_mount(args: &MountArgs, global: &Global) -> EngineResult {
 
 fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
     let dir = replica::canonicalize_directory(&args.dir)?;
+    let name = replica::replica_name(args.name.as_deref(), &dir);
     Ok(MountOptions {
-        name: replica::replica_name(args.name.as_deref(), &dir),
-        directories: vec![DirectoryOptions::standalone(dir, args.exclude.clone())],
+        directories: vec![DirectoryOptions {
+            volume: super::volume::build_standalone_options(&args.block, &name)?,
+            ..DirectoryOptions::standalone(dir, args.exclude.clone())
+        }],
+        name,
         to: args.to,
         auth: engine::load_auth_keys(args.protection.key.as_deref())?,
         ack: args.ack,

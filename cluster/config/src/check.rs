@@ -3,8 +3,10 @@
 
 use super::system::{self, Interface, PortUsage};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
+use crate::module::{ReplicateConfig, default_volume_directory};
 use cluster_core::quorum::fence::longest_io_suspension;
 use fsrepl_net::wire::keys::{KeyError, KeyRing};
+use fsrepl_types::report::format_bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
@@ -351,7 +353,42 @@ fn check_program_is_executable(
 
 fn check_directories(module: &Module, findings: &mut ConfigFindings<'_>) {
     for replicate in &module.replicate {
-        check_directory(&replicate.directory, findings);
+        let directory = &replicate.directory;
+        // The daemon creates the default directory of a volume.
+        let is_default =
+            directory.ends_with(default_volume_directory(&module.name, &replicate.name));
+        if !(is_default && replicate.is_image_missing()) {
+            check_directory(directory, findings);
+        }
+        check_volume(module, replicate, findings);
+    }
+}
+
+fn check_volume(module: &Module, replicate: &ReplicateConfig, findings: &mut ConfigFindings<'_>) {
+    let (name, Some(volume)) = (&replicate.name, &replicate.volume) else {
+        return;
+    };
+    if let Some(missing) = fsrepl::engine::volume::find_missing_prerequisite(volume) {
+        findings.add_error(
+            format!("volume {name} needs {missing}"),
+            "install it on this node",
+        );
+    }
+    if let Some(size) = replicate
+        .read_image_size()
+        .filter(|size| *size < volume.size)
+    {
+        findings.add(
+            Severity::Warning,
+            format!(
+                "volume {name} has {}, which is less than its `size`",
+                format_bytes(size)
+            ),
+            format!(
+                "grow it with `understudy volume grow {} {name} --size SIZE`",
+                module.name
+            ),
+        );
     }
 }
 

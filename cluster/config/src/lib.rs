@@ -7,6 +7,7 @@
 //! [`templates`] and [`import`] generate module files, from the built-in templates and from the
 //! configuration of other products.
 
+pub mod add_volume;
 pub mod check;
 mod cluster;
 pub mod compare;

@@ -3,9 +3,10 @@
 use super::cluster::Cluster;
 use cluster_core::NodeId;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
+use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 use vip::farm;
@@ -30,7 +31,8 @@ pub struct Module {
     pub depends_on: Vec<String>,
     /// The point at which a write is acknowledged (mirrors only).
     pub ack: Ack,
-    /// The replicated directories, which form one consistency group (mirrors only).
+    /// The replicated directories, followed by those that hold the images of volumes. They form one
+    /// consistency group (mirrors only).
     pub replicate: Vec<ReplicateConfig>,
     /// The maximum resync rate in bytes per second. `None` means unlimited.
     pub resync_max_rate: Option<u64>,
@@ -64,13 +66,40 @@ pub struct Module {
 }
 
 impl Module {
+    /// Makes the default directories of the volumes absolute, given this node's state directory.
+    /// Call this before accessing them.
+    pub fn resolve_volume_directories(&mut self, state: &Path) {
+        let state = std::path::absolute(state).unwrap_or_else(|_| state.to_owned());
+        for replicate in &mut self.replicate {
+            // Joining leaves an absolute path unchanged.
+            replicate.directory = state.join(&replicate.directory);
+        }
+    }
+
+    /// Returns the directories in which the application finds its data: the replicated directories
+    /// and the mount points of the volumes.
+    pub fn application_directories(&self) -> Vec<PathBuf> {
+        let select = |replicate: &ReplicateConfig| match &replicate.volume {
+            Some(volume) => volume.mount.clone(),
+            None => Some(replicate.directory.clone()),
+        };
+        self.replicate.iter().filter_map(select).collect()
+    }
+
+    /// Returns the device nodes of the volumes.
+    pub fn volume_devices(&self) -> Vec<PathBuf> {
+        (self.replicate.iter().filter(|one| one.volume.is_some()))
+            .map(|one| device_path(&self.name, &one.name))
+            .collect()
+    }
+
     /// Converts the replicated directories to the replication engine's options.
     pub fn directory_options(&self) -> Vec<DirectoryOptions> {
         let options = |replicate: &ReplicateConfig| DirectoryOptions {
             name: replicate.name.clone(),
             path: replicate.directory.clone(),
             exclude: replicate.exclude.clone(),
-            volume: None,
+            volume: replicate.volume.clone(),
         };
         self.replicate.iter().map(options).collect()
     }
@@ -143,12 +172,68 @@ pub enum Boot {
 pub struct ReplicateConfig {
     /// The name used in messages.
     pub name: String,
-    /// The absolute path.
+    /// The absolute path. The default directory of a volume is relative until
+    /// [`Module::resolve_volume_directories`] is called.
     pub directory: PathBuf,
     /// Patterns of the paths that are not replicated, anchored at the replicated directory.
     pub exclude: Vec<String>,
     /// Relative paths that must exist before the module starts as primary.
     pub require: Vec<PathBuf>,
+    /// Set if the directory holds the image of a `[[volume]]`.
+    pub volume: Option<VolumeOptions>,
+}
+
+impl ReplicateConfig {
+    /// Returns the name of the table in `module.toml`.
+    pub fn table_name(&self) -> &'static str {
+        if self.volume.is_some() {
+            "volume"
+        } else {
+            "replicate"
+        }
+    }
+
+    /// Returns the paths on which something is mounted, each with its key in the table.
+    pub fn mounted_paths(&self) -> impl Iterator<Item = (&'static str, &Path)> {
+        let mount = self.volume.as_ref().and_then(|one| one.mount.as_deref());
+        std::iter::once(("directory", &*self.directory)).chain(mount.map(|path| ("mount", path)))
+    }
+
+    /// Returns the size of the volume's local image. Returns `None` if there is none, or if an
+    /// engine has mounted the directory, because reading through its mount could block.
+    pub fn read_image_size(&self) -> Option<u64> {
+        if fsrepl::engine::mount::has_engine_mount(&self.directory) {
+            return None;
+        }
+        Some(
+            std::fs::metadata(self.directory.join(IMAGE_FILE))
+                .ok()?
+                .len(),
+        )
+    }
+
+    /// Returns the directory whose files the first start would use.
+    pub fn find_initial_data(&self) -> &Path {
+        let source = self
+            .volume
+            .as_ref()
+            .and_then(|one| one.copy_from.as_deref());
+        source
+            .filter(|_| self.is_image_missing())
+            .unwrap_or(&self.directory)
+    }
+
+    /// Returns true if the volume's image is known not to exist on this node.
+    pub fn is_image_missing(&self) -> bool {
+        !fsrepl::engine::mount::has_engine_mount(&self.directory)
+            && self.read_image_size().is_none()
+    }
+}
+
+/// Returns the default directory of a volume's image, relative to the state directory.
+/// `packaging/after-removal` preserves its first component.
+pub(crate) fn default_volume_directory(module: &str, volume: &str) -> PathBuf {
+    Path::new("volumes").join(module).join(volume)
 }
 
 /// One virtual address.

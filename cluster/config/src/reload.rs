@@ -1,7 +1,7 @@
 //! Classifies configuration changes by when they take effect: immediately, or after an action by
 //! the operator.
 
-use super::{Cluster, Module, NodeConfig};
+use super::{Cluster, Module, NodeConfig, ReplicateConfig};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -254,10 +254,32 @@ pub fn apply_live_farm_changes(old: &Module, new: &Module) -> Option<Module> {
     Some(module)
 }
 
+/// Returns `old` with the `size` and `copy_from` that its volumes have in `new`, and a message for
+/// each changed volume. These keys apply only when an image is created, so they need no restart.
+pub fn adopt_volume_creation_keys(old: &Module, new: &Module) -> (Module, Vec<String>) {
+    let (mut module, mut messages) = (old.clone(), Vec::new());
+    for ReplicateConfig { name, volume, .. } in &mut module.replicate {
+        let other = new.replicate.iter().find(|other| other.name == *name);
+        if let (Some(before), Some(after)) = (volume, other.and_then(|one| one.volume.as_ref()))
+            && (before.size, &before.copy_from) != (after.size, &after.copy_from)
+        {
+            (before.size, before.copy_from) = (after.size, after.copy_from.clone());
+            messages.push(format!(
+                "volume.{name}: `size` and `copy_from` apply only when the image is created; an \
+                 existing volume grows with `understudy volume grow`, and never shrinks"
+            ));
+        }
+    }
+    (module, messages)
+}
+
 fn compare_replicate_tables(changes: &mut KeyChanges, old: &Module, new: &Module) {
     let ([before], [after]) = (old.replicate.as_slice(), new.replicate.as_slice()) else {
         return compare_directories(changes, old, new);
     };
+    if before.volume.is_some() || after.volume.is_some() {
+        return compare_directories(changes, old, new);
+    }
     changes.compare_value(
         "replicate.name",
         &before.name,
@@ -289,13 +311,15 @@ fn compare_replicate_tables(changes: &mut KeyChanges, old: &Module, new: &Module
 /// Compares the directories of a module that has several. The engine receives the list when it
 /// starts, so a change of name or order requires a restart.
 fn compare_directories(changes: &mut KeyChanges, old: &Module, new: &Module) {
-    changes.compare_named_tables(
-        "replicate",
-        &old.replicate,
-        &new.replicate,
-        |one| one.name.clone(),
-        TakesEffect::AfterRestart,
-    );
+    for table in ["replicate", "volume"] {
+        let [before, after] = [old, new].map(|module| {
+            let all = module.replicate.iter();
+            all.filter(|one| one.table_name() == table)
+                .collect::<Vec<_>>()
+        });
+        let name = |one: &&ReplicateConfig| one.name.clone();
+        changes.compare_named_tables(table, &before, &after, name, TakesEffect::AfterRestart);
+    }
     let common_names = |ours: &Module, theirs: &Module| -> Vec<String> {
         let common = ours
             .replicate

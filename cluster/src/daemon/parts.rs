@@ -25,11 +25,8 @@ pub fn build_script_environment(config: &LocalConfig, module: &Module) -> Enviro
         module: module.name.clone(),
         node: config.node_name().to_owned(),
         peer: peer.map_or_else(String::new, |&id| config.cluster.node_name(id).to_owned()),
-        directories: module
-            .replicate
-            .iter()
-            .map(|replicate| replicate.directory.clone())
-            .collect(),
+        directories: module.application_directories(),
+        volumes: module.volume_devices(),
         virtual_ips: module
             .virtual_ips
             .iter()

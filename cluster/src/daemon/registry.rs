@@ -86,7 +86,8 @@ fn remove_systemd_drop_ins(config: &LocalConfig, is_selected: impl Fn(&str) -> b
 }
 
 /// Starts the thread of a loaded module, if the module runs on this node.
-pub fn start_module(node: &Arc<Node>, module: Module) -> io::Result<()> {
+pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
+    module.resolve_volume_directories(&node.config.paths.state);
     if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.config.local_id) {
         remove_systemd_drop_ins(&node.config, |name| name == module.name);
     }
@@ -168,8 +169,11 @@ fn send_peer_state(node: &Node, name: &str, module: &Module) {
 }
 
 /// Applies a changed module configuration as far as possible. Returns one message per change.
-pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) -> Vec<String> {
-    let changes = cluster_config::reload::list_module_changes(&handle.module, &module);
+pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module) -> Vec<String> {
+    module.resolve_volume_directories(&node.config.paths.state);
+    let (current, mut messages) =
+        cluster_config::reload::adopt_volume_creation_keys(&handle.module, &module);
+    let changes = cluster_config::reload::list_module_changes(&current, &module);
     let name = module.name.clone();
     if changes.is_empty() {
         if module.digest == handle.module.digest {
@@ -179,7 +183,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
         // daemon restarts, that this node runs different files.
         let module = Arc::new(Module {
             digest: module.digest,
-            ..(*handle.module).clone()
+            ..current
         });
         node.modules.handles.write().insert(
             name,
@@ -192,11 +196,14 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
         let _ = handle
             .inputs
             .send(ModuleMessage::ConfigFilesChanged(module));
-        return vec![
-            "the module's files have changed, but its settings are the same; edited scripts \
-             take effect the next time they run"
-                .into(),
-        ];
+        if messages.is_empty() {
+            messages.push(
+                "the module's files have changed, but its settings are the same; edited scripts \
+                 take effect the next time they run"
+                    .into(),
+            );
+        }
+        return messages;
     }
     // A stopped module can safely restart its thread with the new configuration.
     if node

@@ -22,6 +22,7 @@ use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{FailedComponent, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
 use fsrepl::engine::control::api::{ResyncFailure, group_conflict_copies};
+use fsrepl_types::report::format_bytes;
 use fsrepl_types::report::{DataState, OpenEnum};
 use messages::Case;
 use std::collections::BTreeSet;
@@ -1119,19 +1120,4 @@ fn add_node_health_findings(status: &ClusterStatus, found: &mut Findings) {
             );
         }
     }
-}
-
-/// Formats a size in binary units. The JSON output contains the exact value.
-pub fn format_bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if count < 1024 {
-        return format!("{count} B");
-    }
-    let mut size = count as f64 / 1024.0;
-    let mut unit = 0;
-    while size >= 1024.0 && unit + 1 < UNITS.len() {
-        size /= 1024.0;
-        unit += 1;
-    }
-    format!("{size:.1} {}", UNITS[unit])
 }

@@ -35,8 +35,10 @@ pub struct Environment {
     pub node: String,
     /// The other node of a mirror, or empty if there is none.
     pub peer: String,
-    /// The replicated directories.
+    /// The replicated directories and the mount points of the volumes.
     pub directories: Vec<PathBuf>,
+    /// The device nodes of the volumes.
+    pub volumes: Vec<PathBuf>,
     /// The module's virtual IP addresses.
     pub virtual_ips: Vec<IpAddr>,
     /// The variables defined in the module's file.
@@ -74,11 +76,10 @@ impl Environment {
             .iter()
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
-        let directories: Vec<String> = self
-            .directories
-            .iter()
-            .map(|path| path.display().to_string())
-            .collect();
+        let join_paths = |paths: &[PathBuf]| {
+            let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+            paths.join(":")
+        };
         let addresses: Vec<String> = self.virtual_ips.iter().map(IpAddr::to_string).collect();
         let builtin = [
             ("MODULE", self.module.clone()),
@@ -88,7 +89,8 @@ impl Environment {
             ("NEXT", context.next.clone()),
             ("ACTION", context.action.clone()),
             ("FORCE", if force { "1" } else { "0" }.to_owned()),
-            ("DIRECTORIES", directories.join(":")),
+            ("DIRECTORIES", join_paths(&self.directories)),
+            ("VOLUMES", join_paths(&self.volumes)),
             ("VIRTUAL_IPS", addresses.join(" ")),
         ];
         values.extend(
@@ -111,6 +113,7 @@ mod tests {
             node: "node1".into(),
             peer: "node2".into(),
             directories: vec!["/a".into(), "/b c".into()],
+            volumes: Vec::new(),
             virtual_ips: vec!["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()],
             variables: [("PORT", "5432"), ("UNDERSTUDY_NODE", "liar")]
                 .map(|(n, v)| (n.to_owned(), v.to_owned()))

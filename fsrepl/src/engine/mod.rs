@@ -3,6 +3,7 @@
 //!
 //! - [`primary`], [`secondary`]: the two roles, each with its entry point `run`;
 //! - [`mount`]: the mounts on a replicated directory, and the processes that use it;
+//! - [`volume`]: block devices whose image is in a replicated directory;
 //! - [`control`]: the control socket and its requests;
 //! - [`out_of_band`]: changes that were made while no engine was running;
 //! - [`records`]: small durable files that describe a replica.
@@ -15,6 +16,7 @@
 //!            link-N         send a large O_TMPFILE file at its first link
 //!            invalidate-N   invalidate stale pages in the kernel's cache
 //!            writeback      wait for a writeback helper process; never joined
+//!            volume         probe a volume through its helper process
 //!            supervisor     connect, resync, and handle the loss of the secondary
 //!            housekeeping   write deferred mtimes and the object table; take checkpoints
 //!            acks           the only reader of the ordered connection
@@ -51,3 +53,4 @@ pub mod secondary;
 pub mod startup_probe;
 mod status;
 pub mod stop;
+pub mod volume;

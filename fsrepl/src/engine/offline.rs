@@ -44,7 +44,7 @@ impl OfflineReplica {
     pub fn open(directories: &[DirectoryOptions], state: &Path) -> Result<OfflineReplica, Failure> {
         let registry = Registry::new(state);
         let (mut trees, mut results) = (Vec::new(), Vec::new());
-        for DirectoryOptions { name, path, .. } in directories {
+        for directory @ DirectoryOptions { name, path, .. } in directories {
             let cleaned = remove_stale_mounts(path);
             if let Err(
                 failure @ Failure {
@@ -55,6 +55,7 @@ impl OfflineReplica {
             {
                 return Err(failure);
             }
+            mount::volume::remove_stale_mount(directory);
             results.push(cleaned.and_then(|()| {
                 let tree = PrivateTree::open(path)?;
                 let root = tree

@@ -49,6 +49,11 @@ pub struct DirectoryOptions {
 }
 
 impl DirectoryOptions {
+    /// Returns the mount point of the volume, if the directory holds one that is mounted.
+    pub fn volume_mount_point(&self) -> Option<&Path> {
+        self.volume.as_ref()?.mount.as_deref()
+    }
+
     /// Describes the only directory of a pair without a cluster.
     pub fn standalone(path: PathBuf, exclude: Vec<String>) -> DirectoryOptions {
         DirectoryOptions {

@@ -61,6 +61,11 @@ impl StopSignal {
         self.is_forced.get()
     }
 
+    /// Has the effect of a further signal during the shutdown.
+    pub fn force_stop(&self) {
+        self.is_forced.set(true);
+    }
+
     /// Waits up to `timeout` for a stop request. Returns `None` if there is none.
     pub fn wait(&self, timeout: Duration) -> Option<StopReason> {
         match self.receiver.recv_timeout(timeout) {

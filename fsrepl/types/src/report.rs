@@ -269,6 +269,7 @@ pub enum EngineReason {
     #[strum(serialize = "mount_put_back")]
     MountRestored,
     WritebackRestarted,
+    VolumeChanged,
 }
 
 /// A state change, as it is printed.
@@ -426,6 +427,21 @@ impl fmt::Display for Failure {
         }
         Ok(())
     }
+}
+
+/// Formats a size in binary units. The JSON output contains the exact value.
+pub fn format_bytes(count: u64) -> String {
+    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+    if count < 1024 {
+        return format!("{count} B");
+    }
+    let mut size = count as f64 / 1024.0;
+    let mut unit = 0;
+    while size >= 1024.0 && unit + 1 < UNITS.len() {
+        size /= 1024.0;
+        unit += 1;
+    }
+    format!("{size:.1} {}", UNITS[unit])
 }
 
 /// Replaces control characters with spaces, so that a name or path cannot break a message into

@@ -65,6 +65,7 @@ mod swap;
 mod swap_fails;
 mod tiebreaker;
 mod unmounted;
+mod volumes;
 mod witness_down;
 mod write_protection;
 

@@ -8,6 +8,7 @@ mod address;
 mod application;
 mod cluster;
 mod module;
+mod volume;
 
 use super::read::{self, Document, Section};
 use super::{Cluster, Module, ModuleKind, Problem, limits, parse};
@@ -126,14 +127,60 @@ pub fn load_cluster_and_modules(
     Ok((cluster, modules))
 }
 
+/// Reads the absolute path of a directory for a module's data.
+fn read_directory_path(value: &Value<'_>, context: &ModuleContext<'_>) -> Option<PathBuf> {
+    let absolute = value.read_validated_text(
+        "an absolute path without `.` and `..` that is not the root directory",
+        is_normalized_absolute,
+    )?;
+    let directory: PathBuf = Path::new(&absolute).components().collect();
+    check_outside_config_dir(value, &directory, context);
+    Some(directory)
+}
+
+/// Rejects a directory that overlaps the configuration, which a node must be able to read before it
+/// mounts anything.
+fn check_outside_config_dir(value: &Value<'_>, directory: &Path, context: &ModuleContext<'_>) {
+    let Some(configuration) = context.module_dir.parent().and_then(Path::parent) else {
+        return;
+    };
+    if configuration.starts_with(directory) || directory.starts_with(configuration) {
+        value.report_unexpected_value(format!(
+            "a directory that does not overlap the configuration directory {}",
+            configuration.display()
+        ));
+    }
+}
+
+/// Validates `text` as if it were the `module.toml` of module `name` in `dir`. The result has no
+/// digest.
+///
+/// # Errors
+/// As for [`load_module_as_if_installed`].
+pub fn load_module_from_text(dir: &Path, name: &str, text: &str) -> Result<Module, Vec<Problem>> {
+    let (cluster, mut modules) = load_cluster_and_modules(dir)?;
+    modules.retain(|(other, _)| other != name);
+    let module_dir = make_absolute(&dir.join(MODULES_DIR).join(name));
+    let new = parse_document(&module_dir.join(MODULE_FILE), text, |root| {
+        module::read_module(root, &module_dir, name, &cluster, String::new())
+    })?;
+    check_against_other_modules(new, modules)
+}
+
 /// Validates a module that is stored elsewhere as if it were added to `dir`.
 ///
 /// # Errors
 /// Returns the new module's errors, its conflicts with the existing modules, and the errors of
 /// those modules. No module is added while another is invalid.
 pub fn load_module_as_if_installed(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
-    let (cluster, mut modules) = load_cluster_and_modules(dir)?;
-    let new = load_module_file(file, &cluster)?;
+    let (cluster, modules) = load_cluster_and_modules(dir)?;
+    check_against_other_modules(load_module_file(file, &cluster)?, modules)
+}
+
+fn check_against_other_modules(
+    new: Module,
+    mut modules: Vec<(String, Result<Module, Vec<Problem>>)>,
+) -> Result<Module, Vec<Problem>> {
     modules.push((new.name.clone(), Ok(new.clone())));
     let conflicts = module::find_cross_module_problems(&modules)
         .into_iter()

@@ -1,6 +1,6 @@
 //! Parses `module.toml`, and checks for conflicts and invalid dependencies between modules.
 
-use super::{MODULE_FILE, ModuleContext, address, application};
+use super::{MODULE_FILE, ModuleContext, address, application, read_directory_path, volume};
 use crate::read::{Section, Value};
 use crate::{
     Boot, CheckKind, Cluster, Module, ModuleKind, Problem, ReplicateConfig, limits, load, parse,
@@ -26,11 +26,12 @@ const COMMON_KEYS: [&str; 10] = [
 ];
 
 /// The keys that are valid only for a mirror.
-const MIRROR_KEYS: [&str; 10] = [
+const MIRROR_KEYS: [&str; 11] = [
     "preferred_node",
     "failback",
     "ack",
     "replicate",
+    "volume",
     "resync_max_rate",
     "keep_budget",
     "low_latency",
@@ -271,7 +272,13 @@ fn read_preferred_node(root: &Section<'_>, context: &ModuleContext<'_>) -> Optio
 
 fn read_ack_mode(root: &Section<'_>) -> Option<Ack> {
     let Some(value) = root.get("ack") else {
-        return Some(Ack::default());
+        // A block device guarantees only flushed data, so waiting for each write gains nothing.
+        let has_only_volumes = root.get("replicate").is_none();
+        return Some(if has_only_volumes {
+            Ack::Fsync
+        } else {
+            Ack::default()
+        });
     };
     value.parse_keyword(&[
         ("fsync", Ack::Fsync),
@@ -365,19 +372,15 @@ fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(
         return;
     }
     for replicate in &module.replicate {
-        for other_replicate in &other.replicate {
-            if replicate.directory.starts_with(&other_replicate.directory)
-                || other_replicate.directory.starts_with(&replicate.directory)
-            {
+        for (key, path) in replicate.mounted_paths() {
+            for other_path in list_overlapping_paths(path, &other.replicate) {
+                let key = format!("{}.{key}", replicate.table_name());
                 problems.push(build_module_problem(
                     module,
-                    (
-                        "replicate.directory",
-                        &replicate.directory.to_string_lossy(),
-                    ),
+                    (&key, &path.to_string_lossy()),
                     &format!(
                         "overlaps {}, which module {} replicates",
-                        other_replicate.directory.display(),
+                        other_path.display(),
                         other.name
                     ),
                     "a directory can belong to only one module",
@@ -385,6 +388,14 @@ fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(
             }
         }
     }
+}
+
+/// Returns the mounted paths of `others` that are `path`, contain it or are inside it.
+fn list_overlapping_paths<'a>(path: &Path, others: &'a [ReplicateConfig]) -> Vec<&'a Path> {
+    (others.iter().flat_map(ReplicateConfig::mounted_paths))
+        .map(|(_, other)| other)
+        .filter(|other| path.starts_with(other) || other.starts_with(path))
+        .collect()
 }
 
 fn check_address_conflict(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
@@ -481,24 +492,25 @@ fn check_dependencies_run_on_same_nodes(valid: &[&Module], problems: &mut Vec<(S
     }
 }
 
-// Parses the `[[replicate]]` tables.
-
+/// Parses the `[[replicate]]` and `[[volume]]` tables.
 pub(super) fn read_replicated_dirs(
     root: &Section<'_>,
     context: &ModuleContext<'_>,
 ) -> Vec<ReplicateConfig> {
-    let sections = root.read_sections("replicate");
+    let mut sections = root.read_sections("replicate");
+    let first_volume = sections.len();
+    sections.extend(root.read_sections("volume"));
     if sections.is_empty() {
         root.report_problem_with_key(
             "replicate",
             "a mirror needs a directory to replicate",
-            "add a [[replicate]] table with `directory`",
+            "add a [[replicate]] table with `directory`, or a [[volume]] table",
         );
     }
     if let Some(section) = sections.get(limits::MAX_DIRECTORIES) {
         section.report_problem(
             format!(
-                "the module has {} [[replicate]] tables, but the limit is {}",
+                "the module has {} [[replicate]] and [[volume]] tables, but the limit is {}",
                 sections.len(),
                 limits::MAX_DIRECTORIES
             ),
@@ -506,8 +518,13 @@ pub(super) fn read_replicated_dirs(
         );
     }
     let mut taken: Vec<ReplicateConfig> = Vec::new();
-    for section in sections.iter().take(limits::MAX_DIRECTORIES) {
-        let Some(replicate) = read_replicate_table(section, context) else {
+    for (index, section) in sections.iter().enumerate().take(limits::MAX_DIRECTORIES) {
+        let read_table = if index < first_volume {
+            read_replicate_table
+        } else {
+            volume::read_volume_table
+        };
+        let Some(replicate) = read_table(section, context) else {
             continue;
         };
         if check_directory_path_and_name_are_unique(section, &replicate, &taken) {
@@ -523,16 +540,17 @@ fn check_directory_path_and_name_are_unique(
     replicate: &ReplicateConfig,
     taken: &[ReplicateConfig],
 ) -> bool {
-    let path = &replicate.directory;
-    if let Some(other) = taken
-        .iter()
-        .find(|other| path.starts_with(&other.directory) || other.directory.starts_with(path))
-    {
+    // Default directories overlap only if the names are equal, which has a clearer message.
+    let overlap = (replicate
+        .mounted_paths()
+        .filter(|(_, path)| path.is_absolute()))
+    .find_map(|(_, path)| Some((path, *list_overlapping_paths(path, taken).first()?)));
+    if let Some((path, other)) = overlap {
         section.report_problem(
             format!(
                 "the directory {} overlaps {}, which this module already replicates",
                 path.display(),
-                other.directory.display()
+                other.display()
             ),
             "keep only the table for the outer directory",
         );
@@ -572,15 +590,7 @@ fn read_replicate_table(
 ) -> Option<ReplicateConfig> {
     let directory = section
         .require("directory", "an absolute path")
-        .and_then(|value| {
-            let absolute = value.read_validated_text(
-                "an absolute path without `.` and `..` that is not the root directory",
-                load::is_normalized_absolute,
-            )?;
-            let directory: PathBuf = Path::new(&absolute).components().collect();
-            check_outside_config_dir(&value, &directory, context);
-            Some(directory)
-        });
+        .and_then(|value| read_directory_path(&value, context));
     let name = section
         .get("name")
         .map(|value| value.read_validated_text(parse::LABEL, parse::is_valid_label));
@@ -609,21 +619,8 @@ fn read_replicate_table(
         directory,
         exclude,
         require: require.into_iter().map(PathBuf::from).collect(),
+        volume: None,
     })
-}
-
-/// Rejects a directory that overlaps the configuration, which a node must be able to read before it
-/// mounts anything.
-fn check_outside_config_dir(value: &Value<'_>, directory: &Path, context: &ModuleContext<'_>) {
-    let Some(configuration) = context.module_dir.parent().and_then(Path::parent) else {
-        return;
-    };
-    if configuration.starts_with(directory) || directory.starts_with(configuration) {
-        value.report_unexpected_value(format!(
-            "a directory that does not overlap the configuration directory {}",
-            configuration.display()
-        ));
-    }
 }
 
 fn read_exclude_patterns(value: &Value<'_>) -> Vec<String> {

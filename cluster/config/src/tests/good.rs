@@ -91,6 +91,7 @@ fn reference_module_loads() {
     assert_eq!(
         module.replicate,
         [ReplicateConfig {
+            volume: None,
             name: "data".into(),
             directory: "/var/lib/postgresql/15/main".into(),
             exclude: vec!["/postmaster.pid".into(), "/pg_stat_tmp/**".into()],

@@ -8,6 +8,7 @@
 
 mod bad;
 mod good;
+mod volumes;
 
 use super::*;
 use proptest::prelude::*;
@@ -190,7 +191,7 @@ fn every_key_is_documented() {
         ),
         (
             "kind = \"mirror\"\n",
-            "[[replicate]]\nzzzzzzzz = 1\n[application]\nzzzzzzzz = 1\n",
+            "[[replicate]]\nzzzzzzzz = 1\n[[volume]]\nzzzzzzzz = 1\n[application]\nzzzzzzzz = 1\n",
         ),
     ] {
         dir.write_module("m", &format!("zzzzzzzz = 1\n{kind}{tables}"));
@@ -205,7 +206,7 @@ fn every_key_is_documented() {
         .filter_map(|line| line.split_once("unknown key; use "))
         .map(|(_, keys)| keys)
         .collect();
-    assert_eq!(unknown.len(), 8 + 5 + 3, "{problems:#?}");
+    assert_eq!(unknown.len(), 8 + 5 + 4, "{problems:#?}");
     for key in unknown
         .iter()
         .flat_map(|keys| keys.split([',', ' ']))

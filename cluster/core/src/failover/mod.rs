@@ -256,6 +256,8 @@ pub struct Policy {
     /// If true, a primary that lost power while in sync starts without its peer, although the peer
     /// may have acknowledged writes that never reached the local disk (ADR 20).
     pub start_after_power_cut: bool,
+    /// True if the module has block volumes.
+    pub has_volumes: bool,
 }
 
 impl Policy {
@@ -284,6 +286,7 @@ impl Policy {
             start_timeout: Duration::from_secs(60),
             stop_timeout: Duration::from_secs(60),
             start_after_power_cut: false,
+            has_volumes: false,
         }
     }
 
@@ -300,6 +303,9 @@ impl Policy {
         match timer {
             Timer::Start => self.start_timeout,
             Timer::Stop => self.stop_timeout,
+            // The unmount of a volume writes back its whole page cache. The engine gives up much
+            // earlier if that makes no progress.
+            Timer::Quiesce if self.has_volumes => Duration::from_secs(1800),
             // The last writes must reach both disks. A disk that takes longer is considered failed.
             Timer::Quiesce => Duration::from_secs(30),
             // When the primary role is offered, the peer is reachable and ready, so it needs only a

@@ -142,6 +142,7 @@ pub enum ReasonCode {
     #[strum(serialize = "mount_put_back")]
     MountRestored,
     WritebackRestarted,
+    VolumeChanged,
     #[strum(serialize = "ordered")]
     ConsoleCommand,
     PeerFenced,

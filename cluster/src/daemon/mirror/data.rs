@@ -5,6 +5,7 @@ use super::super::node::LocalConfig;
 use super::deferred::{DeferredOutdate, apply_deferred_outdate};
 use super::disk_worker::DiskWorker;
 use super::state_probe::StateProbe;
+use super::volumes::{AttachedVolumes, VolumeLeftovers, create_default_directories};
 use super::{
     AVAILABILITY_POLL_INTERVAL, FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL,
     Mirror,
@@ -80,10 +81,11 @@ struct OfflineState {
 }
 
 impl OfflineState {
-    fn read(directories: &[DirectoryOptions], state: &Path) -> OfflineState {
+    fn read(module: &str, directories: &[DirectoryOptions], state: &Path) -> OfflineState {
+        create_default_directories(directories, state);
         let copies = conflict_commands::list_readable_copies_offline(directories).kept;
         let mut unavailable = None;
-        let identity = open_write_protected(directories, state).map(|mut offline| {
+        let identity = open_write_protected(module, directories, state).map(|mut offline| {
             let mut identity = offline.identity().cloned();
             let transferred = (identity.as_mut()).map_or(Ok(()), |found| {
                 apply_deferred_outdate(state, &mut offline, found)
@@ -102,6 +104,7 @@ impl OfflineState {
 /// Opens the replica, and at once restores the write protection that this removes. A later write of
 /// the metadata may block for as long as a disk hangs.
 fn open_write_protected(
+    module: &str,
     directories: &[DirectoryOptions],
     state: &Path,
 ) -> Result<OfflineReplica, Failure> {
@@ -109,7 +112,9 @@ fn open_write_protected(
         |path: &&Path| mount::has_protective_read_only_mount(path) || mount::has_engine_mount(path);
     let paths = directories.iter().map(|directory| directory.path.as_path());
     let protected: Vec<&Path> = paths.filter(is_protected).collect();
+    let leftovers = VolumeLeftovers::find(module, directories);
     let replica = OfflineReplica::open(directories, state)?;
+    leftovers.remove();
     for path in protected.into_iter().filter(|path| has_metadata(path)) {
         // The module's thread tries again, and reports a failure.
         let _ = ReadOnlyCover::attach(path);
@@ -272,7 +277,9 @@ impl LocalReplica {
     /// Reads the replica's metadata from disk. No engine may be running. If no directory can be
     /// read, the last known metadata is kept.
     pub fn read_from_disk(&mut self) {
-        let failure = match self.access_disks(OfflineState::read) {
+        let module = self.module.clone();
+        let read = self.access_disks(move |all, state| OfflineState::read(&module, all, state));
+        let failure = match read {
             Ok(found) => {
                 self.conflict_copies = found.conflict_copies;
                 match found.identity {
@@ -346,13 +353,14 @@ impl LocalReplica {
         for directory in &self.directories {
             // Consult the mount table first, so that neither a protected disk nor the mount of an
             // unresponsive engine is accessed.
-            if mount::has_protective_read_only_mount(&directory.path)
-                || mount::has_engine_mount(&directory.path)
-                || !has_metadata(&directory.path)
-            {
-                continue;
-            }
-            if let Err(failure) = ReadOnlyCover::attach(&directory.path) {
+            let is_protected = mount::has_protective_read_only_mount(&directory.path)
+                || mount::has_engine_mount(&directory.path);
+            let protected = match is_protected {
+                true => Ok(()),
+                false if !has_metadata(&directory.path) => continue,
+                false => ReadOnlyCover::attach(&directory.path).map(drop),
+            };
+            if let Err(failure) = protected.and(mount::volume::protect_mount_point(directory)) {
                 tracing::warn!(
                     module = self.module,
                     %failure,
@@ -367,7 +375,10 @@ impl LocalReplica {
     /// next start detects the changes.
     pub fn make_directories_writable(&self) {
         for directory in &self.directories {
-            if let Err(failure) = mount::remove_stale_mounts(&directory.path) {
+            let mut paths = std::iter::once(&*directory.path).chain(directory.volume_mount_point());
+            if let Err(failure) =
+                paths.try_for_each(|path| mount::remove_stale_mounts(path).map(drop))
+            {
                 tracing::warn!(
                     module = self.module,
                     %failure,
@@ -489,9 +500,9 @@ impl LocalReplica {
                 "wait until the daemon has stopped the application",
             ));
         }
-        let change = change.clone();
+        let (module, change) = (self.module.clone(), change.clone());
         let identity = self.access_disks(move |directories, state| {
-            open_write_protected(directories, state)
+            open_write_protected(&module, directories, state)
                 .and_then(|mut offline| offline.record_identity_change(&change).cloned())
         })??;
         self.identity = Some(identity);
@@ -549,6 +560,7 @@ struct UnmountWorker {
     engine: Engine,
     /// The mounted directories and their device numbers.
     mounted: Vec<(PathBuf, String)>,
+    volumes: AttachedVolumes,
     engine_pid: Arc<Mutex<Option<u32>>>,
     status_store: Arc<StatusStore>,
     module: String,
@@ -568,10 +580,12 @@ impl Mirror {
                 fuse_device_mounted_on(&directory).map(|device| (directory, device))
             })
             .collect();
+        let volumes = AttachedVolumes::find(&self.module);
         engine.terminate();
         let worker = UnmountWorker {
             engine: engine.clone(),
             mounted,
+            volumes,
             engine_pid: self.engine_pid.clone(),
             status_store: self.status_store.clone(),
             module: self.module.name.clone(),
@@ -591,7 +605,7 @@ impl Mirror {
 
 impl UnmountWorker {
     fn run(&self) {
-        let started = Instant::now();
+        let mut started = Instant::now();
         let mut signalled: Vec<(ProcessIdentity, Instant)> = Vec::new();
         let mut interval = HOLDER_SCAN_INTERVAL.0;
         loop {
@@ -601,6 +615,10 @@ impl UnmountWorker {
                 return;
             }
             let users = self.find_blocking_processes();
+            // The directories stay mounted for as long as a volume is being flushed.
+            if users.is_empty() && self.volumes.is_any_attached() {
+                started = Instant::now();
+            }
             if started.elapsed() >= FORCED_UNMOUNT_DELAY {
                 return self.force_unmount(&users);
             }
@@ -642,7 +660,8 @@ impl UnmountWorker {
             .mounted
             .iter()
             .flat_map(|(directory, device)| find_processes_using_device(device, directory));
-        all.filter(|user| may_be_killed(user.pid, engine_pid))
+        all.chain(self.volumes.find_users())
+            .filter(|user| may_be_killed(user.pid, engine_pid))
             .collect()
     }
 

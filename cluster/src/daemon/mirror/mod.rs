@@ -21,6 +21,7 @@
 //! - `stale` handles application instances that predate the mount.
 //! - `state_probe` detects that the state directory hangs together with a replicated disk.
 //! - `stray` removes virtual IPs that belong on the peer.
+//! - `volumes` stops the processes that use a block volume.
 //! - `withdrawal` gives up the virtual IPs while a suspended primary may have been superseded.
 
 mod changed_disks;
@@ -41,6 +42,7 @@ mod secondary_probe;
 mod stale;
 mod state_probe;
 mod stray;
+mod volumes;
 mod withdrawal;
 
 pub use data::LocalReplica;
@@ -502,6 +504,7 @@ pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
     policy.preferred = module.preferred;
     policy.failback = module.failback;
     policy.start_after_power_cut = module.start_after_power_cut;
+    policy.has_volumes = !module.volume_devices().is_empty();
     if let Some(app) = &module.application {
         policy.max_restarts = app.max_restarts;
         policy.restart_window = app.restart_window;

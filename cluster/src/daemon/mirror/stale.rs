@@ -258,19 +258,25 @@ impl StaleGuard {
     ) -> std::io::Result<()> {
         let (current, status_store) = (self.revision.clone(), self.status_store.clone());
         let result = self.inspection.clone();
-        let install = move || match install_drop_ins(&inspector, &drop_ins, &current, revision) {
-            Ok(found) => {
-                result.failed.store(false, Ordering::Relaxed);
-                result
-                    .found_running
-                    .store(found.is_running(), Ordering::Relaxed);
-            }
-            Err(err) => {
-                if !result.failed.swap(true, Ordering::Relaxed) {
-                    log_drop_in_failure(&status_store, &inspector.context.environment.module, &err);
+        let module = self.module.clone();
+        let install =
+            move || match install_drop_ins(&module, &inspector, &drop_ins, &current, revision) {
+                Ok(found) => {
+                    result.failed.store(false, Ordering::Relaxed);
+                    result
+                        .found_running
+                        .store(found.is_running(), Ordering::Relaxed);
                 }
-            }
-        };
+                Err(err) => {
+                    if !result.failed.swap(true, Ordering::Relaxed) {
+                        log_drop_in_failure(
+                            &status_store,
+                            &inspector.context.environment.module,
+                            &err,
+                        );
+                    }
+                }
+            };
         let thread = std::thread::Builder::new().name("unit-guard".into());
         thread.spawn(install).map(drop)
     }
@@ -313,6 +319,7 @@ enum DropInError {
 /// Installs the drop-ins for the application's current units, and returns those units and the
 /// running instances.
 fn install_drop_ins(
+    module: &Module,
     inspector: &Inspector,
     drop_ins: &DropIns,
     current: &Mutex<u64>,
@@ -320,11 +327,10 @@ fn install_drop_ins(
 ) -> Result<Findings, DropInError> {
     let found = inspector.find_application_units_and_processes()?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
-    let environment = &inspector.context.environment;
+    let directories: Vec<_> = (module.replicate.iter().map(|one| one.directory.clone())).collect();
     let changed = {
         let current = current.lock();
-        *current == revision
-            && drop_ins.install(&environment.module, &units, &environment.directories)?
+        *current == revision && drop_ins.install(&module.name, &units, &directories)?
     };
     if changed {
         drop_ins.reload_systemd()?;

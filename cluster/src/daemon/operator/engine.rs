@@ -36,6 +36,8 @@ pub fn forward_to_engine(
         | Request::KeptExport { .. } => true,
         Request::Status {}
         | Request::Sync {}
+        | Request::Grow(_)
+        | Request::FreeSpace {}
         | Request::Estimate {}
         | Request::Resync { .. }
         | Request::Verify(_)

@@ -230,13 +230,13 @@ pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Fa
         ));
     }
     let views = (module.replicate.iter())
-        .map(|replicate| open_detached_view(&replicate.directory))
+        .map(|replicate| open_detached_view(replicate.find_initial_data()))
         .collect::<Result<Vec<_>, Failure>>()?;
     let directories = module.replicate.iter().zip(&views);
     Ok(summarize_directories(directories.map(
         |(replicate, view)| {
             (
-                replicate.directory.as_path(),
+                replicate.find_initial_data(),
                 view.as_ref().map(DetachedView::path),
                 replicate.exclude.as_slice(),
             )

@@ -15,6 +15,7 @@ use fsrepl_types::identity::{Identity, IdentityChange, Role};
 use fsrepl_types::report::{
     Cause, DataState, EngineNotice, EngineReason, Failure, OpenEnum, State,
 };
+use fsrepl_types::volume::{Filesystem, VolumeOptions};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -116,6 +117,67 @@ pub enum Request {
     #[serde(rename = "verify-look")]
     VerifyPoll {},
     VerifyStop {},
+    /// Grows the selected volume. Returns [`GrowResponse`].
+    Grow(GrowRequest),
+    /// Returns the [`FreeSpace`] on the disk of the selected directory.
+    FreeSpace {},
+}
+
+/// The arguments of [`Request::Grow`].
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct GrowRequest {
+    /// The new size in bytes.
+    pub size: u64,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The response to [`Request::Grow`]. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct GrowResponse {
+    pub schema: u32,
+    pub previous_size: u64,
+    pub size: u64,
+    /// The additional space that each node needs, which is 0 for a thin volume.
+    pub reserved_bytes: u64,
+}
+
+/// The response to [`Request::FreeSpace`].
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FreeSpace {
+    pub schema: u32,
+    pub bytes: u64,
+}
+
+/// The state of a block volume.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeStatus {
+    pub name: String,
+    /// The device node on the primary.
+    pub device: PathBuf,
+    /// The size in bytes.
+    pub size: u64,
+    pub thin: bool,
+    pub filesystem: Option<Filesystem>,
+    pub mount: Option<PathBuf>,
+    /// The free space in the volume's file system, while it is mounted.
+    pub free_bytes: Option<u64>,
+}
+
+impl VolumeStatus {
+    /// Describes a volume as it is configured.
+    pub fn from_options(name: &str, device: PathBuf, options: &VolumeOptions) -> VolumeStatus {
+        VolumeStatus {
+            name: name.to_owned(),
+            device,
+            size: options.size,
+            thin: options.thin,
+            filesystem: options.filesystem,
+            mount: options.mount.clone(),
+            free_bytes: None,
+        }
+    }
 }
 
 /// The arguments of [`Request::Verify`].
@@ -389,6 +451,9 @@ pub struct Status {
     pub crash_consistent: bool,
     pub kept: Vec<ConflictCopyInfo>,
     pub counters: BTreeMap<String, u64>,
+    /// The volumes that a primary has attached.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeStatus>,
     /// The directory's name, if the module has several directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory_name: Option<String>,

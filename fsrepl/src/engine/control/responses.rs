@@ -1,6 +1,6 @@
 //! The parts of control responses that are the same on the primary and the secondary.
 
-use super::api::{Directory, EngineView, SCHEMA, Status};
+use super::api::{Directory, EngineView, FreeSpace, SCHEMA, Status};
 use crate::engine::options::DirectoryOptions;
 use crate::limits::MAX_WATCH_TIMEOUT;
 use fsrepl_types::report::{Failure, FailureKind, StateLine};
@@ -95,4 +95,14 @@ pub(crate) fn build_metadata_update_error(reason: &str) -> Failure {
         reason,
         "",
     )
+}
+
+/// Returns the free space of the file system that contains `directory`.
+pub(crate) fn measure_free_space(directory: impl std::os::fd::AsFd) -> Result<FreeSpace, Failure> {
+    let usage = rustix::fs::fstatvfs(directory)
+        .map_err(|err| Failure::from_io("cannot measure the free space", &err.into(), ""))?;
+    Ok(FreeSpace {
+        schema: SCHEMA,
+        bytes: usage.f_bavail.saturating_mul(usage.f_frsize),
+    })
 }

@@ -475,6 +475,17 @@ impl Replica {
 }
 
 impl MountRepair {
+    /// Like [`MountRepair::describe`], for the mount point of a volume. The directory below that
+    /// mount is not replicated.
+    pub fn describe_for_volume(&self, name: &str, mount_point: &Path) -> String {
+        let repair = MountRepair {
+            other_dir_exposed: self.other_dir_exposed || self.was_exposed,
+            was_exposed: false,
+            ..self.clone()
+        };
+        format!("volume {name}: {}", repair.describe(mount_point, true))
+    }
+
     /// Describes what happened, whether data is affected, and what was done.
     pub fn describe(&self, dir: &Path, primary: bool) -> String {
         let (dir, mut sentences) = (dir.display(), Vec::new());

@@ -104,11 +104,7 @@ pub fn describe_processes(holders: &[Holder]) -> String {
 /// own mount tables are therefore used to find where our file systems appear.
 pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
     let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
-    let mut scan = Scan::new(dir);
-    list_other_pids()
-        .filter_map(|pid| scan.inspect_process(pid))
-        .take(MAX_LISTED_HOLDERS)
-        .collect()
+    Scan::new(dir).find_processes()
 }
 
 /// Returns the other processes that use the file system `device` (`major:minor`) itself, either at
@@ -116,21 +112,18 @@ pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
 /// after it was unmounted here. Processes in the directory under the mount, or in a nested mount,
 /// are not included.
 pub fn find_processes_using_device(device: &str, dir: &Path) -> Vec<Holder> {
-    let directories = vec![(device.to_owned(), PathBuf::from("/"))];
-    let mut scan = Scan {
-        directories,
-        prefixes: HashMap::new(),
-        program: current_executable(),
-        device: Some(device.to_owned()),
-    };
+    let mut scan = Scan::for_device(device);
     if let Ok(namespace_link) = fs::read_link("/proc/thread-self/ns/mnt") {
         scan.prefixes
             .insert(namespace_link.into_os_string(), vec![dir.to_path_buf()]);
     }
-    list_other_pids()
-        .filter_map(|pid| scan.inspect_process(pid))
-        .take(MAX_LISTED_HOLDERS)
-        .collect()
+    scan.find_processes()
+}
+
+/// Returns the other processes that use the file system `device` (`major:minor`) through any mount
+/// in any namespace.
+pub fn find_processes_using_mounts_of_device(device: &str) -> Vec<Holder> {
+    Scan::for_device(device).find_processes()
 }
 
 /// Returns the other processes that have files open through the mounts `ids` of the file system
@@ -160,7 +153,7 @@ pub fn find_processes_using_detached_mounts(device: &str, ids: &[u64]) -> Vec<Ho
         });
         // Mount IDs are reused, so check the device too.
         let open =
-            open.find(|entry| device_of_link_target(&entry.path()).as_deref() == Some(device))?;
+            open.find(|entry| device_of_link_target(&entry.path()).as_deref() == Ok(device))?;
         Some(Holder::from_pid(
             pid,
             HeldBy::Open(fs::read_link(open.path()).ok()?),
@@ -172,7 +165,7 @@ pub fn find_processes_using_detached_mounts(device: &str, ids: &[u64]) -> Vec<Ho
         .collect()
 }
 
-fn list_other_pids() -> impl Iterator<Item = u32> {
+pub(super) fn list_other_pids() -> impl Iterator<Item = u32> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -208,6 +201,22 @@ impl Scan {
             program: current_executable(),
             device: None,
         }
+    }
+
+    fn for_device(device: &str) -> Self {
+        Scan {
+            directories: vec![(device.to_owned(), PathBuf::from("/"))],
+            prefixes: HashMap::new(),
+            program: current_executable(),
+            device: Some(device.to_owned()),
+        }
+    }
+
+    fn find_processes(mut self) -> Vec<Holder> {
+        list_other_pids()
+            .filter_map(|pid| self.inspect_process(pid))
+            .take(MAX_LISTED_HOLDERS)
+            .collect()
     }
 
     fn inspect_process(&mut self, pid: u32) -> Option<Holder> {
@@ -287,7 +296,11 @@ fn find_how_process_uses_dir(
     // Match the path first, so that unrelated files, which may be on an unresponsive server, are
     // never accessed.
     let is_on_device = |link: &Path| {
-        device.is_none_or(|device| device_of_link_target(link).as_deref() == Some(device))
+        device.is_none_or(|device| match device_of_link_target(link) {
+            Ok(found) => found == device,
+            // A failed XFS reports no attributes, so the path has to suffice.
+            Err(err) => err == rustix::io::Errno::IO,
+        })
     };
     let matching_target = |link: PathBuf| {
         let path = fs::read_link(&link)
@@ -321,9 +334,9 @@ fn find_how_process_uses_dir(
 
 /// Returns the device of the target of a `/proc` link, from cached attributes. No FUSE request is
 /// sent, because the engine may be gone.
-fn device_of_link_target(link: &Path) -> Option<String> {
-    let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
-    Some(format!("{}:{}", found.stx_dev_major, found.stx_dev_minor))
+fn device_of_link_target(link: &Path) -> rustix::io::Result<String> {
+    let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
+    Ok(format!("{}:{}", found.stx_dev_major, found.stx_dev_minor))
 }
 
 fn is_under_any(path: &[u8], prefixes: &[PathBuf]) -> bool {

@@ -5,6 +5,7 @@ pub mod guard;
 pub mod holders;
 pub mod mountinfo;
 pub mod private;
+pub mod volume;
 mod writable;
 pub mod writeback;
 
@@ -51,6 +52,7 @@ pub(super) fn open_backing_dirs(
         for removed in remove_stale_mounts(&directory.path)? {
             report(EngineEvent::Notice(removed));
         }
+        volume::remove_stale_mount(directory);
         ensure_not_in_use(&directory.path)?;
         PrivateTree::open(&directory.path)
     };

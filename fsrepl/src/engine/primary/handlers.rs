@@ -11,9 +11,10 @@ use crate::engine::control::conflict_commands::{self, CopyLocation};
 use crate::engine::control::estimate::{Estimate, estimate_resync};
 use crate::engine::control::responses::{
     build_metadata_update_error, build_role_independent_engine_view, build_role_independent_status,
-    clamp_watch_timeout, list_directory_states, list_status_by_directory,
+    clamp_watch_timeout, list_directory_states, list_status_by_directory, measure_free_space,
 };
 use crate::engine::options::{FenceEvent, select_directories};
+use crate::engine::volume::Volume;
 use crate::op::kind;
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::Mode;
@@ -107,6 +108,10 @@ pub(crate) fn handle_primary_request(
             encode_response(DONE)
         }
         Request::Sync {} => encode_response(flush_all_writes(shared)?),
+        Request::Grow(request) => encode_response(select_volume(shared, &selected)?.grow(request)?),
+        Request::FreeSpace {} => encode_response(measure_free_space(
+            &shared.directories[selected[0]].meta_dir,
+        )?),
         Request::Estimate {} => {
             let estimate = |directory: &PrimaryDirectory| {
                 let dirty = directory.activity_log.dirty_regions();
@@ -162,6 +167,19 @@ pub(crate) fn handle_primary_request(
             "run the command on the secondary",
         )),
     }
+}
+
+fn select_volume<'a>(shared: &'a PrimaryShared, selected: &[usize]) -> Result<&'a Volume, Failure> {
+    let directory = &shared.directories[selected[0]];
+    let volume = directory.volume.as_deref().filter(|_| selected.len() == 1);
+    volume.ok_or_else(|| {
+        Failure::new(
+            FailureKind::Usage,
+            format!("cannot grow {}", directory.options.name),
+            "it is not a volume",
+            "see `understudy volume list`",
+        )
+    })
 }
 
 fn list_copy_locations(shared: &PrimaryShared) -> Vec<CopyLocation<'_>> {
@@ -317,6 +335,9 @@ fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
         resync: read_resync_progress(shared).filter(|_| is_resyncing),
         verify: shared.verify.summary(selected),
         kept: list_conflict_copies(shared, selected).kept,
+        volumes: (selected.iter())
+            .filter_map(|&index| shared.directories[index].volume.as_ref()?.status())
+            .collect(),
         counters,
         by_directory: list_status_by_directory(&shared.options.directories, selected, |index| {
             build_status(shared, &[index])
@@ -335,12 +356,11 @@ fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure
             "check the disks and the logs of both nodes",
         )
     };
-    // Write back pages modified through shared mappings first, so that the flush below covers them.
-    // That flush is useful even if the writeback fails.
-    let written_back = map_in_parallel(&shared.directories, |directory| {
-        directory
-            .writeback
-            .flush_mapped_pages(crate::limits::SYNC_TIMEOUT)
+    // Write back pages modified through shared mappings or inside volumes first, so that the flush
+    // below covers them. That flush is useful even if the writeback fails.
+    let written_back = map_in_parallel(&shared.directories, |directory| match &directory.volume {
+        Some(volume) => volume.flush(),
+        None => (directory.writeback).flush_mapped_pages(crate::limits::SYNC_TIMEOUT),
     });
     let written_back: Result<(), Failure> = written_back.into_iter().collect();
     let high_water: Vec<_> = (shared.directories.iter())

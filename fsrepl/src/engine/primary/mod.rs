@@ -22,6 +22,7 @@ use super::privilege::LowLatency;
 use super::records::registry::Registry;
 use super::status::StatusCell;
 use super::stop::{StopReason, StopSignal};
+use super::volume::Volume;
 use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::identity::{IdentityStore, boot_id};
@@ -33,7 +34,9 @@ use crate::event_flag::EventFlag;
 use crate::fs_limits::{FsLimits, load_peer_limits};
 use crate::fuse::{self, FuseMount};
 use crate::id::ObjectId;
-use crate::limits::{IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL};
+use crate::limits::{
+    FAILED_MOUNT_CONNECT_TIMEOUT, IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL,
+};
 use crate::objects::{Kind, Objects};
 use crate::op::kind;
 use crate::parallel::map_in_parallel;
@@ -106,6 +109,7 @@ fn run_replicated(
     });
     let registry = Registry::new(&options.dirs.state);
     let (identity_store, found) = load_replica_metadata(&options.directories, trees, &registry)?;
+    let is_first_start = found.is_none();
     let mut identity = ensure_data_is_usable_as_primary(options, &identity_store, found)?;
     // An engine that was killed may have left writes in the page cache. Flush them now to find out
     // whether the disks reject them.
@@ -130,7 +134,11 @@ fn run_replicated(
     }
     let (loss_sender, losses) = bounded(16);
     let primary = Arc::new(Primary::new(options.ack, loss_sender));
-    let open = |(index, tree)| open_directory(options, index, tree, &identity, &primary);
+    let open = |(index, tree)| {
+        let is_new = is_first_start || identity.for_directory(index).is_none();
+        let volume = Volume::prepare(options, index, tree, is_new, stop)?;
+        open_directory(options, index, tree, &identity, &primary, volume)
+    };
     let (directories, unscanned): (Vec<_>, Vec<_>) = trees
         .iter()
         .enumerate()
@@ -234,8 +242,12 @@ fn run_replicated(
             outcome = outcome.and(recorded.map_err(|err| replication_failure(tree.path(), err)));
         }
         // This makes the directory writable without replication. The next start scans for such
-        // changes.
-        if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
+        // changes. In a cluster, the mount point of a volume stays protected until `unguard`.
+        let mount_point = (directory.options.volume_mount_point())
+            .filter(|_| options.clustered.is_none())
+            .and_then(|path| path.canonicalize().ok());
+        let mut covered = std::iter::once(tree.path()).chain(mount_point.as_deref());
+        if let Err(error) = covered.try_for_each(|path| ReadOnlyCover::remove_all(path).map(drop)) {
             tracing::warn!(
                 %error,
                 "failed to remove the read-only mount: the directory stays read-only until the \
@@ -255,6 +267,7 @@ fn open_directory(
     tree: &PrivateTree,
     identity: &Identity,
     primary: &Arc<Primary>,
+    volume: Option<Arc<Volume>>,
 ) -> Result<(PrimaryDirectory, Vec<ctime_scan::Span>), Failure> {
     let directory = &options.directories[index];
     let failed = |err: std::io::Error| replication_failure(&directory.path, err);
@@ -323,6 +336,7 @@ fn open_directory(
         activity_log,
         meta_dir,
         writeback: Writeback::default(),
+        volume,
         out_of_band,
         full_resync_requested: AtomicBool::new(false),
         repair_regions: Mutex::default(),
@@ -505,14 +519,18 @@ fn serve_until_stopped(
     let mut mounts = Vec::new();
     let mount =
         |(index, tree)| mount_replica(shared, index, tree, stop).map(|mount| mounts.push(mount));
-    let mut fatal = trees.iter().enumerate().try_for_each(mount).err();
+    let mounted = trees.iter().enumerate().try_for_each(mount);
+    let mut fatal = mounted.and_then(|()| activate_volumes(shared, stop)).err();
     if fatal.is_none() {
         shared.mounted.store(true, SeqCst);
         shared.status.notify_watchers();
         report(EngineEvent::Ready);
         shared.status.report_current_state();
         fatal = wait_for_stop(shared, &mounts, stop);
+    } else if options.clustered.is_some() {
+        wait_for_resync_after_failed_mount(shared, stop);
     }
+    let fatal = fatal.or(deactivate_volumes(shared, stop, report).err());
     // Before unmounting, wait until the secondary has all acknowledged writes or is recorded as
     // outdated. The node that takes over treats the unmount as the end of the application's writes.
     let fenced = shared.fenced.load(SeqCst);
@@ -555,6 +573,46 @@ fn serve_until_stopped(
             Ok(())
         }
     }
+}
+
+/// Lets the secondary catch up before the engine exits. The new generation has made it outdated, so
+/// it could otherwise never take over from a node on which the mount keeps failing.
+fn wait_for_resync_after_failed_mount(shared: &PrimaryShared, stop: &StopSignal) {
+    let started = Instant::now();
+    while shared.in_sync_session_epoch().is_none()
+        && !shared.fenced.load(SeqCst)
+        && (shared.is_resyncing.load(SeqCst) || started.elapsed() < FAILED_MOUNT_CONNECT_TIMEOUT)
+        && stop.wait(Duration::from_millis(20)).is_none()
+    {}
+}
+
+/// Attaches and mounts the volumes. Their directories must be mounted.
+fn activate_volumes(shared: &Arc<PrimaryShared>, stop: &StopSignal) -> EngineResult {
+    shared.volumes().try_for_each(|volume| {
+        let (shared, wake) = (shared.clone(), stop.sender());
+        volume.activate(stop, move |event| match event {
+            Ok(text) => shared.status.add_notice(text, EngineReason::VolumeChanged),
+            // The volumes of a fenced engine fail by design, which must not hide the cause.
+            Err(_) if shared.fenced.load(SeqCst) => {}
+            Err(failure) => shared.fail_fatally(failure, &wake),
+        })
+    })
+}
+
+/// Deactivates every volume even if one fails, and returns the first unexpected failure.
+fn deactivate_volumes(
+    shared: &PrimaryShared,
+    stop: &StopSignal,
+    report: &Reporter,
+) -> EngineResult {
+    let results: Vec<_> = (shared
+        .volumes()
+        .map(|volume| volume.deactivate(stop, report)))
+    .collect();
+    if shared.fenced.load(SeqCst) {
+        return Ok(());
+    }
+    results.into_iter().collect()
 }
 
 /// Waits until the engine must stop, and returns the fatal error if one occurred. A termination

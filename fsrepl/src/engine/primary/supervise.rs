@@ -24,6 +24,7 @@ use crate::engine::options::{Ack, DirectoryOptions, FenceEvent, MountOptions};
 use crate::engine::out_of_band::{CopyRequestError, OutOfBand};
 use crate::engine::status::StatusCell;
 use crate::engine::stop::StopReason;
+use crate::engine::volume::Volume;
 use crate::event_flag::EventFlag;
 use crate::faults;
 use crate::fs_limits::{FsLimits, record_peer_limits};
@@ -127,6 +128,8 @@ pub(crate) struct PrimaryDirectory {
     pub limits: Option<FsLimits>,
     /// Writes back the dirty pages of shared mappings while the directory is mounted.
     pub writeback: Writeback,
+    /// The block volume whose image the directory holds.
+    pub volume: Option<Arc<Volume>>,
     /// Modifications to the tree that did not go through the mount.
     pub out_of_band: Arc<OutOfBand>,
     /// True if the next resync must compare everything. A verify sets it after saving the differing
@@ -395,6 +398,10 @@ impl PrimaryShared {
             "this node is no longer allowed to act as the primary",
             EngineReason::Fenced,
         );
+    }
+
+    pub fn volumes(&self) -> impl Iterator<Item = &Arc<Volume>> {
+        (self.directories.iter()).filter_map(|directory| directory.volume.as_ref())
     }
 
     /// Handles a fatal error. Suspended requests fail, and the engine stops.

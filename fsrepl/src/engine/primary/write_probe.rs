@@ -7,10 +7,10 @@
 use super::supervise::PrimaryShared;
 use crate::engine::control::api::{HealthResponse, WriteHealth};
 use crate::engine::disk_probe::DiskProbes;
+use crate::free_space::is_file_system_full;
 use crate::fuse::activity::REQUESTS;
 use crate::limits::{
-    DISK_PROBE_WAIT, FULL_DISK_BYTES, NO_SPACE_ERROR_LIFETIME, RECENT_FLUSH,
-    SECONDARY_PROBE_POLL_INTERVAL,
+    DISK_PROBE_WAIT, NO_SPACE_ERROR_LIFETIME, RECENT_FLUSH, SECONDARY_PROBE_POLL_INTERVAL,
 };
 use crossbeam::channel::{Sender, bounded};
 use parking_lot::Mutex;
@@ -92,7 +92,9 @@ impl WriteProbe {
             shared.primary.wait_for_next_ack(remaining);
         }
         let remote_age = shared.primary.secondary_flush_age();
-        let blocked = REQUESTS.measure_oldest_request(Instant::now());
+        let volumes: Vec<_> = shared.volumes().map(|volume| volume.health()).collect();
+        let oldest_request = REQUESTS.measure_oldest_request(Instant::now());
+        let blocked = (volumes.iter().map(|volume| volume.blocked)).fold(oldest_request, Ord::max);
         let writes = WriteHealth {
             local_flush_age_seconds: self.local_flush_at.lock().elapsed().as_secs_f64(),
             remote_flush_age_seconds: remote_age
@@ -100,6 +102,7 @@ impl WriteProbe {
                 .map(|age| age.as_secs_f64()),
             blocked_seconds: blocked.as_secs_f64(),
             is_full: self.is_disk_full.load(SeqCst)
+                || volumes.iter().any(|volume| volume.is_full)
                 || REQUESTS.has_lacked_space_within(NO_SPACE_ERROR_LIFETIME),
             resync_idle_seconds: resync_idle.map(|idle| idle.as_secs_f64()),
         };
@@ -151,28 +154,6 @@ fn has_recent_secondary_flush(shared: &PrimaryShared) -> bool {
 
 fn is_any_disk_full(shared: &PrimaryShared) -> bool {
     shared.directories.iter().any(|directory| {
-        fstatvfs(directory.objects().root()).is_ok_and(|fs| {
-            // A file system reports a total of 0 for a resource that it does not limit.
-            let bytes = (fs.f_blocks > 0).then(|| fs.f_bavail.saturating_mul(fs.f_frsize));
-            is_exhausted(bytes, (fs.f_files > 0).then_some(fs.f_favail))
-        })
+        fstatvfs(directory.objects().root()).is_ok_and(|usage| is_file_system_full(&usage))
     })
-}
-
-/// Returns true if the available bytes or inodes are used up. `None` stands for no limit.
-fn is_exhausted(bytes: Option<u64>, inodes: Option<u64>) -> bool {
-    bytes.is_some_and(|bytes| bytes < FULL_DISK_BYTES) || inodes == Some(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disk_is_full_without_space_or_without_inodes() {
-        assert!(is_exhausted(Some(4096), Some(1000)));
-        assert!(is_exhausted(Some(1 << 30), Some(0)));
-        assert!(!is_exhausted(Some(FULL_DISK_BYTES), Some(1)));
-        assert!(!is_exhausted(None, None));
-    }
 }

@@ -61,6 +61,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         directories.push(Arc::new(directory));
         let relocation_path = options.dirs.relocation_path(&options.name, index);
         guards.push(Arc::new(MountGuard::install(tree.path(), relocation_path)?));
+        super::mount::volume::protect_mount_point(&options.directories[index])?;
     }
     let secondary = Secondary::new(
         options.clone(),
@@ -269,6 +270,12 @@ fn handle_request(
                 )
             })?,
         }),
+        Request::FreeSpace {} => encode_response(responses::measure_free_space(
+            &secondary.directories[selected[0]].meta_dir,
+        )?),
+        Request::Grow(_) => {
+            primary_only("cannot grow the volume", "run the command on the primary")
+        }
         Request::Sync {} => primary_only(
             "cannot flush the writes to disk",
             "run the command on the primary, which flushes both nodes",

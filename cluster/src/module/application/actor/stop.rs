@@ -283,13 +283,13 @@ fn kill_remaining_processes(
         systemd.kill_scope(spec.module());
     }
     let directories = if kill_holders {
-        &spec.environment.directories[..]
+        [&spec.environment.directories[..], &spec.environment.volumes].concat()
     } else {
-        &[]
+        Vec::new()
     };
     let survivors = kill_application_and_processes_using_directories(
         leaders,
-        directories,
+        &directories,
         &*spec.spared,
         &spec.log,
     );

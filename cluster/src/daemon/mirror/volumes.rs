@@ -1,0 +1,90 @@
+//! The daemon's part in block volumes: it creates their default directories and stops their users.
+//! The engine attaches and mounts them (ADR 81).
+
+use crate::module::process::{ProcessIdentity, signal_process};
+use cluster_config::Module;
+use fsrepl::engine::mount::holders::Holder;
+use fsrepl::engine::mount::{self, volume};
+use fsrepl::engine::options::DirectoryOptions;
+use fsrepl_types::volume::device_path;
+use rustix::process::Signal;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// Creates the missing image directories inside the state directory `state`. A directory elsewhere
+/// is left to the operator, because its disk may not be mounted.
+pub(super) fn create_default_directories(directories: &[DirectoryOptions], state: &Path) {
+    let state = std::path::absolute(state).unwrap_or_else(|_| state.to_owned());
+    for directory in directories {
+        let path = &directory.path;
+        if directory.volume.is_some() && path.starts_with(&state) && !mount::has_engine_mount(path)
+        {
+            // The caller opens the directory next, and reports if it is missing.
+            let _ = (std::fs::DirBuilder::new().recursive(true).mode(0o700)).create(path);
+        }
+    }
+}
+
+/// The volumes that a running engine had attached when this value was created.
+pub(super) struct AttachedVolumes {
+    /// The device node and the `major:minor` number of each volume.
+    devices: Vec<(PathBuf, String)>,
+}
+
+impl AttachedVolumes {
+    pub fn find(module: &Module) -> AttachedVolumes {
+        let devices = (module.volume_devices().into_iter())
+            .filter_map(|node| volume::read_device_number(&node).map(|number| (node, number)))
+            .collect();
+        AttachedVolumes { devices }
+    }
+
+    fn iter_remaining(&self) -> impl Iterator<Item = &(PathBuf, String)> {
+        (self.devices.iter())
+            .filter(|(node, number)| volume::read_device_number(node).as_ref() == Some(number))
+    }
+
+    pub fn is_any_attached(&self) -> bool {
+        self.iter_remaining().next().is_some()
+    }
+
+    pub fn find_users(&self) -> impl Iterator<Item = Holder> {
+        (self.iter_remaining()).flat_map(|(node, number)| volume::find_users(number, node))
+    }
+}
+
+/// The device nodes and the users of the volumes of an engine that has exited without a clean stop.
+pub(super) struct VolumeLeftovers {
+    nodes: Vec<PathBuf>,
+    users: Vec<(ProcessIdentity, Holder)>,
+}
+
+impl VolumeLeftovers {
+    /// Call this before the stale mounts are removed, which makes their users untraceable.
+    pub fn find(module: &str, directories: &[DirectoryOptions]) -> VolumeLeftovers {
+        let (mut nodes, mut users) = (Vec::new(), Vec::new());
+        for directory in directories.iter().filter(|one| one.volume.is_some()) {
+            let node = device_path(module, &directory.name);
+            let mounted = (directory.volume_mount_point()).and_then(volume::find_mounted_device);
+            if mounted.is_some() || mount::has_engine_mount(&directory.path) {
+                users.extend(volume::find_users(&mounted.unwrap_or_default(), &node));
+            }
+            nodes.push(node);
+        }
+        let identify = |user: Holder| Some((ProcessIdentity::from_pid(user.pid)?, user));
+        let users = (users.into_iter().filter(|user| user.pid != 1))
+            .filter_map(identify)
+            .collect();
+        VolumeLeftovers { nodes, users }
+    }
+
+    /// Kills the users, which would keep the loop devices attached, and removes the stale nodes.
+    /// The engine must be known to be dead.
+    pub fn remove(self) {
+        for (process, user) in self.users {
+            tracing::warn!("killing {user}: it is using a volume whose engine has exited");
+            signal_process(process, Signal::KILL);
+        }
+        (self.nodes.iter()).for_each(|node| volume::remove_stale_node(node));
+    }
+}

@@ -1,0 +1,160 @@
+//! The traces of a block volume outside its directory: the device node, the mount point, and the
+//! copies of its mount in other mount namespaces.
+
+use super::guard::ReadOnlyCover;
+use super::holders::{self, Holder};
+use super::mountinfo;
+use crate::engine::options::DirectoryOptions;
+use crate::sys;
+use fsrepl_types::report::Failure;
+use rustix::fd::AsFd;
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The start of the `major:minor` number of every loop device.
+const LOOP_MAJOR_PREFIX: &str = "7:";
+
+/// Returns the `major:minor` number of the volume that is mounted on `mount_point`, if one is.
+///
+/// A volume is recognised as a loop device directly above a read-only cover, so that a disk of the
+/// operator is never mistaken for one. No request is sent to the file system.
+pub fn find_mounted_device(mount_point: &Path) -> Option<String> {
+    let mount_point = mountinfo::canonicalize_mount_point(mount_point).ok()?;
+    let table = mountinfo::list_mounts().ok()?;
+    let stack = mountinfo::mounts_stacked_on(&table, &mount_point).ok()?;
+    let [.., cover, top] = stack.as_slice() else {
+        return None;
+    };
+    let below = table.iter().find(|mount| mount.id == cover.parent)?;
+    let is_volume = top.device.starts_with(LOOP_MAJOR_PREFIX)
+        && top.device != cover.device
+        && cover.read_only
+        && mountinfo::is_bind_mount_onto_itself(cover, below, &mount_point);
+    is_volume.then(|| top.device.clone())
+}
+
+/// Returns the `major:minor` number of the device `node`, or `None` if it does not exist.
+pub fn read_device_number(node: &Path) -> Option<String> {
+    let number = fs::metadata(node).ok()?.rdev();
+    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    Some(format!("{major}:{minor}"))
+}
+
+/// Returns the mount points of `device` (`major:minor`) in this namespace, newest first.
+pub fn list_mount_points(device: &str) -> Vec<PathBuf> {
+    list_mount_points_of_process(Path::new("/proc/thread-self"), device)
+}
+
+fn list_mount_points_of_process(process: &Path, device: &str) -> Vec<PathBuf> {
+    let table = mountinfo::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
+    (table.into_iter().rev())
+        .filter(|mount| mount.device == device)
+        .map(|mount| mount.mount_point)
+        .collect()
+}
+
+/// Returns the processes that have opened `node`, or use the file system on `device` through any
+/// mount.
+pub fn find_users(device: &str, node: &Path) -> Vec<Holder> {
+    let mut users = holders::find_processes_using_mounts_of_device(device);
+    users.extend(holders::find_processes_using_dir(node));
+    users
+}
+
+/// Lazily unmounts `device` (`major:minor`) in every mount namespace that has a process.
+///
+/// Each container or sandboxed service that started while the volume was mounted has a copy of the
+/// mount. An unused copy would keep the file system from being unmounted, and the loop device
+/// attached. Removing the last mount blocks until the file system has been flushed.
+pub fn unmount_everywhere(device: &str) {
+    let others = holders::list_other_pids().map(|pid| PathBuf::from(format!("/proc/{pid}")));
+    let mut visited = HashSet::new();
+    for process in std::iter::once("/proc/thread-self".into()).chain(others) {
+        let link = process.join("ns/mnt");
+        if !fs::read_link(&link).is_ok_and(|id| visited.insert(id)) {
+            continue;
+        }
+        let mount_points = list_mount_points_of_process(&process, device);
+        if !mount_points.is_empty()
+            && let Err(err) = unmount_in_namespace_of(&process, device, &mount_points)
+        {
+            tracing::warn!(%err, namespace = %link.display(), "failed to unmount a volume");
+        }
+    }
+}
+
+fn unmount_in_namespace_of(process: &Path, device: &str, paths: &[PathBuf]) -> io::Result<()> {
+    let namespace = File::open(process.join("ns/mnt"))?;
+    let root = File::open(process.join("root"))?;
+    let proc = File::open("/proc")?;
+    sys::run_in_disposable_thread(|| {
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
+        rustix::process::fchdir(&root)?;
+        rustix::process::chroot(".")?;
+        // The namespace may have no /proc in which this thread is visible.
+        rustix::process::fchdir(&proc)?;
+        for path in paths {
+            // Only the mount table is consulted, because a failed XFS rejects even stat(2).
+            let table = mountinfo::read_mountinfo(Path::new("thread-self/mountinfo"))?;
+            let stack = mountinfo::mounts_stacked_on(&table, path).unwrap_or_default();
+            if stack.last().is_some_and(|top| top.device == device) {
+                unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Unmounts the volume that a killed engine left mounted, if `directory` holds one. The caller must
+/// have established that the engine is dead. The mount point stays write-protected.
+pub fn remove_stale_mount(directory: &DirectoryOptions) {
+    if let Some(device) = directory.volume_mount_point().and_then(find_mounted_device) {
+        unmount_everywhere(&device);
+    }
+}
+
+/// Removes the device `node` if the process that created it was killed. The number of a detached
+/// loop device can be assigned again, so the node must not outlive it.
+pub fn remove_stale_node(node: &Path) {
+    let is_detached = |device| !Path::new(&format!("/sys/dev/block/{device}/loop")).exists();
+    if read_device_number(node).is_some_and(is_detached) {
+        let _ = fs::remove_file(node);
+    }
+}
+
+/// Makes the mount point of an inactive volume read-only, if `directory` has one. An application
+/// that is started by mistake then cannot write to the unreplicated directory below the mount.
+pub fn protect_mount_point(directory: &DirectoryOptions) -> Result<(), Failure> {
+    let Some(path) = directory.volume_mount_point() else {
+        return Ok(());
+    };
+    if super::has_protective_read_only_mount(path) || find_mounted_device(path).is_some() {
+        return Ok(());
+    }
+    ReadOnlyCover::attach(&create_mount_point(path)?).map(drop)
+}
+
+/// Creates the directory `path` if it is missing, and returns its canonical path.
+///
+/// # Errors
+/// It cannot be created, or a user other than root could redirect it with a symbolic link.
+pub fn create_mount_point(path: &Path) -> Result<PathBuf, Failure> {
+    let create = || {
+        if let Some(link) = mountinfo::find_untrusted_symlink(path) {
+            let link = link.display();
+            let reason = format!("{link} is a symbolic link that root does not own");
+            return Err(io::Error::other(reason));
+        }
+        fs::create_dir_all(path)?;
+        path.canonicalize()
+    };
+    create().map_err(|err| {
+        let operation = format!("cannot use {} as a mount point", path.display());
+        Failure::from_io(operation, &err, "specify a directory")
+    })
+}

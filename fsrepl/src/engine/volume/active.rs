@@ -1,0 +1,301 @@
+//! An attached volume. This code runs only in the helper process, because nearly every step waits
+//! for the engine.
+
+use super::loop_device::LoopDevice;
+use super::protocol::{ProbeReport, VolumeSpec};
+use super::{filesystem, image};
+use crate::engine::control::api::{GrowRequest, GrowResponse, SCHEMA, VolumeStatus};
+use crate::engine::mount::guard::{MountGuard, ReadOnlyCover};
+use crate::engine::mount::private::clone_mount;
+use crate::engine::mount::volume as mounts;
+use crate::free_space::is_file_system_full;
+use crate::limits::VOLUME_PENDING_NOTICES;
+use crate::sys;
+use fsrepl_types::report::{Failure, FailureKind, format_bytes};
+use fsrepl_types::volume::{Filesystem, IMAGE_FILE, align_size};
+use parking_lot::Mutex;
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{AtFlags, Mode, OFlags, fgetxattr, fstat, fstatvfs, openat, unlinkat};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::Arc;
+
+const REPAIR_HINT: &str = "see \"Repairing a file system\" in the manual's chapter on volumes";
+
+/// An attached volume and its file system.
+pub(super) struct ActiveVolume {
+    spec: VolumeSpec,
+    device: LoopDevice,
+    mount: Option<VolumeMount>,
+    events: Arc<Mutex<PendingEvents>>,
+    growth_lock: Mutex<()>,
+}
+
+struct VolumeMount {
+    filesystem: Filesystem,
+    guard: Arc<MountGuard>,
+    root: OwnedFd,
+    errors_at_mount: u64,
+}
+
+/// The events that the next probe reports.
+#[derive(Default)]
+struct PendingEvents {
+    notices: Vec<String>,
+    failure: Option<Failure>,
+}
+
+impl PendingEvents {
+    fn add_notice(&mut self, text: String) {
+        if self.notices.len() < VOLUME_PENDING_NOTICES {
+            self.notices.push(text);
+        }
+    }
+}
+
+impl ActiveVolume {
+    /// Attaches the image through the engine's mount, mounts its file system and creates the device
+    /// node. A failure leaves nothing attached.
+    pub fn activate(spec: &VolumeSpec) -> Result<ActiveVolume, Failure> {
+        let attach_failure = |err: io::Error| {
+            let hint = "check that loop devices work (`modprobe loop`) and that /dev is writable";
+            Failure::from_io(spec.describe_operation("attach"), &err, hint)
+        };
+        let mut volume = ActiveVolume {
+            spec: spec.clone(),
+            device: attach_image(spec).map_err(attach_failure)?,
+            mount: None,
+            events: Arc::default(),
+            growth_lock: Mutex::default(),
+        };
+        let activated = (volume.mount_file_system())
+            .and_then(|()| (volume.device.create_node(&spec.device)).map_err(attach_failure));
+        match activated {
+            Ok(()) => Ok(volume),
+            Err(failure) => {
+                volume.detach();
+                Err(failure)
+            }
+        }
+    }
+
+    fn mount_file_system(&mut self) -> Result<(), Failure> {
+        let (spec, device) = (&self.spec, &self.device);
+        let (Some(kind), Some(path)) = (spec.options.filesystem, &spec.options.mount) else {
+            return Ok(());
+        };
+        let operation = spec.describe_operation("mount");
+        let failure = |reason: String, hint: &str| {
+            Failure::new(FailureKind::Failed, &operation, reason, hint)
+        };
+        let io_failure = |err: io::Error| Failure::from_io(&operation, &err, "");
+        if !filesystem::has_signature(kind, device.file()).map_err(io_failure)? {
+            return Err(failure(
+                format!("it contains no {kind} file system"),
+                "correct `filesystem` or remove `mount`; an existing image is never formatted",
+            ));
+        }
+        let repairs =
+            filesystem::check(kind, device).map_err(|err| failure(err.to_string(), REPAIR_HINT))?;
+        if let Some(report) = repairs {
+            let text = format!("volume {} was checked before mounting: {report}", spec.name);
+            self.events.lock().add_notice(text);
+        }
+        let path = mounts::create_mount_point(path)?;
+        ReadOnlyCover::remove_all(&path)?;
+        let guard = Arc::new(MountGuard::install(&path, spec.relocation_path.clone())?);
+        let options: Vec<&str> = (spec.options.thin.then_some("discard").into_iter())
+            .chain(spec.options.mount_options.iter().map(String::as_str))
+            .collect();
+        filesystem::mount(kind, device, &path, &options).map_err(|err| {
+            let hint = format!("check `mount_options` and `dmesg`, or {REPAIR_HINT}");
+            failure(err.to_string(), &hint)
+        })?;
+        let root = self.open_root(&path).map_err(io_failure)?;
+        guard.keep_replica_mounted(&device.number())?;
+        let (events, name) = (self.events.clone(), spec.name.clone());
+        let watching = guard.spawn_watcher(move |repair| match repair {
+            Ok(repair) => (events.lock()).add_notice(repair.describe_for_volume(&name, &path)),
+            Err(failure) => events.lock().failure = Some(failure),
+        });
+        watching.map_err(io_failure)?;
+        self.mount = Some(VolumeMount {
+            filesystem: kind,
+            guard,
+            root,
+            errors_at_mount: filesystem::count_errors(device),
+        });
+        Ok(())
+    }
+
+    /// Opens the volume's file system at `path` through a detached clone of the mount, so that this
+    /// process does not count as one of its users. Fails if another file system is mounted there.
+    fn open_root(&self, path: &Path) -> io::Result<OwnedFd> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let root = openat(clone_mount(path)?, ".", flags, Mode::empty())?;
+        if fstat(&root)?.st_dev != fstat(self.device.file())?.st_rdev {
+            return Err(io::Error::other("another process has unmounted it"));
+        }
+        Ok(root)
+    }
+
+    /// Opens the file system on the device, whether this process or a script has mounted it.
+    fn open_any_root(&self) -> Option<OwnedFd> {
+        match &self.mount {
+            Some(mount) => mount.root.try_clone().ok(),
+            None => (mounts::list_mount_points(&self.device.number()).iter())
+                .find_map(|path| self.open_root(path).ok()),
+        }
+    }
+
+    /// Checks that the file system accepts changes, without making one.
+    pub fn probe(&self) -> Result<ProbeReport, Failure> {
+        let mut report = self.measure().map_err(|err| {
+            Failure::new(
+                FailureKind::Failed,
+                format!("the file system in volume {} has failed", self.spec.name),
+                err.to_string(),
+                "see `dmesg`, and check the free space of the disk that holds the image",
+            )
+        })?;
+        let events = std::mem::take(&mut *self.events.lock());
+        report.notices = events.notices;
+        events.failure.map_or(Ok(report), Err)
+    }
+
+    fn measure(&self) -> io::Result<ProbeReport> {
+        let options = &self.spec.options;
+        let mut report = ProbeReport {
+            status: VolumeStatus {
+                size: self.device.size()?,
+                ..VolumeStatus::from_options(&self.spec.name, self.spec.device.clone(), options)
+            },
+            device_number: self.device.number(),
+            ..ProbeReport::default()
+        };
+        if !self.spec.device.exists() {
+            // The next probe tries again.
+            let _ = self.device.create_node(&self.spec.device);
+        }
+        let Some(mount) = &self.mount else {
+            return Ok(report);
+        };
+        // Like any change, this waits while the file system is frozen. It then fails, because the
+        // name is too long to exist.
+        let _ = unlinkat(&mount.root, "x".repeat(256), AtFlags::empty());
+        if fgetxattr(&mount.root, "user.understudy", &mut [0_u8; 1]) == Err(Errno::IO) {
+            return Err(io::Error::other("the kernel has shut it down"));
+        }
+        if filesystem::count_errors(&self.device) > mount.errors_at_mount {
+            return Err(io::Error::other("the kernel has found an error in it"));
+        }
+        let usage = fstatvfs(&mount.root)?;
+        report.status.free_bytes = Some(usage.f_bavail * usage.f_frsize);
+        report.is_full = is_file_system_full(&usage);
+        Ok(report)
+    }
+
+    /// Writes the cached data of the file system and the device to the image, and flushes it.
+    pub fn flush(&self) -> Result<(), Failure> {
+        let synced = self.open_any_root().map_or(Ok(()), sys::syncfs);
+        let flushed = self.device.file().sync_all();
+        (synced.map_err(io::Error::from).and(flushed))
+            .map_err(|err| Failure::from_io(self.spec.describe_operation("flush"), &err, ""))
+    }
+
+    /// Grows the image, the device and the file system, in that order. Each step leaves a valid
+    /// volume, and repeating the request completes an interrupted one.
+    pub fn grow(&self, request: GrowRequest) -> Result<GrowResponse, Failure> {
+        let _exclusive = self.growth_lock.lock();
+        let (spec, operation) = (&self.spec, self.spec.describe_operation("grow"));
+        let failure = |err: io::Error| {
+            let hint = "the data is intact; correct the cause and repeat the command";
+            Failure::new(FailureKind::Failed, &operation, err.to_string(), hint)
+        };
+        let (size, previous_size) = (
+            align_size(request.size),
+            self.device.size().map_err(failure)?,
+        );
+        let Some(added) = size.checked_sub(previous_size) else {
+            let current = format_bytes(previous_size);
+            return Err(Failure::new(
+                FailureKind::Refused,
+                &operation,
+                format!("its size is already {current}, and a volume cannot shrink"),
+                "specify the new total size",
+            ));
+        };
+        let reserved_bytes = if spec.options.thin { 0 } else { added };
+        image::ensure_local_space(&spec.directory, reserved_bytes, &operation)?;
+        if !request.dry_run {
+            image::extend(spec, size).map_err(failure)?;
+            sys::update_loop_device_size(self.device.file().as_fd())
+                .map_err(|err| failure(err.into()))?;
+            if let Some(mount) = &self.mount {
+                filesystem::grow(mount.filesystem, &self.device, mount.root.as_fd())
+                    .map_err(failure)?;
+            }
+            self.flush()?;
+            if added > 0 {
+                let text = format!("volume {} was grown to {}", spec.name, format_bytes(size));
+                self.events.lock().add_notice(text);
+            }
+        }
+        Ok(GrowResponse {
+            schema: SCHEMA,
+            previous_size,
+            size,
+            reserved_bytes,
+        })
+    }
+
+    /// Thaws the file system if a backup tool has left it frozen. A frozen file system would keep
+    /// the device attached after the unmount, and its writers could not be killed.
+    pub fn thaw(&self) {
+        if let Some(root) = self.open_any_root() {
+            let _ = sys::thaw_file_system(root.as_fd());
+        }
+    }
+
+    /// Makes all further I/O on the file system fail, including I/O that its cache could serve.
+    pub fn shut_down(&self) {
+        if let Some(mount) = &self.mount {
+            mount.guard.stop_guarding();
+            let _ = sys::shut_down_file_system(mount.root.as_fd());
+        }
+    }
+
+    pub fn is_in_use(&self) -> bool {
+        !mounts::find_users(&self.device.number(), &self.spec.device).is_empty()
+    }
+
+    pub fn remove_node(&self) {
+        self.device.remove_node(&self.spec.device);
+    }
+
+    /// Unmounts the file system and removes the device. If a process still uses them, the kernel
+    /// completes this when the process has exited.
+    pub fn detach(mut self) {
+        if let Some(mount) = self.mount.take() {
+            mount.guard.stop_guarding();
+        }
+        mounts::unmount_everywhere(&self.device.number());
+        self.remove_node();
+        self.device.remove();
+    }
+}
+
+fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
+    let image = (File::options().read(true).write(true))
+        .custom_flags(libc::O_DIRECT | libc::O_NOFOLLOW)
+        .open(spec.directory.join(IMAGE_FILE))?;
+    let device = LoopDevice::attach(&image, &spec.device)?;
+    if !spec.options.thin {
+        // If /sys is read-only, discards reach the engine, which keeps the space reserved.
+        let _ = device.set_attribute("queue/discard_max_bytes", "0");
+    }
+    Ok(device)
+}

@@ -1,0 +1,141 @@
+//! Creates, checks, mounts and grows the file system in a volume, with the distribution's tools.
+
+use super::loop_device::LoopDevice;
+use crate::limits::TOOL_OUTPUT_CHARS;
+use fsrepl_types::volume::Filesystem;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+/// The directories that are searched after `PATH`, which may lack them under `su` or cron.
+const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/// Returns the package that provides the tools for `filesystem`, if one of them is missing.
+pub(super) fn find_missing_package(filesystem: Filesystem) -> Option<&'static str> {
+    let (package, tools): (_, &[&str]) = match filesystem {
+        Filesystem::Ext4 => ("e2fsprogs", &["mkfs.ext4", "e2fsck", "resize2fs"]),
+        Filesystem::Xfs => ("xfsprogs", &["mkfs.xfs"]),
+    };
+    (tools.iter().any(|name| find_tool(name).is_none())).then_some(package)
+}
+
+fn find_tool(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    (std::env::split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from)))
+        .map(|directory| directory.join(name))
+        .find(|program| program.is_file())
+}
+
+/// Prepares to run the system tool `name`.
+pub(super) fn build_command(name: &str) -> io::Result<Command> {
+    let program =
+        find_tool(name).ok_or_else(|| io::Error::other(format!("{name} is not installed")))?;
+    let mut command = Command::new(program);
+    command.env("LC_ALL", "C").stdin(Stdio::null());
+    Ok(command)
+}
+
+/// Runs `command`. If it fails, the error contains the start of its output.
+pub(super) fn run_command(command: &mut Command) -> io::Result<()> {
+    let output = command.output()?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let program = command.get_program().display();
+    let (status, text) = (output.status, summarize_output(&output));
+    Err(io::Error::other(format!(
+        "{program} failed ({status}): {text}"
+    )))
+}
+
+fn summarize_output(output: &Output) -> String {
+    let bytes = [&output.stderr[..], &output.stdout[..]].join(&b' ');
+    let text = String::from_utf8_lossy(&bytes);
+    let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    line.chars().take(TOOL_OUTPUT_CHARS).collect()
+}
+
+/// Creates an empty file system in `image`, which must contain only zeros.
+///
+/// Blocks and log sectors have the size of a page, so that the backing file system never has to
+/// read a page in order to write a part of it.
+pub(super) fn format(filesystem: Filesystem, image: &File) -> io::Result<()> {
+    let options: &[&str] = match filesystem {
+        // The discard shows mke2fs that the inode tables are zero, so the kernel does not write
+        // them after the first mount.
+        Filesystem::Ext4 => &["-F", "-b", "4096", "-E", "discard,lazy_journal_init=1"],
+        Filesystem::Xfs => &["-s", "size=4096"],
+    };
+    let mut command = build_command(&format!("mkfs.{filesystem}"))?;
+    // The image has no name yet.
+    command.arg("-q").args(options).arg("/proc/self/fd/0");
+    run_command(command.stdin(image.try_clone()?))
+}
+
+/// Returns true if `image` has the superblock signature of `filesystem`.
+pub(super) fn has_signature(filesystem: Filesystem, image: &File) -> io::Result<bool> {
+    let (offset, signature): (u64, &[u8]) = match filesystem {
+        Filesystem::Ext4 => (1080, &[0x53, 0xef]),
+        Filesystem::Xfs => (0, b"XFSB"),
+    };
+    let mut found = vec![0; signature.len()];
+    image.read_exact_at(&mut found, offset)?;
+    Ok(found == signature)
+}
+
+/// Performs the check that precedes a mount at boot: replays the journal, and makes the repairs
+/// that are safe without an operator. Returns the checker's report if it repaired something.
+pub(super) fn check(filesystem: Filesystem, device: &LoopDevice) -> io::Result<Option<String>> {
+    // XFS has no such check. The mount replays its log.
+    if filesystem == Filesystem::Xfs {
+        return Ok(None);
+    }
+    let output = (build_command("e2fsck")?.arg("-p").arg(device.path())).output()?;
+    let report = summarize_output(&output);
+    match output.status.code() {
+        Some(0) => Ok(None),
+        Some(1..=3) => Ok(Some(report)),
+        _ => Err(io::Error::other(format!("e2fsck failed: {report}"))),
+    }
+}
+
+/// Mounts `device` on `mount_point`. `options` override the defaults.
+pub(super) fn mount(
+    filesystem: Filesystem,
+    device: &LoopDevice,
+    mount_point: &Path,
+    options: &[&str],
+) -> io::Result<()> {
+    let default = match filesystem {
+        Filesystem::Ext4 => "errors=remount-ro",
+        // A process may still hold the failed mount of an earlier engine, which has the same UUID.
+        Filesystem::Xfs => "nouuid",
+    };
+    let options = [&[default], options].concat().join(",");
+    let mut command = build_command("mount")?;
+    command.args(["-n", "-t", filesystem.into(), "-o", &options]);
+    run_command(command.arg(device.path()).arg(mount_point))
+}
+
+/// Grows the mounted file system, whose root directory is `root`, to the size of `device`.
+pub(super) fn grow(
+    filesystem: Filesystem,
+    device: &LoopDevice,
+    root: BorrowedFd<'_>,
+) -> io::Result<()> {
+    match filesystem {
+        Filesystem::Ext4 => run_command(build_command("resize2fs")?.arg(device.path())),
+        // xfs_growfs would select the lowest mount on the mount point, which is the read-only cover.
+        Filesystem::Xfs => Ok(crate::sys::grow_xfs(root, device.size()?)?),
+    }
+}
+
+/// Returns the number of errors that a mounted ext4 has recorded, and 0 for other file systems.
+/// Since Linux 6.6, an ext4 that has become read-only after an error shows no read-only flag.
+pub(super) fn count_errors(device: &LoopDevice) -> u64 {
+    let text = fs::read_to_string(format!("/sys/fs/ext4/{}/errors_count", device.name()));
+    (text.ok().and_then(|text| text.trim().parse().ok())).unwrap_or(0)
+}

@@ -1,0 +1,139 @@
+//! The loop device of a volume.
+//!
+//! Queue settings outlive an attachment, so a volume creates a device of its own instead of taking
+//! a free one, and removes it afterwards.
+
+use crate::limits::{LOOP_DETACH_POLL_INTERVAL, LOOP_DETACH_TIMEOUT};
+use crate::sys::{self, LoopControl};
+use rustix::fd::AsFd;
+use rustix::fs::{CWD, FileType, Mode, mknodat};
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::io;
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+pub(super) const CONTROL_DEVICE: &str = "/dev/loop-control";
+/// The indexes for volumes. They are far above those that `losetup` assigns, and valid with any
+/// `max_part` parameter of the driver.
+const INDEXES: Range<u32> = 1024..4096;
+/// The number of indexes that are tried.
+const ATTACH_ATTEMPTS: u32 = 256;
+
+/// An attached loop device. The kernel detaches it once it is neither open nor mounted, even if
+/// this process is killed.
+pub(super) struct LoopDevice {
+    index: u32,
+    file: File,
+    number: u64,
+}
+
+impl LoopDevice {
+    /// Attaches `image` with direct I/O. The index is derived from `name`, so that a volume
+    /// normally has the same device number on both nodes and at every start.
+    pub fn attach(image: &File, name: &Path) -> io::Result<LoopDevice> {
+        let control = File::open(CONTROL_DEVICE)?;
+        let [low, high, ..] = *blake3::hash(name.as_os_str().as_bytes()).as_bytes();
+        let first = u32::from(u16::from_le_bytes([low, high]));
+        for offset in first..first + ATTACH_ATTEMPTS {
+            let index = INDEXES.start + offset % (INDEXES.end - INDEXES.start);
+            // This removes a device that a killed process left. It fails if the device is in use.
+            let _ = sys::control_loop_device(control.as_fd(), LoopControl::Remove, index);
+            match LoopDevice::add(&control, index, image) {
+                // Another process has taken or removed the device.
+                Err(Errno::EXIST | Errno::BUSY | Errno::NXIO) => {}
+                result => return Ok(result?),
+            }
+        }
+        Err(io::Error::other("no loop device is free"))
+    }
+
+    fn add(control: &File, index: u32, image: &File) -> sys::Sys<LoopDevice> {
+        sys::control_loop_device(control.as_fd(), LoopControl::Add, index)?;
+        let opened = File::options().read(true).write(true).open(path_of(index));
+        let file = opened.map_err(|err| sys::to_errno(&err))?;
+        sys::attach_loop_device(file.as_fd(), image.as_fd())?;
+        let number = rustix::fs::fstat(&file)?.st_rdev;
+        Ok(LoopDevice {
+            index,
+            file,
+            number,
+        })
+    }
+
+    /// Returns the kernel's name of the device, such as `loop1234`.
+    pub fn name(&self) -> String {
+        format!("loop{}", self.index)
+    }
+
+    pub fn path(&self) -> PathBuf {
+        path_of(self.index)
+    }
+
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Returns the device number as `major:minor`.
+    pub fn number(&self) -> String {
+        let (major, minor) = (
+            rustix::fs::major(self.number),
+            rustix::fs::minor(self.number),
+        );
+        format!("{major}:{minor}")
+    }
+
+    /// Returns the size in bytes.
+    pub fn size(&self) -> io::Result<u64> {
+        Ok(rustix::fs::seek(&self.file, rustix::fs::SeekFrom::End(0))?)
+    }
+
+    /// Writes the device's sysfs attribute `name`.
+    pub fn set_attribute(&self, name: &str, value: &str) -> io::Result<()> {
+        fs::write(format!("/sys/block/{}/{name}", self.name()), value)
+    }
+
+    /// Creates or replaces the device node `path`, which only root can open.
+    pub fn create_node(&self, path: &Path) -> io::Result<()> {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let _ = fs::remove_file(path);
+        let mode = Mode::RUSR | Mode::WUSR;
+        Ok(mknodat(
+            CWD,
+            path,
+            FileType::BlockDevice,
+            mode,
+            self.number,
+        )?)
+    }
+
+    /// Removes the node `path` if it refers to this device.
+    pub fn remove_node(&self, path: &Path) {
+        if fs::metadata(path).is_ok_and(|node| node.rdev() == self.number) {
+            let _ = fs::remove_file(path);
+        }
+    }
+
+    /// Closes the device, and removes it if its other users close it within
+    /// [`LOOP_DETACH_TIMEOUT`]. udev opens a device briefly after every change.
+    pub fn remove(self) {
+        drop(self.file);
+        let Ok(control) = File::open(CONTROL_DEVICE) else {
+            return;
+        };
+        let deadline = Instant::now() + LOOP_DETACH_TIMEOUT;
+        while sys::control_loop_device(control.as_fd(), LoopControl::Remove, self.index)
+            == Err(Errno::BUSY)
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(LOOP_DETACH_POLL_INTERVAL);
+        }
+    }
+}
+
+fn path_of(index: u32) -> PathBuf {
+    PathBuf::from(format!("/dev/loop{index}"))
+}

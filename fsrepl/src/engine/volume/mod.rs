@@ -1,0 +1,287 @@
+//! Block volumes (ADR 81). A volume is a replicated directory that holds one image, which the
+//! primary attaches to a loop device through its own FUSE mount.
+//!
+//! **The engine never opens a volume's device, file system or mounted image.** Such a call waits
+//! for the engine, so an engine that was killed during it could never exit. A [`helper`] process
+//! makes these calls.
+
+mod active;
+mod client;
+mod filesystem;
+pub mod helper;
+mod image;
+mod loop_device;
+mod protocol;
+
+pub use image::ensure_space;
+
+use super::control::api::{GrowRequest, GrowResponse, VolumeStatus};
+use super::mount::holders::describe_processes;
+use super::mount::private::PrivateTree;
+use super::mount::volume as mounts;
+use super::options::{EngineResult, MountOptions};
+use super::stop::{StopReason, StopSignal};
+use crate::limits::{
+    SYNC_TIMEOUT, UNMOUNT_BACKOFF, VOLUME_PROBE_INTERVAL, VOLUME_REQUEST_TIMEOUT,
+    VOLUME_STALL_TIMEOUT,
+};
+use client::HelperClient;
+use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
+use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
+use parking_lot::Mutex;
+use protocol::{HelperRequest, ProbeReport, VolumeSpec};
+use rustix::process::Signal;
+use std::fs::{self, File};
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Names a package or driver that this node lacks in order to serve `volume`, if there is one.
+pub fn find_missing_prerequisite(volume: &VolumeOptions) -> Option<String> {
+    if !std::path::Path::new(loop_device::CONTROL_DEVICE).exists() {
+        return Some("the kernel's loop driver (`modprobe loop`)".into());
+    }
+    let package = filesystem::find_missing_package(volume.filesystem?)?;
+    Some(format!("the package {package}"))
+}
+
+/// One volume of a primary.
+pub(crate) struct Volume {
+    helper: Arc<HelperClient>,
+    /// The latest probe and the time of its response. It is `None` unless the volume is active.
+    last_probe: Mutex<Option<(ProbeReport, Instant)>>,
+    /// If the engine is the last process of a killed container, its exit unmounts the volume. This
+    /// descriptor delays that until the FUSE device is closed, so the unmount cannot wait forever.
+    _mount_namespace: File,
+}
+
+/// The result of a volume's periodic probe.
+#[derive(Default)]
+pub(crate) struct VolumeHealth {
+    pub is_full: bool,
+    /// The time for which the current probe has been blocked.
+    pub blocked: Duration,
+}
+
+impl Volume {
+    /// Starts the helper for directory `index`, which must not be mounted yet. Returns `None` if
+    /// the directory holds no volume.
+    ///
+    /// A missing image is created only if the directory `is_new`. In an existing replica, an empty
+    /// image would replace the peer's data.
+    pub fn prepare(
+        options: &MountOptions,
+        index: usize,
+        tree: &PrivateTree,
+        is_new: bool,
+        stop: &StopSignal,
+    ) -> Result<Option<Arc<Volume>>, Failure> {
+        let Some(volume) = &options.directories[index].volume else {
+            return Ok(None);
+        };
+        let helper = HelperClient::start(build_spec(options, index, tree, volume)?)?;
+        let image = tree.path().join(IMAGE_FILE);
+        match fs::symlink_metadata(&image) {
+            Ok(found) if found.is_file() => {}
+            Err(err) if err.kind() != io::ErrorKind::NotFound => {
+                return Err(helper.build_failure(format!("{}: {err}", image.display())));
+            }
+            Err(_) if is_new => {
+                tracing::info!(volume = helper.spec.name, "creating the image");
+                let request = HelperRequest::Create {};
+                helper.call_while::<()>(request, || fail_if_stopped(&helper, stop))?;
+            }
+            _ => {
+                return Err(Failure {
+                    hint: "restore the file, or make the other node the primary".into(),
+                    ..helper.build_failure(format!("its image {} is missing", image.display()))
+                });
+            }
+        }
+        let namespace = File::open("/proc/self/ns/mnt").map_err(|err| helper.build_failure(err))?;
+        Ok(Some(Arc::new(Volume {
+            helper,
+            last_probe: Mutex::default(),
+            _mount_namespace: namespace,
+        })))
+    }
+
+    /// Attaches and mounts the volume, and starts a thread that probes it. `on_event` receives the
+    /// messages for the operator, and the failure that makes the volume unusable.
+    pub fn activate(
+        self: &Arc<Self>,
+        stop: &StopSignal,
+        on_event: impl Fn(Result<String, Failure>) + Send + 'static,
+    ) -> EngineResult {
+        let helper = &self.helper;
+        let report: ProbeReport = helper
+            .call_while(HelperRequest::Activate {}, || fail_if_stopped(helper, stop))
+            .inspect_err(|_| self.abandon(stop))?;
+        (report.notices.iter()).for_each(|text| on_event(Ok(text.clone())));
+        *self.last_probe.lock() = Some((report, Instant::now()));
+        let volume = self.clone();
+        let thread = std::thread::Builder::new().name("volume".into());
+        (thread.spawn(move || volume.probe_while_active(on_event)))
+            .map(drop)
+            .map_err(|err| helper.build_failure(err))
+    }
+
+    fn probe_while_active(&self, on_event: impl Fn(Result<String, Failure>)) {
+        loop {
+            std::thread::sleep(VOLUME_PROBE_INTERVAL);
+            let result: Result<ProbeReport, Failure> =
+                (self.helper).call(&HelperRequest::Probe {}, VOLUME_REQUEST_TIMEOUT);
+            match (self.last_probe.lock().as_mut(), &result) {
+                (None, _) => return,
+                (Some(last), Ok(report)) => *last = (report.clone(), Instant::now()),
+                (Some(_), Err(_)) => {}
+            }
+            match result {
+                Ok(report) => report.notices.into_iter().map(Ok).for_each(&on_event),
+                Err(failure) => return on_event(Err(failure)),
+            }
+        }
+    }
+
+    /// Returns the state at the latest probe, or `None` if the volume is not active. Never blocks.
+    pub fn status(&self) -> Option<VolumeStatus> {
+        (self.last_probe.lock().as_ref()).map(|(report, _)| report.status.clone())
+    }
+
+    /// Returns the result of the latest probe. Never blocks.
+    pub fn health(&self) -> VolumeHealth {
+        let to_health = |(report, at): &(ProbeReport, Instant)| VolumeHealth {
+            is_full: report.is_full,
+            blocked: at.elapsed().saturating_sub(VOLUME_PROBE_INTERVAL),
+        };
+        (self.last_probe.lock().as_ref().map(to_health)).unwrap_or_default()
+    }
+
+    /// Writes all data that the kernel caches above the volume to both nodes.
+    pub fn flush(&self) -> EngineResult {
+        self.helper.call(&HelperRequest::Flush {}, SYNC_TIMEOUT)
+    }
+
+    /// Grows the volume and its file system while they are in use.
+    pub fn grow(&self, request: GrowRequest) -> Result<GrowResponse, Failure> {
+        let response: GrowResponse =
+            (self.helper).call(&HelperRequest::Grow(request), SYNC_TIMEOUT)?;
+        if let Some((report, _)) = self.last_probe.lock().as_mut().filter(|_| !request.dry_run) {
+            report.status.size = response.size;
+        }
+        Ok(response)
+    }
+
+    /// Flushes, unmounts and detaches the volume once it is no longer in use.
+    ///
+    /// A second termination signal ends the wait for its users, but not the flush, which continues
+    /// for as long as the device completes requests.
+    ///
+    /// # Errors
+    /// Data that the application had not flushed may be lost.
+    pub fn deactivate(&self, stop: &StopSignal, report: &Reporter) -> EngineResult {
+        let Some((probe, _)) = self.last_probe.lock().take() else {
+            return Ok(());
+        };
+        self.wait_until_unused(&probe.device_number, stop, report);
+        self.helper.send_signal(Signal::CONT);
+        let mut last_progress = (None, Instant::now());
+        let require_progress = || {
+            let completed = count_completed_requests(&probe.device_number);
+            if completed != last_progress.0 {
+                last_progress = (completed, Instant::now());
+            }
+            if last_progress.1.elapsed() < VOLUME_STALL_TIMEOUT {
+                return Ok(());
+            }
+            let reason = format!("the unmount made no progress for {VOLUME_STALL_TIMEOUT:?}");
+            Err(self.helper.build_failure(reason))
+        };
+        (self.helper)
+            .call_while(HelperRequest::Deactivate {}, require_progress)
+            .inspect_err(|_| self.abandon(stop))
+    }
+
+    fn wait_until_unused(&self, device: &str, stop: &StopSignal, report: &Reporter) {
+        let (spec, mut reported) = (&self.helper.spec, Vec::new());
+        loop {
+            let users = mounts::find_users(device, &spec.device);
+            if users.is_empty() || stop.wait_for_force_stop_signal(UNMOUNT_BACKOFF.1) {
+                return;
+            }
+            if users != reported {
+                report(EngineEvent::Notice(format!(
+                    "volume {} is still in use by {}: stop these processes, or send the \
+                     replication engine a second SIGTERM to force the unmount",
+                    spec.name,
+                    describe_processes(&users)
+                )));
+                reported = users;
+            }
+        }
+    }
+
+    /// Kills the helper after a failed request. A mount that it leaves is removed like that of a
+    /// killed engine, so the shutdown must not wait for it.
+    fn abandon(&self, stop: &StopSignal) {
+        stop.force_stop();
+        self.helper.send_signal(Signal::KILL);
+        let _ = fs::remove_file(&self.helper.spec.device);
+    }
+}
+
+/// Returns the number of reads, writes and discards that `device` (`major:minor`) has completed.
+fn count_completed_requests(device: &str) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/sys/dev/block/{device}/stat")).ok()?;
+    let field = |index| stat.split_whitespace().nth(index)?.parse::<u64>().ok();
+    [0, 4, 11].into_iter().map(field).sum()
+}
+
+fn fail_if_stopped(helper: &HelperClient, stop: &StopSignal) -> EngineResult {
+    match stop.wait(Duration::ZERO) {
+        None => Ok(()),
+        Some(StopReason::Fatal(failure)) => Err(failure),
+        Some(StopReason::Terminate) => Err(helper.build_failure("the start was interrupted")),
+    }
+}
+
+fn build_spec(
+    options: &MountOptions,
+    index: usize,
+    tree: &PrivateTree,
+    volume: &VolumeOptions,
+) -> Result<VolumeSpec, Failure> {
+    let (name, dirs) = (&options.directories[index].name, &options.dirs);
+    // The helper has another working directory.
+    let run = std::path::absolute(&dirs.run).unwrap_or_else(|_| dirs.run.clone());
+    let socket_name = format!("{}:{name}", options.name);
+    let spec = VolumeSpec {
+        name: name.clone(),
+        options: volume.clone(),
+        directory: tree.path().to_owned(),
+        device: device_path(&options.name, name),
+        socket_directory: run.join("volumes"),
+        relocation_path: run.join(format!("{socket_name}.volume.aside")),
+        socket_name,
+    };
+    // The engine would wait for itself if one of its files were inside the volume.
+    let engine_paths = (options.directories.iter().map(|directory| &directory.path))
+        .chain([&dirs.run, &dirs.state])
+        .filter_map(|path| path.canonicalize().ok());
+    let volume_paths = [&volume.mount, &volume.copy_from].map(|path| {
+        (path.as_ref()).map(|path| path.canonicalize().unwrap_or_else(|_| path.clone()))
+    });
+    for used in engine_paths {
+        let mut paths = volume_paths.iter().flatten();
+        if let Some(path) = paths.find(|path| used.starts_with(path) || path.starts_with(&used)) {
+            let (path, used) = (path.display(), used.display());
+            return Err(Failure::new(
+                FailureKind::Refused,
+                spec.describe_operation("use"),
+                format!("{path} overlaps {used}, which the replication engine uses"),
+                "choose separate directories",
+            ));
+        }
+    }
+    Ok(spec)
+}

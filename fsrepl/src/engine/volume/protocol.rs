@@ -1,0 +1,74 @@
+//! The messages between an engine and its volume helpers. Both run the same executable, so the
+//! messages need no compatibility between versions.
+
+use crate::engine::control::api::{GrowRequest, VolumeStatus};
+use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::volume::VolumeOptions;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The subcommand that makes the executable run as a volume helper.
+pub(super) const COMMAND: &str = "volume-helper";
+
+/// Describes a helper's volume. It is the first line of the helper's standard input.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct VolumeSpec {
+    pub name: String,
+    pub options: VolumeOptions,
+    /// The canonical path of the replicated directory that holds the image.
+    pub directory: PathBuf,
+    /// The device node for the application.
+    pub device: PathBuf,
+    /// The directory of the helper's control socket.
+    pub socket_directory: PathBuf,
+    pub socket_name: String,
+    /// The path to which a file system is moved if it gets mounted over the volume.
+    pub relocation_path: PathBuf,
+}
+
+impl VolumeSpec {
+    /// Returns the start of an error message, such as `cannot mount volume data`.
+    pub fn describe_operation(&self, verb: &str) -> String {
+        format!("cannot {verb} volume {}", self.name)
+    }
+
+    pub fn build_inactive_failure(&self) -> Failure {
+        Failure::new(
+            FailureKind::Refused,
+            self.describe_operation("use"),
+            "it is not attached, because the primary is starting or stopping",
+            "try again",
+        )
+    }
+}
+
+/// A request to a helper.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "verb", content = "args", rename_all = "kebab-case")]
+pub(super) enum HelperRequest {
+    /// Creates the image.
+    Create {},
+    /// Attaches the device and mounts its file system. Returns a [`ProbeReport`].
+    Activate {},
+    /// Returns a [`ProbeReport`]. It blocks while the file system is frozen, and fails if the
+    /// volume has become unusable.
+    Probe {},
+    /// Writes the kernel's cached data to the image.
+    Flush {},
+    /// Returns a [`GrowResponse`](crate::engine::control::api::GrowResponse).
+    Grow(GrowRequest),
+    /// Flushes, unmounts and detaches the volume, even if it is in use.
+    Deactivate {},
+}
+
+/// The state of an active volume.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct ProbeReport {
+    pub status: VolumeStatus,
+    /// The device number, as `major:minor`.
+    pub device_number: String,
+    /// True if the file system has no space or no inodes left.
+    pub is_full: bool,
+    /// The messages for the operator since the previous report.
+    pub notices: Vec<String>,
+}

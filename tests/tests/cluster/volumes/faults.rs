@@ -1,0 +1,230 @@
+//! Failures of a primary whose volume is in use. After each, no flushed record may be missing on the
+//! new primary, and the old one may keep neither a process nor a loop device.
+
+use super::*;
+use rustix::process::Signal;
+use std::io::Write;
+use std::process::Child;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use testbed::host::send_signal;
+use tests::machines::{Kernel, run_volume_scenario_in_guest};
+
+const LIMIT: Duration = Duration::from_secs(1400);
+const MEMORY_MIB: u32 = 1024;
+const RECORD_BYTES: usize = 5000;
+/// The pause between records, which leaves CPU time to the rest of the emulated machine.
+const RECORD_INTERVAL: Duration = Duration::from_millis(100);
+
+fn build_record(number: u64) -> Vec<u8> {
+    (number + 1).to_le_bytes().repeat(RECORD_BYTES / 8)
+}
+
+fn count_valid_records(content: &[u8]) -> u64 {
+    let records = content.chunks(RECORD_BYTES).zip(0..);
+    (records.take_while(|(record, number)| *record == build_record(*number))).count() as u64
+}
+
+#[test]
+fn record_checker_stops_at_a_lost_record() {
+    let mut content: Vec<u8> = (0..3).flat_map(build_record).collect();
+    assert_eq!(count_valid_records(&content), 3);
+    content[RECORD_BYTES..][..512].fill(0);
+    assert_eq!(count_valid_records(&content), 1);
+}
+
+/// The users of a primary's volume: a writer that flushes each record and stops at the first error,
+/// and a process outside the application that holds unflushed data.
+struct VolumeLoad {
+    flushed: Arc<AtomicU64>,
+    writer: JoinHandle<()>,
+    holder: Child,
+    attachment: Attachment,
+}
+
+impl VolumeLoad {
+    fn start(node: &Node) -> VolumeLoad {
+        let dir = node.data[0].display();
+        let script = format!("cd {dir}; head -c 300000 /dev/zero > unflushed; exec sleep 9999");
+        let holder = (node.host.command("sh").args(["-c", &script]).spawn()).unwrap();
+        let mut file = fs::File::create(node.mounted_dir().join("records")).unwrap();
+        let flushed = Arc::new(AtomicU64::new(0));
+        let count = flushed.clone();
+        let writer = std::thread::spawn(move || {
+            while file.write_all(&build_record(count.load(SeqCst))).is_ok()
+                && file.sync_all().is_ok()
+            {
+                count.fetch_add(1, SeqCst);
+                std::thread::sleep(RECORD_INTERVAL);
+            }
+        });
+        let load = VolumeLoad {
+            flushed,
+            writer,
+            holder,
+            attachment: Attachment::find(node, "data"),
+        };
+        load.wait_for_records();
+        load
+    }
+
+    fn wait_for_records(&self) {
+        let target = self.flushed.load(SeqCst) + 5;
+        wait_until("records are flushed", || {
+            self.flushed.load(SeqCst) >= target
+        });
+    }
+
+    /// Waits until the failed volume has been released, and returns the number of flushed records.
+    fn wait_until_released(mut self) -> u64 {
+        wait_until("the writer fails", || self.writer.is_finished());
+        wait_until("the holder exits", || {
+            self.holder.try_wait().unwrap().is_some()
+        });
+        self.attachment.wait_until_detached();
+        self.flushed.load(SeqCst)
+    }
+}
+
+#[track_caller]
+fn wait_until(event: &str, mut is_done: impl FnMut() -> bool) {
+    poll_until_some(REACTION_TIMEOUT, || is_done().then_some(())).expect(event);
+}
+
+fn find_helper_pid(node: &Node) -> i32 {
+    let mut processes = node.host.processes().into_iter();
+    (processes
+        .find(|(_, command)| command.contains("volume-helper"))
+        .unwrap())
+    .0
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    EngineKilled,
+    EngineStopped,
+    HelperKilled,
+    FileSystemShutDown,
+    EngineKilledWhileFrozen,
+    Isolated,
+    /// All processes die at once, like those of a killed container.
+    HostKilled,
+}
+
+fn inject(site: &mut Site, index: usize, fault: Fault) {
+    let node = &site.nodes[index];
+    let dir = node.data[0].display();
+    match fault {
+        Fault::EngineKilled => node.kill_named_process("engine"),
+        Fault::EngineStopped => send_signal(node.engine_pid().unwrap(), Signal::STOP),
+        Fault::HelperKilled => send_signal(find_helper_pid(node), Signal::KILL),
+        Fault::FileSystemShutDown => drop(run_shell(node, &format!("xfs_io -xc shutdown {dir}"))),
+        Fault::EngineKilledWhileFrozen => {
+            run_shell(node, &format!("fsfreeze --freeze {dir}"));
+            node.wait_for_status("requests_blocked", REACTION_TIMEOUT, |status| {
+                status.to_string().contains("requests_blocked")
+            });
+            node.kill_named_process("engine");
+        }
+        Fault::Isolated => site.set_links_up(index, false),
+        Fault::HostKilled => site.power_off(index),
+    }
+}
+
+fn heal(site: &mut Site, index: usize, fault: Fault) {
+    match fault {
+        Fault::Isolated => {
+            site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
+            site.set_links_up(index, true);
+        }
+        Fault::HostKilled => {
+            site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
+            site.boot(index);
+            fs::copy(
+                module_file(&site.nodes[1 - index]),
+                module_file(&site.nodes[index]),
+            )
+            .unwrap();
+            isolate_device_nodes(&site.nodes[index]);
+            site.nodes[index].start_daemon();
+        }
+        _ => {}
+    }
+}
+
+fn survive_faults(lab: &Arc<Lab>, filesystem: &str, options: &str) {
+    let setup = Setup {
+        witness: true,
+        ack: "fsync",
+        ..Setup::DEFAULT
+    };
+    let mut site = create_site(lab, setup);
+    move_directory_into_volume(&site, &format!("--filesystem {filesystem} {options}"));
+    let read_blocks = || {
+        rustix::fs::statvfs(site.nodes[0].mounted_dir())
+            .unwrap()
+            .f_blocks
+    };
+    let blocks = read_blocks();
+    let size = fs::metadata(image_path(&site.nodes[0], "data"))
+        .unwrap()
+        .len()
+        + (16 << 20);
+    run(
+        &site.nodes[1],
+        &format!("volume grow {MODULE} data --size {size}B"),
+    );
+    assert!(read_blocks() > blocks);
+    for fault in [
+        Fault::EngineKilled,
+        Fault::HelperKilled,
+        Fault::FileSystemShutDown,
+        Fault::EngineKilledWhileFrozen,
+        Fault::EngineStopped,
+        Fault::Isolated,
+        Fault::HostKilled,
+    ] {
+        eprintln!("injecting {fault:?}");
+        for node in &site.nodes {
+            node.send_local_module_request("reset");
+        }
+        let failed = site.wait_for_primary();
+        site.nodes[1 - failed].wait_lease_holder("quorum", REACTION_TIMEOUT);
+        let load = VolumeLoad::start(&site.nodes[failed]);
+        inject(&mut site, failed, fault);
+        heal(&mut site, failed, fault);
+        let flushed = load.wait_until_released();
+        site.wait_in_sync_with_primary(1 - failed);
+        assert!(!device_path(&site.nodes[failed], "data").exists());
+        let content = fs::read(site.nodes[1 - failed].mounted_dir().join("records")).unwrap();
+        assert!(count_valid_records(&content) >= flushed);
+    }
+    stop_and_check_images(&site, "data", filesystem);
+}
+
+fn run_faults(kernel: Kernel, filesystem: &'static str, options: &'static str) {
+    run_volume_scenario_in_guest("v-faults", kernel, MEMORY_MIB, LIMIT, move |lab| {
+        survive_faults(lab, filesystem, options)
+    });
+}
+
+#[test]
+fn ext4_survives_faults_on_linux_6_1() {
+    run_faults(Kernel::Linux6_1, "ext4", "--size 32MiB");
+}
+
+#[test]
+fn ext4_survives_faults_on_linux_6_12() {
+    run_faults(Kernel::Linux6_12, "ext4", "--size 32MiB --thin");
+}
+
+#[test]
+fn xfs_survives_faults_on_linux_6_1() {
+    run_faults(Kernel::Linux6_1, "xfs", "--size 300MiB --thin");
+}
+
+#[test]
+fn xfs_survives_faults_on_linux_6_12() {
+    run_faults(Kernel::Linux6_12, "xfs", "--size 300MiB");
+}

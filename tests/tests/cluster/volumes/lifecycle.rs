@@ -1,0 +1,246 @@
+//! Creating, switching over, growing and repairing volumes, without injected failures.
+
+use super::*;
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::Value;
+use std::io::ErrorKind;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use tests::lab::run_scenario;
+use tests::tree::{Ignore, list_tree_differences};
+
+const MIB: u64 = 1 << 20;
+
+fn allocated_bytes(node: &Node, volume: &str) -> u64 {
+    fs::metadata(image_path(node, volume)).unwrap().blocks() * 512
+}
+
+fn swap(site: &Site, new_primary: usize) {
+    run(&site.nodes[0], &format!("swap {MODULE}"));
+    site.wait_in_sync_with_primary(new_primary);
+}
+
+fn wait_for_text_in_log(node: &Node, text: &str) {
+    let read_log = || run(node, &format!("log {MODULE}"));
+    let found = poll_until_some(REACTION_TIMEOUT, || read_log().contains(text).then_some(()));
+    assert!(found.is_some(), "{}", read_log());
+}
+
+#[test]
+fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
+    run_scenario("v-swap", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        let dir = a.data[0].display();
+        let populate = "mkdir old; cd old; echo text > file; ln file link; ln -s file symlink; \
+             setfattr -n user.key -v value file; setfacl -m u:7:r file; chown 5:6 . ..";
+        run_shell(a, &format!("cd {dir}; {populate}"));
+        let create = format!("volume create {MODULE} data --size 64MiB --from {dir}");
+        assert_fails(a, &create, 3, "is not stopped");
+        run(a, &format!("stop {MODULE}"));
+        move_directory_into_volume(&site, "--size 64MiB");
+
+        let attachment = Attachment::find(a, "data");
+        assert_eq!(attachment.read_attribute("loop/dio"), "1");
+        assert_eq!(attachment.read_attribute("queue/write_cache"), "write back");
+        assert_eq!(attachment.read_attribute("queue/discard_max_bytes"), "0");
+        assert!(allocated_bytes(a, "data") >= 64 * MIB);
+        let refused = fs::write(b.mounted_dir().join("stray"), "").unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::ReadOnlyFilesystem);
+
+        // One process uses the volume, and another only has a copy of its mount.
+        let spawn = |script: String| (a.host.command("sh").args(["-c", &script]).spawn()).unwrap();
+        let mut user = spawn(format!("cd {dir} && exec sleep 600"));
+        let mut bystander = spawn("exec unshare --mount sleep 600".to_owned());
+        let clients = site.start_clients("v-swap");
+        clients.wait_for_acks(200, WORK_TIMEOUT);
+        swap(&site, 1);
+        attachment.wait_until_detached();
+        assert!(!device_path(a, "data").exists());
+        user.wait().unwrap();
+        assert!(bystander.try_wait().unwrap().is_none());
+        clients.wait_for_acks_from("b", 50, WORK_TIMEOUT);
+        site.assert_acked_writes_present(1, &clients.stop());
+
+        let (original, copy) = (a.backing_dir().join("old"), b.mounted_dir().join("old"));
+        let differences = list_tree_differences(&original, &copy, &Ignore::default());
+        assert!(differences.is_empty(), "{differences:?}");
+        assert_eq!(fs::metadata(b.mounted_dir()).unwrap().uid(), 5);
+        assert!(!b.mounted_dir().join(".understudy").exists());
+        run(a, &format!("verify {MODULE}"));
+        stop_and_check_images(&site, "data", "ext4");
+        drop(site);
+        bystander.wait().unwrap();
+    });
+}
+
+#[test]
+fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
+    run_scenario("v-grow", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        fs::remove_file(module_file(a)).unwrap();
+        let dir = a.data[0].display();
+        let create = format!("volume create {MODULE} data --filesystem xfs --thin --mount {dir}");
+        assert_fails(a, &format!("{create} --size 1GiB"), 2, "--nodes");
+        assert_fails(
+            a,
+            &format!("{create} --size 9MiB --nodes a,b"),
+            2,
+            "300.0 MiB",
+        );
+        run(a, &format!("{create} --size 300MiB --nodes a,b"));
+        run(a, "config push");
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+
+        let grow = format!("volume grow {MODULE} data --size");
+        assert_fails(b, &format!("{grow} 200MiB"), 3, "cannot shrink");
+        run(b, &format!("{grow} 1GiB --dry-run"));
+        run(b, &format!("{grow} 400MiB"));
+        assert_eq!(
+            fs::metadata(image_path(b, "data")).unwrap().len(),
+            400 * MIB
+        );
+        let usage = rustix::fs::statvfs(a.mounted_dir()).unwrap();
+        assert!(usage.f_blocks * usage.f_frsize > 300 * MIB);
+        let list: Value = serde_json::from_str(&run(b, "volume list --json")).unwrap();
+        assert_eq!(list["volumes"][0]["size"], 400 * MIB);
+        assert_eq!(list["volumes"][0]["node"], "a");
+
+        let (file, empty) = (a.mounted_dir().join("file"), allocated_bytes(b, "data"));
+        fs::write(&file, vec![1; 16 << 20]).unwrap();
+        run(b, &format!("sync {MODULE}"));
+        assert!(allocated_bytes(b, "data") >= empty + 16 * MIB);
+        let before = [a, b].map(|node| allocated_bytes(node, "data"));
+        fs::remove_file(file).unwrap();
+        let is_freed = || {
+            run(a, &format!("sync {MODULE}"));
+            let mut nodes = [a, b].into_iter().zip(before);
+            nodes.all(|(node, before)| allocated_bytes(node, "data") < before - 15 * MIB)
+        };
+        poll_until_some(REACTION_TIMEOUT, || is_freed().then_some(())).expect("space is freed");
+        stop_and_check_images(&site, "data", "xfs");
+    });
+}
+
+#[test]
+fn raw_volume_is_added_beside_a_directory_and_is_never_formatted() {
+    run_scenario("v-raw", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        run(a, &format!("stop {MODULE}"));
+        run(b, &format!("volume create {MODULE} disk --size 16MiB"));
+        run(b, "config push");
+        run(b, &format!("start {MODULE}"));
+        site.wait_in_sync_with_primary(0);
+
+        let device = fs::File::options()
+            .write(true)
+            .open(device_path(a, "disk"))
+            .unwrap();
+        assert_eq!(
+            device.metadata().unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_fails(
+            a,
+            &format!("volume grow {MODULE} disk --size 900TiB"),
+            3,
+            "free space",
+        );
+        run(a, &format!("volume grow {MODULE} disk --size 20MiB"));
+        device.write_all_at(b"precious", 19 * MIB).unwrap();
+        drop(device);
+        swap(&site, 1);
+        let content = fs::read(device_path(b, "disk")).unwrap();
+        assert!(content[19 << 20..].starts_with(b"precious"));
+
+        run(a, &format!("stop {MODULE}"));
+        let mount = format!("mount = \"{}/mnt\"\n", lab.dir.display());
+        fs::write(
+            module_file(a),
+            fs::read_to_string(module_file(a)).unwrap() + &mount,
+        )
+        .unwrap();
+        run(a, "config push");
+        run(a, &format!("start {MODULE} --no-wait"));
+        // Regression test: the first node's failed mount left its peer outdated, so it never tried.
+        wait_for_text_in_log(a, "contains no ext4 file system");
+        wait_for_text_in_log(b, "contains no ext4 file system");
+        site.stop_module_on_both_nodes();
+        for node in [a, b] {
+            assert!(fs::read(image_path(node, "disk")).unwrap() == content);
+        }
+    });
+}
+
+#[test]
+fn image_is_not_created_over_existing_files_or_in_place_of_a_lost_one() {
+    run_scenario("v-refuse", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        let mount = lab.dir.join("mnt");
+        fs::create_dir_all(mount.join("existing")).unwrap();
+        let options = format!("--size 16MiB --mount {}", mount.display());
+        run(a, &format!("volume create {MODULE} disk {options}"));
+        run(a, "config push");
+        let promote = format!("promote {MODULE} --accept first");
+        assert_fails(a, &promote, 3, "would hide the files");
+        assert!(!image_path(a, "disk").exists());
+        fs::remove_dir(mount.join("existing")).unwrap();
+        run(a, &promote);
+        site.wait_in_sync_with_primary(0);
+
+        let file = |node: &Node| node.host.path_from_test_process(&mount.join("file"));
+        fs::write(file(a), "precious").unwrap();
+        run(a, &format!("stop {MODULE}"));
+        fs::remove_file(image_path(a, "disk")).unwrap();
+        run(a, &format!("start {MODULE} --no-wait"));
+        wait_for_text_in_log(a, "is missing");
+        site.wait_in_sync_with_primary(1);
+        assert_eq!(fs::read_to_string(file(b)).unwrap(), "precious");
+        stop_and_check_images(&site, "disk", "ext4");
+    });
+}
+
+#[test]
+fn damaged_file_system_is_refused_until_it_is_repaired() {
+    run_scenario("v-repair", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let a = &site.nodes[0];
+        fs::write(a.backing_dir().join("file"), "precious").unwrap();
+        move_directory_into_volume(&site, "--size 16MiB");
+        let config = fs::read_to_string(module_file(a)).unwrap();
+        let restart_with = |text: &str, option: &str| {
+            run(a, &format!("stop {MODULE}"));
+            fs::write(module_file(a), text).unwrap();
+            run(a, "config push");
+            run(a, &format!("start {MODULE} {option}"));
+        };
+        let (header, _) = config.split_once("[[virtual_ip]]").unwrap();
+        let unmounted = format!("{header}[[volume]]\nname = \"data\"\nsize = \"16MiB\"\n");
+        let run_on_device = |command: &str| {
+            restart_with(&unmounted, "");
+            let primary = &site.nodes[site.wait_for_primary()];
+            run_shell(
+                primary,
+                &format!("{command} /dev/understudy/{MODULE}/data || [ $? = 1 ]"),
+            );
+        };
+
+        run_on_device("printf 'unlink file\\nssv state 2\\n' | debugfs -w -f -");
+        restart_with(&config, "--no-wait");
+        wait_for_text_in_log(a, "e2fsck failed");
+
+        run_on_device("e2fsck -fy");
+        restart_with(&config, "");
+        let primary = &site.nodes[site.wait_for_primary()];
+        let recovered = format!("cat {}/lost+found/*", primary.data[0].display());
+        assert_eq!(run_shell(primary, &recovered), "precious");
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}

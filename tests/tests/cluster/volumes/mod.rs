@@ -1,0 +1,119 @@
+//! Block volumes. `lifecycle` runs the procedures of `docs/volumes.md`. `faults` runs in guests,
+//! because a deadlock between a loop device and its engine would hang the kernel.
+
+mod faults;
+mod lifecycle;
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tests::cluster::{MODULE, Node, REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
+use tests::lab::Lab;
+
+/// Runs an `understudy` command whose arguments contain no spaces.
+fn run(node: &Node, command: &str) -> String {
+    node.run_cli(command.split_whitespace())
+}
+
+#[track_caller]
+fn assert_fails(node: &Node, command: &str, code: i32, text: &str) {
+    let (found, output) = node.try_run_cli(command.split_whitespace());
+    assert_eq!(found, Some(code), "{output}");
+    assert!(output.contains(text), "{output}");
+}
+
+fn run_shell(node: &Node, script: &str) -> String {
+    node.host.run(["sh", "-ec", script])
+}
+
+/// Gives a node its own device nodes. All hosts share `/dev`.
+fn isolate_device_nodes(node: &Node) {
+    run_shell(
+        node,
+        "mkdir -p /dev/understudy; mount -t tmpfs tmpfs /dev/understudy",
+    );
+}
+
+/// Returns a cluster whose daemons are running and whose module has never been started.
+fn create_site(lab: &Arc<Lab>, setup: Setup) -> Site {
+    let mut site = Site::create_without_starting(lab, setup);
+    for node in &mut site.nodes {
+        isolate_device_nodes(node);
+        node.start_daemon();
+    }
+    site
+}
+
+/// Replaces the module's directory with the volume `data`, and starts the module on node 0.
+fn move_directory_into_volume(site: &Site, options: &str) {
+    let a = &site.nodes[0];
+    let from = a.data[0].display();
+    run(
+        a,
+        &format!("volume create {MODULE} data --from {from} {options}"),
+    );
+    run(a, "config push");
+    run(a, &format!("promote {MODULE} --accept first"));
+    site.wait_in_sync_with_primary(0);
+}
+
+fn module_file(node: &Node) -> PathBuf {
+    (node.host.dir).join(format!("config/modules/{MODULE}/module.toml"))
+}
+
+/// Returns the image on the node's disk, bypassing its mounts.
+fn image_path(node: &Node, volume: &str) -> PathBuf {
+    (node.host.dir).join(format!("state/volumes/{MODULE}/{volume}/image"))
+}
+
+fn device_path(node: &Node, volume: &str) -> PathBuf {
+    let path = Path::new("/dev/understudy").join(MODULE).join(volume);
+    node.host.path_from_test_process(&path)
+}
+
+/// One attachment of a loop device. The kernel gives each a new sequence number.
+struct Attachment {
+    sysfs: PathBuf,
+    sequence: String,
+}
+
+impl Attachment {
+    fn find(node: &Node, volume: &str) -> Attachment {
+        let number = fs::metadata(device_path(node, volume)).unwrap().rdev();
+        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let sysfs = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+        let sequence = fs::read_to_string(sysfs.join("diskseq")).unwrap();
+        Attachment { sysfs, sequence }
+    }
+
+    fn read_attribute(&self, name: &str) -> String {
+        let text = fs::read_to_string(self.sysfs.join(name)).unwrap_or_default();
+        text.trim().to_owned()
+    }
+
+    #[track_caller]
+    fn wait_until_detached(&self) {
+        let is_detached = || {
+            self.read_attribute("diskseq") != self.sequence.trim()
+                || !self.sysfs.join("loop").exists()
+        };
+        poll_until_some(REACTION_TIMEOUT, || is_detached().then_some(()))
+            .expect("the loop device is detached");
+    }
+}
+
+/// Stops the module, and asserts that both images are equal and hold a cleanly unmounted,
+/// consistent file system.
+fn stop_and_check_images(site: &Site, volume: &str, filesystem: &str) {
+    site.stop_module_on_both_nodes();
+    let [a, b] = [0, 1].map(|index| image_path(&site.nodes[index], volume));
+    let (a, b) = (a.display(), b.display());
+    let check = match filesystem {
+        "ext4" => format!("e2fsck -fn {b}; ! dumpe2fs -h {b} | grep needs_recovery"),
+        _ => format!("xfs_repair -nf {b}"),
+    };
+    site.hub
+        .run(["sh", "-ec", &format!("cmp {a} {b}; {check}")]);
+}
