@@ -339,15 +339,29 @@ fn render_one_directory_of_conflict_copy(tree: &ConflictCopyInfo, node: &str) ->
     };
     let mut lines =
         Vec::from_iter((tree.directory.as_ref()).map(|name| format_row("directory", name)));
-    lines.push(format_row(
-        "contents",
-        &format!(
-            "{description}: {}, {}, {}",
-            format_count(tree.files, "file"),
-            format_count(tree.directories, dirs_label),
-            format_bytes(tree.bytes)
-        ),
-    ));
+    if let Some(image) = tree.image {
+        let (size, saved) = (format_bytes(image.size), format_bytes(tree.bytes));
+        lines.push(format_row(
+            "contents",
+            &format!("the overwritten blocks of a {size} volume: {saved}"),
+        ));
+        let accuracy = if image.exact {
+            "exact; export it before this node becomes primary"
+        } else {
+            "mixed; blocks that were not saved may have changed since"
+        };
+        lines.push(format_row("image", accuracy));
+    } else {
+        lines.push(format_row(
+            "contents",
+            &format!(
+                "{description}: {}, {}, {}",
+                format_count(tree.files, "file"),
+                format_count(tree.directories, dirs_label),
+                format_bytes(tree.bytes)
+            ),
+        ));
+    }
     lines.extend(render_newest_files(&tree.newest_files));
     let renamed = &tree.renamed_in;
     if !renamed.is_empty() {

@@ -57,6 +57,18 @@ pub fn replace_without_flush(path: &Path, content: &[u8]) -> io::Result<()> {
         .inspect_err(|_| drop(std::fs::remove_file(&temp)))
 }
 
+/// Reads the JSON file `name` in `dir`. A file of more than `max_bytes` is invalid.
+pub fn read_json_at<T: serde::de::DeserializeOwned>(
+    dir: impl AsFd,
+    name: &str,
+    max_bytes: u64,
+) -> io::Result<T> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::openat(dir, name, flags, Mode::empty())?);
+    let reader = io::BufReader::new(io::Read::take(file, max_bytes));
+    Ok(serde_json::from_reader(reader)?)
+}
+
 /// Like [`replace_file`], for files that must also be writable on a full disk.
 ///
 /// The previous content is kept in a spare file, which the next call overwrites. That needs no free

@@ -19,6 +19,7 @@ pub mod fs_limits;
 pub mod fuse;
 pub mod id;
 pub mod identity;
+pub mod image_copy;
 pub mod limits;
 pub mod objects;
 pub mod op;

@@ -132,6 +132,13 @@ pub const FLUSH_QUEUE: usize = 256;
 pub const ACTIVITY_LOG_EXTENT: u64 = 4 * 1024 * 1024;
 /// A change that spans more extents than this marks the whole content as dirty.
 pub const ACTIVITY_LOG_EXTENTS_PER_MARK: u64 = 64;
+/// A change of a volume that covers more regions than this is marked with larger spans.
+pub const ACTIVITY_LOG_SPANS_PER_MARK: u64 = 1024;
+/// Maximum pages in the in-memory map of a volume's written blocks. A page takes 1 KiB and covers
+/// 256 MiB, so the map covers 16 TiB.
+pub const BLOCK_MAP_PAGES: usize = 64 * 1024;
+/// Maximum ranges, of 16 bytes each, to which the dirty regions of a volume are narrowed.
+pub const BLOCK_MAP_RANGES: usize = 4_000_000;
 /// The default number of activity log slots. When they run out, dirty regions are merged into
 /// coarser ones.
 pub const ACTIVITY_LOG_SLOTS: usize = 64 * 1024;
@@ -381,6 +388,18 @@ pub const CONFLICT_COPY_MAX_PASSES: usize = 8;
 pub const CONFLICT_COPY_MAX_FULL_BYTES: u64 = 32 << 30;
 /// Buffer size in bytes for copies that the kernel cannot perform itself.
 pub const CONFLICT_COPY_CHUNK: usize = 1 << 20;
+/// Maximum conflict copies of one volume that are kept exact. Each adds a write to a block's first
+/// change.
+pub const IMAGE_COPY_TRACKED: usize = 4;
+/// Maximum bytes that one operation saves to keep a conflict copy of a volume exact. Saving them
+/// must take less than [`APPLY_STALL_TIMEOUT`].
+pub const IMAGE_COPY_BASE_PER_CHANGE: u64 = 256 << 20;
+/// The free space in bytes that the conflict copy of a volume leaves for metadata.
+pub const IMAGE_COPY_MIN_FREE: u64 = 8 << 20;
+/// Maximum size in bytes of a state file in the conflict copy of a volume.
+pub const IMAGE_COPY_STATE_BYTES: u64 = 8 << 20;
+/// Maximum bytes of a thick image that one system call allocates.
+pub const IMAGE_ALLOCATION_STEP: u64 = 1 << 30;
 /// Maximum conflict copies reported to the peer. The newest are reported.
 pub const MAX_REPORTED_CONFLICT_COPIES: usize = 16;
 /// The number of most recently modified files that are listed in the summary of a directory tree,

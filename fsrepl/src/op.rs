@@ -335,6 +335,10 @@ pub struct Selection {
     pub objects: std::collections::BTreeSet<ObjectId>,
     /// Directory entries, as directory and name, with everything below them.
     pub names: Vec<(ObjectId, Bytes)>,
+    /// In a volume, the byte ranges (start and exclusive end) in which the image differs. `None`
+    /// stands for the whole image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_ranges: Option<Vec<(u64, u64)>>,
 }
 
 impl Selection {

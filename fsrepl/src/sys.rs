@@ -631,6 +631,22 @@ pub fn find_next_hole(fd: impl AsFd, offset: u64) -> Sys<u64> {
     }
 }
 
+/// Calls `visit` with the start and the exclusive end of each range of data within `from..to`.
+pub fn for_each_data_range(
+    fd: impl AsFd,
+    (mut from, to): (u64, u64),
+    mut visit: impl FnMut((u64, u64)) -> Sys<()>,
+) -> Sys<()> {
+    let to = to.min(rustix::fs::fstat(&fd)?.st_size as u64);
+    while from < to
+        && let Some(data) = find_next_data(&fd, from)?.filter(|data| *data < to)
+    {
+        from = find_next_hole(&fd, data)?.min(to);
+        visit((data, from))?;
+    }
+    Ok(())
+}
+
 /// Calls fallocate(2) directly, because rustix supports fewer mode bits than the kernel.
 pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys<()> {
     let (offset, length) = (

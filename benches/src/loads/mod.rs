@@ -13,6 +13,7 @@ mod separate_wal;
 mod sysbench;
 mod tree;
 mod verify;
+mod volume_memory;
 
 use crate::options::BenchConfig;
 use crate::rig::{Needs, Rig};
@@ -90,6 +91,7 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("resync-first", Box::new(resync_first::FirstCopy)),
         ("tracking", Box::new(resources::Tracking)),
         ("verify", Box::new(verify::Verify)),
+        ("volume-memory", Box::new(volume_memory::VolumeMemory)),
         ("farm", Box::new(farm::FarmLoad::default())),
         ("failover", Box::new(failover::Failover::default())),
         (

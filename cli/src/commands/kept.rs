@@ -605,6 +605,9 @@ fn describe_export(export: &ExportResponse, node: Option<&str>) -> Vec<String> {
     let subject = format!("{}{location}", export.to.display());
     let mut lines = vec![match (export.paths.is_empty(), export.whole) {
         (true, true) => format!("{subject} contains the complete directory tree: {CAN_START}"),
+        (true, false) if !export.mixed_images.is_empty() => {
+            format!("{subject} does not contain the exact image of the volume")
+        }
         (true, false) => {
             format!("{subject} contains only the files that had changed: {CANNOT_START}")
         }
@@ -625,6 +628,13 @@ fn describe_export(export: &ExportResponse, node: Option<&str>) -> Vec<String> {
             lines.push(format!("  {label}    the copy has {state} of {names}"));
         }
     }
+    lines.extend(export.mixed_images.iter().map(|path| {
+        format!(
+            "{} mixes the saved blocks with newer ones. Repair it with fsck before you mount it, \
+             and check every file that you recover.",
+            path.display()
+        )
+    }));
     if export.whole && !export.paths.is_empty() {
         lines.push(
             "Symbolic links and settings in the export may still refer to the live directories. \

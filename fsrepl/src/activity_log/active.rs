@@ -23,7 +23,7 @@ pub struct ActiveIndex {
     shards: Vec<CachePadded<Mutex<ActiveShard>>>,
     /// The number of active regions at each granularity (`Level`). Lookups skip granularities that
     /// have none.
-    levels: [AtomicUsize; 5],
+    levels: [AtomicUsize; Level::COARSER.len() + 1],
 }
 
 impl ActiveIndex {

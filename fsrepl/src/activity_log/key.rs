@@ -28,22 +28,55 @@ impl Aspect {
 pub enum Level {
     /// One extent of one file.
     Extent = 0,
-    Object = 1,
+    /// 16 consecutive extents. Only volumes use spans.
+    Span = 1,
+    /// 256 consecutive extents.
+    LargeSpan = 2,
+    /// 4096 consecutive extents.
+    HugeSpan = 3,
+    Object = 4,
     /// 256 consecutive object IDs.
-    Group = 2,
+    Group = 5,
     /// 4096 consecutive object IDs.
-    LargeGroup = 3,
+    LargeGroup = 6,
     /// Every object.
-    All = 4,
+    All = 7,
 }
 
 impl Level {
     /// The granularities coarser than `Extent`, from fine to coarse.
-    pub const COARSER: [Level; 4] = [Level::Object, Level::Group, Level::LargeGroup, Level::All];
+    pub const COARSER: [Level; 7] = [
+        Level::Span,
+        Level::LargeSpan,
+        Level::HugeSpan,
+        Level::Object,
+        Level::Group,
+        Level::LargeGroup,
+        Level::All,
+    ];
+
+    /// Returns the number that identifies the level on disk and on the wire.
+    fn code(self) -> u64 {
+        match self {
+            Level::Extent => 0,
+            Level::Object => 1,
+            Level::Group => 2,
+            Level::LargeGroup => 3,
+            Level::All => 4,
+            Level::Span => 5,
+            Level::LargeSpan => 6,
+            Level::HugeSpan => 7,
+        }
+    }
+
+    /// Returns the number of extents in a region, or `None` if it covers whole objects.
+    fn extents_per_region(self) -> Option<u64> {
+        (self < Level::Object).then(|| 16u64.pow(self as u32))
+    }
 
     fn log2_objects_per_region(self) -> u32 {
         match self {
-            Level::Extent | Level::Object => 0,
+            Level::Extent | Level::Span | Level::LargeSpan | Level::HugeSpan | Level::Object => 0,
             Level::Group => 8,
             Level::LargeGroup => 12,
             Level::All => 63,
@@ -93,7 +126,7 @@ impl RegionKey {
     fn from_granularity_and_first_object_id(aspect: Aspect, level: Level, base: u64) -> RegionKey {
         RegionKey {
             base,
-            tail: (level as u64) << 56 | (aspect as u64) << EXTENT_BITS,
+            tail: level.code() << 56 | (aspect as u64) << EXTENT_BITS,
         }
     }
 
@@ -109,6 +142,9 @@ impl RegionKey {
             1 => Level::Object,
             2 => Level::Group,
             3 => Level::LargeGroup,
+            5 => Level::Span,
+            6 => Level::LargeSpan,
+            7 => Level::HugeSpan,
             _ => Level::All,
         }
     }
@@ -124,7 +160,14 @@ impl RegionKey {
 
     /// Returns the region at the coarser `level` that contains this one.
     pub fn at_level(self, level: Level) -> RegionKey {
-        debug_assert!(level >= self.level() && level != Level::Extent);
+        debug_assert!(level >= self.level());
+        if let Some(extents) = level.extents_per_region() {
+            let first = self.first_extent() / extents * extents;
+            return RegionKey {
+                base: self.base,
+                tail: level.code() << 56 | first,
+            };
+        }
         let base =
             self.base << self.level().log2_objects_per_region() >> level.log2_objects_per_region();
         RegionKey::from_granularity_and_first_object_id(self.aspect(), level, base)
@@ -140,16 +183,19 @@ impl RegionKey {
         (ObjectId(first), ObjectId(first + ((1 << shift) - 1)))
     }
 
-    /// Returns the offset and length of an extent in bytes, or `(0, u64::MAX)` for other levels.
+    fn first_extent(self) -> u64 {
+        self.tail & ((1 << EXTENT_BITS) - 1)
+    }
+
+    /// Returns the offset and length of the region in bytes, or `(0, u64::MAX)` if it covers whole
+    /// objects.
     pub fn byte_range(self) -> (u64, u64) {
-        match self.level() {
-            Level::Extent => {
-                let size = limits::ACTIVITY_LOG_EXTENT;
-                let first = (self.tail & ((1 << EXTENT_BITS) - 1)) * size;
-                (first, size)
-            }
-            _ => (0, u64::MAX),
-        }
+        let size = limits::ACTIVITY_LOG_EXTENT;
+        self.level()
+            .extents_per_region()
+            .map_or((0, u64::MAX), |extents| {
+                (self.first_extent() * size, extents * size)
+            })
     }
 
     /// Validates a key read from disk or from the peer. Returns `None` if it is invalid.
@@ -177,10 +223,38 @@ impl RegionKey {
                     && id_in_range(Level::LargeGroup.log2_objects_per_region())
             }
             4 => aspect <= 2 && extent == 0 && base == 0,
+            5..=7 => {
+                let key = RegionKey { base, tail };
+                base != 0
+                    && RegionKey::try_from_raw(base, extent).is_some()
+                    && key.at_level(key.level()) == key
+            }
             _ => false,
         };
         is_valid.then_some(RegionKey { base, tail })
     }
+}
+
+/// Like [`region_keys_for_byte_range`], but covers a long range with spans of extents.
+pub fn span_keys_for_byte_range(
+    object: ObjectId,
+    offset: u64,
+    len: u64,
+) -> impl Iterator<Item = RegionKey> {
+    let size = limits::ACTIVITY_LOG_EXTENT;
+    let (first, end) = (offset / size, offset.saturating_add(len).div_ceil(size));
+    let (level, step) = [
+        Level::Extent,
+        Level::Span,
+        Level::LargeSpan,
+        Level::HugeSpan,
+    ]
+    .into_iter()
+    .filter_map(|level| Some((level, level.extents_per_region()?)))
+    .find(|(_, step)| end - first <= step * limits::ACTIVITY_LOG_SPANS_PER_MARK)
+    .unwrap_or((Level::Object, u64::MAX));
+    (first / step..end.div_ceil(step))
+        .map(move |index| RegionKey::for_extent(object, index * step).at_level(level))
 }
 
 /// Returns the regions that cover `len` bytes at `offset`: the affected extents, or the entire

@@ -18,6 +18,7 @@
 //! `ring` manages the file. This module combines them and implements group commit.
 
 mod active;
+mod block_map;
 mod key;
 mod open_ops;
 mod record;
@@ -35,6 +36,7 @@ pub use set::DirtySet;
 use crate::id::{ObjectId, Seq};
 use crate::limits;
 use active::ActiveIndex;
+use block_map::BlockMap;
 use crossbeam::utils::CachePadded;
 use open_ops::OpenOps;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -44,6 +46,7 @@ use set::{Epoch, MarkedRegion, SlotTable, Ticket};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
@@ -144,6 +147,8 @@ struct Core {
 pub struct ActivityLog {
     open_ops: OpenOps,
     index: ActiveIndex,
+    /// Present only for a volume. This is a leaf lock.
+    block_map: OnceLock<Mutex<BlockMap>>,
     core: Mutex<Core>,
     flushed: Condvar,
     log: Mutex<RingLog>,
@@ -258,6 +263,7 @@ impl ActivityLog {
         };
         let activity_log = ActivityLog {
             open_ops: OpenOps::new(),
+            block_map: OnceLock::new(),
             index,
             core: Mutex::new(core),
             flushed: Condvar::new(),
@@ -278,6 +284,41 @@ impl ActivityLog {
         ring::replace_log_file(dir, &mut log)?;
         *self.log.lock() = log;
         Ok(self)
+    }
+
+    /// Adapts the log to a volume, whose data is one huge file. Call this before the first
+    /// operation.
+    pub fn configure_for_volume(&self) {
+        self.core.lock().set.uses_spans = true;
+        self.block_map.get_or_init(Mutex::default);
+        let epoch = self.open_ops.current_epoch();
+        for key in self.dirty_regions().keys() {
+            self.update_block_map(|map| map.record_region(key, epoch));
+        }
+    }
+
+    fn update_block_map(&self, update: impl FnOnce(&mut BlockMap)) {
+        if let Some(map) = self.block_map.get() {
+            update(&mut map.lock());
+        }
+    }
+
+    /// Returns the parts of `ranges` that may differ. `ranges` are dirty regions of `object` in
+    /// this log. Only those of a volume are narrowed.
+    pub fn narrow_dirty_ranges(&self, object: ObjectId, ranges: &[(u64, u64)]) -> Vec<(u64, u64)> {
+        let Some(map) = self
+            .block_map
+            .get()
+            .filter(|_| !self.open_ops.has_op_with_unknown_disk_effect())
+        else {
+            return ranges.to_vec();
+        };
+        let mut narrowed = Vec::new();
+        for range in ranges {
+            map.lock()
+                .append_dirty_ranges(object, *range, &mut narrowed);
+        }
+        narrowed
     }
 
     /// Begins an operation. Call this before marking any region for it.
@@ -381,6 +422,7 @@ impl ActivityLog {
         let Some(stable_epoch) = core.stable_epoch else {
             return Ok(());
         };
+        self.update_block_map(|map| map.stable_epoch = Some(stable_epoch));
         let idle = self
             .open_ops
             .current_epoch()
@@ -490,6 +532,7 @@ impl ActivityLog {
         }
         let mut required_ticket = 0;
         for key in keys.filter(|key| !op.is_above_id_high_water_mark(key.object_id_range().0)) {
+            self.update_block_map(|map| map.record_region(key, op.epoch));
             core.set.reset_burst_detection();
             required_ticket = core
                 .set
@@ -651,6 +694,11 @@ impl LoggedOp<'_> {
         if self.is_above_id_high_water_mark(object) {
             return Ok(());
         }
+        if let Some(map) = self.activity_log.block_map.get() {
+            map.lock().record_write(object, offset, len, self.epoch);
+            let keys = key::span_keys_for_byte_range(object, offset, len);
+            return self.activity_log.mark_dirty_durably(keys, self.epoch);
+        }
         self.activity_log.mark_dirty_durably(
             key::region_keys_for_byte_range(object, offset, len),
             self.epoch,
@@ -669,8 +717,13 @@ impl LoggedOp<'_> {
 
     /// Durably marks all of `keys` as dirty, sharing one flush.
     pub fn mark_regions_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
+        let record = |key: &RegionKey| {
+            self.activity_log
+                .update_block_map(|map| map.record_region(*key, self.epoch))
+        };
         self.activity_log.mark_dirty_durably(
-            keys.filter(|key| !self.is_above_id_high_water_mark(key.object_id_range().0)),
+            keys.filter(|key| !self.is_above_id_high_water_mark(key.object_id_range().0))
+                .inspect(record),
             self.epoch,
         )
     }

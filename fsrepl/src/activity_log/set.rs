@@ -99,6 +99,8 @@ pub struct SlotTable {
     neighbour_counts: FxHashMap<u64, u32>,
     /// The number of times that regions were replaced by coarser ones.
     pub coarsenings: u64,
+    /// True if extents are merged into spans before a whole file becomes dirty.
+    pub uses_spans: bool,
 }
 
 impl SlotTable {
@@ -119,6 +121,7 @@ impl SlotTable {
             sequential_run: (ObjectId(0), 0),
             neighbour_counts: FxHashMap::default(),
             coarsenings: 0,
+            uses_spans: false,
         }
     }
 
@@ -249,10 +252,23 @@ impl SlotTable {
     }
 
     /// Widens `key` to a group of consecutive object IDs during a burst of new regions, each of
-    /// which would otherwise cost a flush. Extents are never widened here, because a resync would
-    /// then read a whole large file for a few changes.
+    /// which would otherwise cost a flush. An extent is widened at most to a span, because a resync must
+    /// not read a whole large file for a few changes.
     fn coarsen_region_during_burst(&mut self, key: RegionKey) -> RegionKey {
         self.new_regions += 1;
+        if self.uses_spans
+            && key.level() == Level::Extent
+            && self.new_regions > limits::ACTIVITY_LOG_BURST_AFTER
+        {
+            let span = key.at_level(Level::Span);
+            let count = self.recent.entry(span).or_default();
+            *count += 1;
+            return if *count < limits::ACTIVITY_LOG_BURST_GROUP {
+                key
+            } else {
+                span
+            };
+        }
         if key.level() != Level::Object || self.new_regions <= limits::ACTIVITY_LOG_BURST_AFTER {
             return key;
         }
@@ -337,6 +353,9 @@ impl SlotTable {
         self.coarsenings += 1;
         let min_gain = (self.slots.len() / 16).max(1);
         for level in Level::COARSER {
+            if level < Level::Object && !self.uses_spans {
+                continue;
+            }
             let groups = self.group_slots_by_coarser_region(level);
             let gain: usize = groups.values().map(|members| members.len() - 1).sum();
             if gain < min_gain && level != Level::All {
@@ -422,7 +441,7 @@ impl SlotTable {
         for i in 0..self.slots.len() {
             let Slot { key, retiring, .. } = self.slots[i];
             let coarse = key.level() > Level::Object
-                || (key.level() == Level::Object && key.aspect() == Aspect::Content);
+                || (key.level() > Level::Span && key.aspect() == Aspect::Content);
             if key.is_empty_slot() || retiring || !(coarse || all) {
                 continue;
             }
@@ -504,6 +523,7 @@ impl SlotTable {
         *self = SlotTable {
             last_ticket,
             coarsenings,
+            uses_spans: self.uses_spans,
             ..SlotTable::new(self.slots.len())
         };
     }
@@ -574,9 +594,31 @@ impl DirtySet {
             let keys = self.keys().map(|key| key.at_level(level.max(key.level())));
             DirtySet::new(keys, self.id_high_water)
         };
-        let mut candidates = Level::COARSER.into_iter().map(at);
+        let mut candidates = Level::COARSER
+            .into_iter()
+            .filter(|level| *level >= Level::Object)
+            .map(at);
         let fitting = candidates.find(|set| set.len() <= limit);
         fitting.unwrap_or_else(DirtySet::everything)
+    }
+
+    /// Returns the dirty byte ranges (start and exclusive end) of each file, sorted and disjoint.
+    /// Regions that cover whole objects are not included.
+    pub fn ranges_by_file(&self) -> FxHashMap<ObjectId, Vec<(u64, u64)>> {
+        let mut files: FxHashMap<ObjectId, Vec<(u64, u64)>> = FxHashMap::default();
+        for key in self.keys().filter(|key| key.level() < Level::Object) {
+            let (offset, length) = key.byte_range();
+            files
+                .entry(key.object_id_range().0)
+                .or_default()
+                .push((offset, offset + length));
+        }
+        for ranges in files.values_mut() {
+            // Two regions overlap only if one contains the other.
+            ranges.sort_unstable_by_key(|(from, to)| (*from, std::cmp::Reverse(*to)));
+            ranges.dedup_by(|next, previous| next.1 <= previous.1);
+        }
+        files
     }
 
     /// Encodes the regions for the wire (see [`DirtySet::from_wire`]).

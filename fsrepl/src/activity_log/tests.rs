@@ -15,6 +15,7 @@ mod file;
 mod lifecycle;
 mod resync_epoch;
 mod sharing;
+mod volume;
 
 /// The writes sent to the device, in order, so that a test can simulate a power failure at any
 /// point.

@@ -337,7 +337,7 @@ impl ReplicatedDir {
                 &file,
                 || {
                     self.objects
-                        .retry_on_no_space(|| sys::fallocate(fd, mode, offset, length))
+                        .retry_on_no_space(|| self.objects.fallocate(fd, mode, offset, length))
                 },
             )?;
             let stat = rustix::fs::fstat(fd)?;

@@ -169,6 +169,9 @@ impl ReplicatedDir {
         if let Some(size) = request.size {
             let fd = object.writable_fd()?;
             let old = rustix::fs::fstat(fd)?.st_size as u64;
+            if size < old && self.objects.is_image(fd)? {
+                return Err(Errno::PERM);
+            }
             if size > old {
                 self.peer_limits.check_file_size(size)?;
             }
@@ -178,7 +181,7 @@ impl ReplicatedDir {
                 caller.gid,
                 caller.pid,
                 &object,
-                || rustix::fs::ftruncate(fd, size),
+                || self.objects.truncate(fd, size),
             )?;
             self.objects.times.take_pending_mtime(id);
         } else {

@@ -384,6 +384,9 @@ impl ReplicatedDir {
         directory: bool,
         tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, bool)> {
+        if self.objects.is_image_entry(parent, name.as_bytes()) {
+            return Err(Errno::PERM);
+        }
         let dir = self.objects.get_or_open(parent)?;
         let path = to_cstring(name)?;
         self.objects.check_ctime_by_id(id)?;
@@ -418,7 +421,10 @@ impl ReplicatedDir {
         flags: u32,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
-        if Self::is_meta_dir(to.0, to.1) {
+        let is_image = |(parent, name): (ObjectId, &OsStr)| {
+            self.objects.is_image_entry(parent, name.as_bytes())
+        };
+        if Self::is_meta_dir(to.0, to.1) || is_image(from) || is_image(to) {
             return done(Err(Errno::PERM));
         }
         if let Err(err) = self.peer_limits.check_name(to.1, None) {

@@ -144,12 +144,8 @@ fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
     let open_object = with_context("write", objects.get_or_open(op.object))?;
     let fd = with_context("write", open_object.writable_fd())?;
     with_context(
-        "pre-resync snapshot",
-        objects.snapshot_before_content_change(
-            &*open_object,
-            op.offset,
-            op.offset + op.payload.len() as u64,
-        ),
+        "saving overwritten data",
+        objects.snapshot_before_write(&*open_object, op.offset, op.payload),
     )?;
     with_context("write", crate::faults::inject_disk_fault_at("apply-write"))?;
     let mut done = 0;
@@ -175,18 +171,22 @@ fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, App
     // Collapsing or inserting a range shifts all data after it.
     let shifts =
         op.aux as i32 & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0;
+    let only_allocates = op.aux as i32 & !libc::FALLOC_FL_KEEP_SIZE == 0;
     let to = if shifts {
         u64::MAX
+    } else if only_allocates && objects.provisioning().is_some() {
+        // Growing a volume changes no data, although the range may cover the whole image.
+        op.offset
     } else {
         op.offset.saturating_add(length)
     };
     with_context(
-        "pre-resync snapshot",
+        "saving overwritten data",
         objects.snapshot_before_content_change(&*open_object, op.offset, to),
     )?;
     with_context(
         "fallocate",
-        sys::fallocate(fd, op.aux as i32, op.offset, length),
+        objects.fallocate(fd, op.aux as i32, op.offset, length),
     )?;
     if op.mtime != Timestamp::default() {
         objects.times.set_pending_mtime(op.object, op.mtime);
@@ -245,6 +245,9 @@ pub(crate) fn create_object(
     if Kind::from_mode(stat.st_mode) == Kind::File {
         objects.close_cached_descriptor(id);
         objects.cache_new_descriptor(id, Kind::File, fd);
+    }
+    if objects.is_image_entry(dir.id, &create.name) {
+        with_context("reserving space for the volume", objects.reserve_image())?;
     }
     Ok(())
 }
@@ -494,7 +497,7 @@ fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
                 "pre-resync snapshot",
                 objects.snapshot_before_resize(&*open_object, current_size, attr.size),
             )?;
-            with_context("truncate", rustix::fs::ftruncate(fd, attr.size))?;
+            with_context("truncate", objects.truncate(fd, attr.size))?;
         }
     }
     if op.aux & op::ATTR_OWNER_MODE != 0 {

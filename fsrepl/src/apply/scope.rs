@@ -62,7 +62,9 @@ impl DirtyObjects {
     fn add(&mut self, key: RegionKey) {
         let (first, last) = key.object_id_range();
         match key.level() {
-            Level::Extent | Level::Object => drop(self.objects.insert(first.0)),
+            Level::Extent | Level::Span | Level::LargeSpan | Level::HugeSpan | Level::Object => {
+                self.objects.insert(first.0);
+            }
             Level::All => self.all = true,
             Level::Group | Level::LargeGroup => {
                 let bits = (last.0 - first.0 + 1).trailing_zeros();
@@ -100,8 +102,8 @@ pub struct Scope {
     entries: DirtyObjects,
     attrs: DirtyObjects,
     content: DirtyObjects,
-    /// The offsets of the dirty extents of each partially dirty file.
-    extents: FxHashMap<u64, Vec<u64>>,
+    /// The dirty byte ranges of each partially dirty file.
+    extents: FxHashMap<ObjectId, Vec<(u64, u64)>>,
     /// Objects outside the resync plan that turned out to be missing on the secondary or that may
     /// differ.
     extra: RwLock<IdSet>,
@@ -119,26 +121,18 @@ impl Scope {
             entries: DirtyObjects::default(),
             attrs: DirtyObjects::default(),
             content: DirtyObjects::default(),
-            extents: FxHashMap::default(),
+            extents: plan.dirty.ranges_by_file(),
             extra: RwLock::default(),
             any_extra: AtomicBool::new(false),
         };
         for key in plan.dirty.keys() {
             match (key.aspect(), key.level()) {
-                (Aspect::Content, Level::Extent) => scope
-                    .extents
-                    .entry(key.object_id_range().0.0)
-                    .or_default()
-                    .push(key.byte_range().0),
+                (Aspect::Content, level) if level < Level::Object => {}
                 (Aspect::Content, _) => scope.content.add(key),
                 (Aspect::Entries, _) => scope.entries.add(key),
                 (Aspect::Attrs, _) => scope.attrs.add(key),
             }
         }
-        scope
-            .extents
-            .values_mut()
-            .for_each(|extents| extents.sort_unstable());
         scope
     }
 
@@ -171,16 +165,16 @@ impl Scope {
     /// content also changes the timestamps.
     pub fn has_dirty_content(&self, id: ObjectId, kind: Kind) -> bool {
         let by_kind = match kind {
-            Kind::File => self.content.contains(id) || self.extents.contains_key(&id.0),
+            Kind::File => self.content.contains(id) || self.extents.contains_key(&id),
             Kind::Directory => self.entries.contains(id),
             Kind::Symlink | Kind::Special => false,
         };
         by_kind || self.is_new_or_marked_dirty(id) || self.attrs.contains(id)
     }
 
-    /// Returns the offsets of the dirty extents of a partially dirty file.
-    pub fn dirty_extent_offsets(&self, id: ObjectId) -> &[u64] {
-        self.extents.get(&id.0).map_or(&[], |extents| extents)
+    /// Returns the dirty byte ranges (start and exclusive end) of a partially dirty file.
+    pub fn dirty_ranges(&self, id: ObjectId) -> &[(u64, u64)] {
+        self.extents.get(&id).map_or(&[], |extents| extents)
     }
 }
 
@@ -321,7 +315,7 @@ mod tests {
         assert!(
             scope.has_dirty_content(FILE, Kind::File)
                 && !scope.is_fully_dirty(FILE)
-                && scope.dirty_extent_offsets(FILE) == [3 * crate::limits::ACTIVITY_LOG_EXTENT]
+                && scope.dirty_ranges(FILE) == [(12 << 20, 16 << 20)]
         );
         assert!(!scope.has_dirty_content(ObjectId(101), Kind::File));
         let neighbour = ObjectId(DIR.0 & !255);

@@ -108,7 +108,7 @@ pub fn copy_non_directory(
     to: BorrowedFd<'_>,
     budget: &mut Budget,
 ) -> Result<(), CopyError> {
-    if budget.hard_links.try_link(stat, to, name) {
+    if budget.image.try_defer(stat) || budget.hard_links.try_link(stat, to, name) {
         budget.files += 1;
         return Ok(());
     }

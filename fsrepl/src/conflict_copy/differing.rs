@@ -7,6 +7,7 @@
 //! A repair overwrites the originals once the copy exists, so any error makes the whole copy fail.
 
 use super::copy::{self, CopyError};
+use super::image::{WHOLE_IMAGE, open_saved_blocks};
 use super::{Budget, CopyBuilder, Provenance};
 use crate::apply::{META_DIR, read_directory, read_xattrs, update_owner_and_mode};
 use crate::faults;
@@ -15,6 +16,7 @@ use crate::objects::trees::{find_parent_and_name, open_file_or_dir};
 use crate::objects::{Kind, Objects, OpenObject, credentials, flags, mtime, set_mtime};
 use crate::op::{Bytes, PreserveError, PreserveFailure, Preserved, Selection};
 use crate::sys::{self, Sys, to_errno};
+use fsrepl_types::identity::Role;
 use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FileType, Mode, OFlags, Stat, fstat, openat};
@@ -47,6 +49,7 @@ pub fn save_selection_as_conflict_copy(
     objects: &Objects,
     meta_dir: &OwnedFd,
     selection: &Selection,
+    role: Role,
 ) -> Result<Option<Preserved>, PreserveError> {
     credentials::switch_to_root();
     // `CopyBuilder::begin` derives the conflict copy's ID from a generation. Pass a random UUID
@@ -63,7 +66,18 @@ pub fn save_selection_as_conflict_copy(
         flags: String::new(),
         unplaced: 0,
     };
-    let copied = copier.copy_selection(selection);
+    let copied = copier.copy_selection(selection).and_then(|()| {
+        let ranges = selection.image_ranges.as_deref().unwrap_or(WHOLE_IMAGE);
+        builder.save_image_ranges(objects, ranges).map_err(|err| {
+            build_conflict_copy_error("cannot save the blocks of the image", err.into())
+        })
+    });
+    if role == Role::Primary {
+        objects
+            .image_trackers
+            .drop_bases("this node is the primary");
+        objects.image_trackers.close_removed();
+    }
     // The generation is nil because a repair replaces single objects and discards no generation.
     let provenance = Provenance {
         shared_id: None,
@@ -85,10 +99,11 @@ pub fn save_selection_as_conflict_copy(
                 manifest.files,
                 "saved this node's version of the differing files as a conflict copy"
             );
+            let blocks = open_saved_blocks(meta_dir.as_fd(), &id);
             Preserved {
                 id,
                 files: manifest.files,
-                bytes: manifest.bytes,
+                bytes: manifest.bytes + blocks.map_or(0, |blocks| blocks.bytes),
             }
         })),
         Err(err) => {
@@ -195,6 +210,9 @@ struct Copier<'a> {
 
 impl Copier<'_> {
     fn copy_selection(mut self, selection: &Selection) -> Result<(), PreserveError> {
+        self.builder
+            .defer_image(self.objects)
+            .map_err(|err| build_conflict_copy_error("/", err.into()))?;
         if selection.everything {
             let root = rustix::io::dup(self.objects.root());
             self.copy_tree(
@@ -367,6 +385,11 @@ impl Copier<'_> {
         let (name, parent) = path.split_last().ok_or(Errno::INVAL)?;
         let (name, parent) = (name.as_c_str(), self.create_directories(parent)?);
         let budget = &mut self.builder.budget;
+        if budget.image.try_defer(&stat) {
+            budget.files += 1;
+            self.copied.insert(stat.st_ino);
+            return Ok(None);
+        }
         if budget.hard_links.try_link(&stat, parent.as_fd(), name) {
             budget.files += 1;
             return Ok(None);

@@ -5,6 +5,7 @@
 //! at their current paths.
 
 use super::copy::{self, CopyError, list_names};
+use super::image::{WHOLE_IMAGE, find_dirty_ranges};
 use super::unrelated::measure_tree;
 use super::{Budget, CopyBuilder, Manifest, Provenance};
 use crate::activity_log::{Aspect, DirtySet};
@@ -59,7 +60,15 @@ pub fn save_changes_as_conflict_copy(
     budget: Budget,
 ) -> Result<Option<Manifest>, io::Error> {
     let inodes = (!dirty.is_everything()).then(|| resolve_dirty_inodes(objects, dirty));
-    build_copy(objects, meta_dir, (inodes, exclude), provenance, budget)
+    let image_ranges = find_dirty_ranges(objects, dirty);
+    build_copy(
+        objects,
+        meta_dir,
+        (inodes, exclude),
+        &image_ranges,
+        provenance,
+        budget,
+    )
 }
 
 /// Like [`save_changes_as_conflict_copy`], for objects that are given by inode number. Entries that
@@ -79,14 +88,23 @@ pub fn save_inodes_as_conflict_copy(
         }
     }
     let selection = (Some(inodes), &Exclude::default());
-    build_copy(objects, meta_dir, selection, provenance, budget)
+    build_copy(
+        objects,
+        meta_dir,
+        selection,
+        WHOLE_IMAGE,
+        provenance,
+        budget,
+    )
 }
 
-/// Copies `inodes`, or everything if that is `None`.
+/// Copies `inodes`, or everything if that is `None`. `image_ranges` are the ranges in which the
+/// image of a volume may have unique data.
 fn build_copy(
     objects: &Objects,
     meta_dir: &OwnedFd,
     (inodes, exclude): (Option<DirtyInodes>, &Exclude),
+    image_ranges: &[(u64, u64)],
     provenance: Provenance<'_>,
     budget: Budget,
 ) -> io::Result<Option<Manifest>> {
@@ -97,7 +115,13 @@ fn build_copy(
         None => CopyBuilder::begin(meta_dir, provenance.generation, budget)?,
     };
     copy::copy_attributes(objects.root(), builder.destination_dir())?;
-    match copy_changed_objects(objects, inodes, exclude, &mut builder) {
+    builder.defer_image(objects)?;
+    let copied =
+        copy_changed_objects(objects, inodes, exclude, &mut builder).and_then(|renamed_in| {
+            builder.track_image(objects, image_ranges)?;
+            Ok(renamed_in)
+        });
+    match copied {
         Ok(renamed_in) => builder.finish(provenance, renamed_in, is_complete_copy_of_directory),
         Err(err) => {
             builder.abort()?;

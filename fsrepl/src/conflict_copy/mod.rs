@@ -10,6 +10,7 @@ pub mod copy;
 mod differing;
 mod diverged;
 mod hard_links;
+mod image;
 mod newest;
 mod selected;
 pub mod snapshot;
@@ -21,6 +22,7 @@ pub use diverged::{
     can_copy_everything, has_dirty_objects, save_changes_as_conflict_copy,
     save_inodes_as_conflict_copy,
 };
+pub use image::{MIXED_IMAGE_FILE, open_saved_blocks, resume_image_copies};
 pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;
@@ -64,6 +66,7 @@ pub struct Budget {
     pub directories: u64,
     /// The objects with several links that have been counted, so that each is stored only once.
     hard_links: hard_links::HardLinks,
+    image: image::ImageHandling,
 }
 
 impl Budget {
@@ -75,6 +78,7 @@ impl Budget {
             files: 0,
             directories: 0,
             hard_links: Default::default(),
+            image: image::ImageHandling::Copy,
         }
     }
 
@@ -133,6 +137,10 @@ pub struct Manifest {
     /// next replication session completes the move, unless [`cancel_pending_moves`] cancels it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<MoveStage>,
+    /// The size in bytes of a volume's image, if the copy holds saved blocks instead of the file.
+    /// `bytes` does not include them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_size: Option<u64>,
 }
 
 /// The fields of a [`Manifest`] that state where a conflict copy comes from.
@@ -172,6 +180,8 @@ pub struct CopyBuilder {
     copies_dir: OwnedFd,
     id: CString,
     tree: OwnedFd,
+    /// True if the directory is a volume that contains nothing but its image.
+    has_only_image: bool,
     /// The space limit and the totals copied so far.
     pub budget: Budget,
 }
@@ -242,6 +252,7 @@ impl CopyBuilder {
                         copies_dir,
                         id,
                         tree,
+                        has_only_image: false,
                         budget,
                     });
                 }
@@ -272,6 +283,7 @@ impl CopyBuilder {
             renamed_in: Vec::new(),
             whole: false,
             moving: None,
+            image_size: self.budget.image.selected_size(),
         }
     }
 
@@ -296,7 +308,7 @@ impl CopyBuilder {
         let manifest = Manifest {
             renamed_in,
             newest_files,
-            whole,
+            whole: whole || self.covers_whole_volume(),
             session: provenance.session,
             ..self.build_manifest(provenance.generation, provenance.reason)
         };
@@ -374,8 +386,16 @@ fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>
             renamed_in: Vec::new(),
             whole: false,
             moving: None,
+            image_size: None,
         }
     })))
+}
+
+/// The result of exporting a conflict copy.
+#[derive(Clone, Copy, Debug)]
+pub struct Exported {
+    /// True if the export contains [`MIXED_IMAGE_FILE`] instead of the exact image of a volume.
+    pub has_mixed_image: bool,
 }
 
 /// Copies the content of the conflict copy `id` into the empty directory `to`. Returns `None` if
@@ -384,7 +404,7 @@ pub fn export_copy(
     meta_dir: impl AsFd,
     id: &str,
     to: BorrowedFd<'_>,
-) -> Result<Option<Manifest>, CopyError> {
+) -> Result<Option<Exported>, CopyError> {
     let to_copy_error =
         |err: io::Error| CopyError::System(Errno::from_io_error(&err).unwrap_or(Errno::IO));
     let Some(tree) = list_copies(&meta_dir)
@@ -395,14 +415,15 @@ pub fn export_copy(
         return Ok(None);
     };
     let from =
-        unrelated::open_copy_root(&open_copies_dir(meta_dir)?, &tree).map_err(to_copy_error)?;
+        unrelated::open_copy_root(&open_copies_dir(&meta_dir)?, &tree).map_err(to_copy_error)?;
     let mut budget = Budget::with_limit(u64::MAX);
     for name in copy::list_names(from.as_fd())? {
         copy::copy_tree(from.as_fd(), &name, to, &Exclude::default(), &mut budget)?;
     }
+    let has_mixed_image = image::export_image(meta_dir.as_fd(), &tree, to)?;
     copy::copy_attributes(from.as_fd(), to)?;
     crate::sys::syncfs(to)?;
-    Ok(Some(tree))
+    Ok(Some(Exported { has_mixed_image }))
 }
 
 /// Removes the conflict copy `id`. Returns false if there is no such copy.

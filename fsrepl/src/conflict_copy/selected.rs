@@ -1,11 +1,12 @@
 //! A conflict copy of the objects that a predicate selects.
 
 use super::copy::{self, CopyError};
+use super::image::WHOLE_IMAGE;
 use super::unrelated::{create_parents, open_copy_root};
 use super::{Budget, CopyBuilder, Manifest, Provenance, list_copies, open_copies_dir};
 use crate::apply::{Exclude, META_DIR};
 use crate::objects::trees::walk_tree;
-use crate::objects::{Kind, credentials, mtime};
+use crate::objects::{Kind, Objects, credentials, mtime};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, Stat, statat};
 use rustix::io::Errno;
@@ -13,7 +14,7 @@ use std::io;
 use std::path::Path;
 use uuid::Uuid;
 
-/// Copies every object below `root` that `is_selected` accepts into a new conflict copy, and
+/// Copies every object that `is_selected` accepts into a new conflict copy, and
 /// flushes it. Excluded paths are skipped. Returns `None` if only directories were selected, or if
 /// an existing conflict copy already holds all selected files.
 ///
@@ -21,13 +22,14 @@ use uuid::Uuid;
 /// `ENOSPC` if the copy needs more than half of the free space, or any error of the file system.
 /// The incomplete copy is removed.
 pub fn save_matching_as_conflict_copy(
-    root: &OwnedFd,
+    objects: &Objects,
     meta_dir: &OwnedFd,
     exclude: &Exclude,
     reason: &str,
     is_selected: impl Fn(&Path, &Stat) -> bool,
 ) -> io::Result<Option<Manifest>> {
     credentials::switch_to_root();
+    let root = &rustix::io::dup(objects.root())?;
     let copies_dir = open_copies_dir(meta_dir)?;
     for earlier in list_copies(meta_dir)?.iter().rev() {
         let is_reusable = open_copy_root(&copies_dir, earlier).and_then(|tree| {
@@ -44,6 +46,7 @@ pub fn save_matching_as_conflict_copy(
     // discarded.
     let generation = Uuid::nil();
     let mut builder = CopyBuilder::begin(meta_dir, generation, Budget::from_free_space(root)?)?;
+    builder.defer_image(objects)?;
     let mut is_complete = true;
     let copied = walk_tree(root.as_fd(), |dir, name, path| {
         if path == Path::new(META_DIR) || exclude.matches_path(path) {
@@ -68,6 +71,7 @@ pub fn save_matching_as_conflict_copy(
         }
     })
     .and_then(|()| {
+        builder.track_image(objects, WHOLE_IMAGE)?;
         Ok(copy::copy_attributes(
             root.as_fd(),
             builder.destination_dir(),
@@ -134,8 +138,9 @@ mod tests {
         fs::write(at("d/file"), "first").unwrap();
         let open = |path| rustix::fs::open(at(path), OFlags::DIRECTORY, Mode::empty()).unwrap();
         let (root, meta_dir, exclude) = (open(""), open(META_DIR), Exclude::default());
+        let objects = Objects::new(root).unwrap();
         let preserve =
-            || save_matching_as_conflict_copy(&root, &meta_dir, &exclude, "test", |_, _| true);
+            || save_matching_as_conflict_copy(&objects, &meta_dir, &exclude, "test", |_, _| true);
         assert!(preserve().unwrap().is_some());
         assert!(preserve().unwrap().is_none());
         fs::write(at("d/file"), "changed").unwrap();

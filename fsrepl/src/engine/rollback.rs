@@ -310,7 +310,11 @@ fn roll_back_directory(
 ) -> io::Result<RollbackReport> {
     objects.write_pending_mtimes(0);
     objects.set_snapshot_writer(None);
+    objects.suspend_image_copies();
     let report = snapshot::roll_back(objects.root(), meta_dir)?;
+    if let Err(err) = objects.reallocate_image() {
+        tracing::warn!(%err, "failed to reserve the space of the restored volume; free some space");
+    }
     // Restored objects have no valid IDs, so the object table must be cleared.
     objects.clear()?;
     objects.table.commit(ObjectId(0))?;

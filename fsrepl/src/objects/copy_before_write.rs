@@ -6,9 +6,11 @@
 //! flags.
 
 use super::Objects;
+use super::image::{open_image, stat_image};
+use crate::image_copy::ImageChange;
 use crate::sys::Sys;
 use rustix::fd::{AsFd, BorrowedFd};
-use rustix::fs::Stat;
+use rustix::fs::{OFlags, Stat};
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -89,9 +91,45 @@ impl Objects {
         self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))
     }
 
-    /// Must be called before the bytes `from..to` of a file change.
+    /// Must be called before `data` is written to a file at `offset`.
+    pub fn snapshot_before_write(&self, file: impl AsFd, offset: u64, data: &[u8]) -> Sys<()> {
+        self.check_ctime(&file)?;
+        self.save_image_blocks(file.as_fd(), ImageChange::Write { offset, data })?;
+        let end = offset.saturating_add(data.len() as u64);
+        self.with_snapshot(|writer| writer.save_content(file.as_fd(), offset, end))
+    }
+
+    fn save_image_blocks(&self, file: BorrowedFd<'_>, change: ImageChange<'_>) -> Sys<()> {
+        if self.image_trackers.is_active() && self.is_image(file)? {
+            self.image_trackers.save(file, change)?;
+        }
+        Ok(())
+    }
+
+    /// Must be called before a resync removes the image of a volume, which happens if the file was
+    /// replaced on the primary.
+    pub fn save_image_before_removal(&self) -> Sys<()> {
+        self.image_trackers.drop_bases("the image was replaced");
+        open_image(self.root(), OFlags::RDONLY)?.map_or(Ok(()), |image| {
+            self.save_image_blocks(image.as_fd(), ImageChange::Erase((0, u64::MAX)))
+        })
+    }
+
+    /// Stops saving the blocks of the image for conflict copies, which stay exact until it is
+    /// modified. No operation may be applied until they are resumed.
+    pub fn suspend_image_copies(&self) {
+        if self.image_trackers.is_active() {
+            // A later write of the modification time would change the ctime.
+            self.write_pending_mtimes(0);
+            let image = stat_image(self.root()).ok().flatten();
+            self.image_trackers.suspend(image.as_ref());
+        }
+    }
+
+    /// Must be called before fallocate(2) or a truncation changes the bytes `from..to` of a file.
     pub fn snapshot_before_content_change(&self, file: impl AsFd, from: u64, to: u64) -> Sys<()> {
         self.check_ctime(&file)?;
+        self.save_image_blocks(file.as_fd(), ImageChange::Erase((from, to)))?;
         self.with_snapshot(|writer| writer.save_content(file.as_fd(), from, to))
     }
 

@@ -8,6 +8,7 @@ mod entry;
 mod excluded_names;
 mod fd_cache;
 pub mod flags;
+pub mod image;
 mod locks;
 mod store;
 mod table;
@@ -26,6 +27,7 @@ pub use times::{Housekeeper, Times, now as times_now};
 
 use crate::activity_log::{Aspect, DirtySet};
 use crate::id::{ObjectId, Timestamp};
+use crate::image_copy::ImageTrackers;
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -63,6 +65,10 @@ pub struct Objects {
     snapshot: RwLock<Option<Arc<dyn SnapshotWriter>>>,
     has_snapshot: AtomicBool,
     ctime_checks: ctime_check::CtimeChecks,
+    /// Set if the replica is a block volume.
+    volume: RwLock<Option<image::VolumeLayout>>,
+    /// The conflict copies that need the blocks of the image before they are overwritten.
+    pub image_trackers: ImageTrackers,
 }
 
 impl Objects {
@@ -84,12 +90,14 @@ impl Objects {
     pub fn open(root: OwnedFd, meta_dir: impl AsFd) -> io::Result<Objects> {
         let stat = rustix::fs::fstat(&root)?;
         let handle = sys::name_to_handle(root.as_fd(), c"")?;
-        let (store, meta) = store::Store::open(meta_dir, &handle)?;
-        Ok(Objects::with_table(
+        let (store, meta) = store::Store::open(&meta_dir, &handle)?;
+        let objects = Objects::with_table(
             root,
             Table::with_store(stat.st_dev, store, meta)?,
             Entry::new(handle, &stat, ObjectId::ROOT),
-        ))
+        );
+        *objects.volume.write() = image::load_provisioning(meta_dir).map(image::VolumeLayout::from);
+        Ok(objects)
     }
 
     /// Limits the descriptor cache to an equal share of the process's open file limit.
@@ -114,6 +122,8 @@ impl Objects {
             snapshot: RwLock::default(),
             has_snapshot: AtomicBool::new(false),
             ctime_checks: Default::default(),
+            volume: RwLock::default(),
+            image_trackers: ImageTrackers::default(),
         }
     }
 
@@ -139,7 +149,14 @@ impl Objects {
     }
 
     fn open_object(&self, id: ObjectId, entry: &Entry) -> Sys<OpenObject> {
-        let object = |fd, writable| OpenObject::new(id, entry.kind, fd, writable);
+        let object = |fd, writable| {
+            OpenObject::new(
+                id,
+                entry.kind,
+                self.configure_readahead(entry.kind, fd),
+                writable,
+            )
+        };
         credentials::switch_to_root();
         let open = |flags| {
             sys::open_by_handle(
@@ -198,6 +215,7 @@ impl Objects {
     /// Caches the descriptor of a newly created object. A file must be open for reading and
     /// writing.
     pub fn cache_new_descriptor(&self, id: ObjectId, kind: Kind, fd: OwnedFd) -> Arc<OpenObject> {
+        let fd = self.configure_readahead(kind, fd);
         self.descriptors
             .insert(OpenObject::new(id, kind, fd, Ok(())), || true)
             .expect("an unconditional insert into the descriptor cache should succeed")
@@ -287,7 +305,7 @@ impl Objects {
         Ok(Arc::new(OpenObject::new(
             id,
             entry.kind,
-            fd,
+            self.configure_readahead(entry.kind, fd),
             Err(Errno::PERM),
         )))
     }

@@ -13,6 +13,7 @@ pub use mode::Ack;
 
 use crate::fs_limits::FsLimits;
 use crate::id::ObjectId;
+use crate::objects::image::VolumeLayout;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineReason, OpenEnum};
 use serde::{Deserialize, Serialize};
@@ -56,8 +57,12 @@ pub struct DirectoryHello {
     /// A summary of the primary's activity log: the objects that the resync may overwrite.
     pub dirty: Vec<(u64, u64)>,
     /// The limits of the sender's file system, or `None` if it could not determine them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub limits: Option<FsLimits>,
+    /// Set if the directory is a block volume. Only the last field can be omitted, because fields
+    /// are encoded by position.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<VolumeLayout>,
 }
 
 /// The accepting node's response when it admits the primary.

@@ -10,8 +10,8 @@ use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck};
 use crate::apply::read_xattrs;
 use crate::id::{ObjectId, Timestamp};
 use crate::limits::{
-    ACTIVITY_LOG_EXTENT, COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK,
-    RESYNC_PIPELINE_DEPTH, RESYNC_QUERY_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
+    COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
+    RESYNC_QUERY_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
@@ -625,6 +625,9 @@ impl ResyncSource<'_> {
                 ));
             }
             let fully_dirty = self.scope.is_fully_dirty(id);
+            if fully_dirty {
+                volume.objects.evict_cached_zeros(id);
+            }
             // The entry in `empty_on_secondary` is consumed here: if the transfer has to restart,
             // the secondary's file is no longer empty.
             if fully_dirty && self.empty_on_secondary.remove(id) {
@@ -644,13 +647,6 @@ impl ResyncSource<'_> {
                     .st_size as u64;
                 // The extents are not clipped to the file size, because the file may grow into
                 // them.
-                let dirty_extents = || {
-                    self.scope
-                        .dirty_extent_offsets(id)
-                        .iter()
-                        .map(|at| (*at, at + ACTIVITY_LOG_EXTENT))
-                        .collect()
-                };
                 let file = FileSync::new(
                     fully_dirty,
                     false,
@@ -658,7 +654,7 @@ impl ResyncSource<'_> {
                     if fully_dirty {
                         vec![(0, current_size)]
                     } else {
-                        dirty_extents()
+                        self.list_dirty_ranges(id)
                     },
                 );
                 self.contents.files.insert(id.0, file);

@@ -404,7 +404,7 @@ impl<'a> ResyncSource<'a> {
                 Aspect::Entries => kind == Kind::Directory,
                 Aspect::Attrs => true,
             };
-            if matches!(key.level(), Level::Extent | Level::Object) {
+            if key.level() <= Level::Object {
                 found.extend(
                     table
                         .with_entry(first, |entry| entry.kind)
@@ -440,6 +440,15 @@ impl<'a> ResyncSource<'a> {
         }
     }
 
+    /// Returns the byte ranges in which a partially dirty file may differ.
+    pub(super) fn list_dirty_ranges(&self, id: ObjectId) -> Vec<(u64, u64)> {
+        let ranges = self.scope.dirty_ranges(id);
+        match &self.volume.activity_log {
+            Some(activity_log) => activity_log.narrow_dirty_ranges(id, ranges),
+            None => ranges.to_vec(),
+        }
+    }
+
     /// Queues an object whose content or attributes may differ.
     pub(super) fn queue_content_sync(&mut self, id: ObjectId) {
         // The secondary's response about the object must reflect everything that has been sent so
@@ -454,13 +463,9 @@ impl<'a> ResyncSource<'a> {
         let size = match self.volume.objects.table.with_entry(id, |entry| entry.kind) {
             Some(Kind::File) if self.scope.is_fully_dirty(id) => size,
             Some(Kind::File) => self
-                .scope
-                .dirty_extent_offsets(id)
-                .iter()
-                .map(|at| {
-                    size.saturating_sub(*at)
-                        .min(crate::limits::ACTIVITY_LOG_EXTENT)
-                })
+                .list_dirty_ranges(id)
+                .into_iter()
+                .map(|(from, to)| to.min(size).saturating_sub(from))
                 .sum(),
             _ => 0,
         };

@@ -8,7 +8,7 @@
 use super::progress::ResyncActivity;
 use super::source::{ResyncError, ResyncSource};
 use crate::id::ObjectId;
-use crate::limits::{ACTIVITY_LOG_EXTENT, RESYNC_ROUND};
+use crate::limits::RESYNC_ROUND;
 use crate::objects::{Kind, credentials, mtime};
 use crate::op::{Op, kind};
 use crate::sys::{find_next_data, find_next_hole};
@@ -42,8 +42,7 @@ impl ResyncSource<'_> {
         if self.scope.is_fully_dirty(id) {
             return vec![(0, u64::MAX)];
         }
-        let offsets = self.scope.dirty_extent_offsets(id).iter().rev();
-        offsets.map(|at| (*at, at + ACTIVITY_LOG_EXTENT)).collect()
+        self.list_dirty_ranges(id).into_iter().rev().collect()
     }
 
     /// Sends one SYNC_TRIM, and removes the ranges that it covers from the end of `ranges`.

@@ -1,7 +1,7 @@
 //! The result of a verification: a bounded list of differences, and the regions that a repair must
 //! mark dirty.
 
-use crate::activity_log::{Aspect, RegionKey};
+use crate::activity_log::{Aspect, Level, RegionKey};
 use crate::apply::{ReplicatedDir, read_directory};
 use crate::id::ObjectId;
 use crate::limits::{
@@ -118,6 +118,7 @@ pub struct Differences {
     pub count: u64,
     bytes: usize,
     keys: BTreeSet<RegionKey>,
+    has_size_difference: bool,
     objects: BTreeSet<ObjectId>,
     on_primary: BoundedSelection,
     on_secondary: BoundedSelection,
@@ -127,6 +128,7 @@ impl Differences {
     /// Records a difference of object `id`. For a differing name, `id` is the directory that
     /// contains it. Adjacent content ranges are merged.
     pub fn record(&mut self, id: ObjectId, mut difference: Difference) {
+        self.has_size_difference |= difference.attributes.iter().any(|name| name == "size");
         if matches!(
             difference.kind,
             DifferenceKind::Attributes | DifferenceKind::Content
@@ -240,6 +242,19 @@ impl Differences {
             .into_iter()
             .map(RegionKey::for_all_objects)
             .collect()
+    }
+
+    /// Returns the byte ranges that a repair overwrites in any file, sorted and disjoint, or `None`
+    /// if it may overwrite or remove whole files.
+    pub fn find_repair_ranges(&self) -> Option<Vec<(u64, u64)>> {
+        let mut keys = self.repair_regions();
+        keys.retain(|key| key.aspect() != Aspect::Attrs);
+        let ranges = keys.iter().map(|key| {
+            let (offset, length) = key.byte_range();
+            (key.level() == Level::Extent).then_some((offset, offset + length))
+        });
+        let ranges = ranges.collect::<Option<BTreeSet<_>>>()?;
+        (!self.has_size_difference).then(|| ranges.into_iter().collect())
     }
 
     /// Returns the objects to compare again after a repair. Only the first ones are returned if

@@ -72,6 +72,7 @@ mod unmounted_disk;
 mod unrelated_data;
 mod verify;
 mod version_skew;
+mod volume_image;
 mod wrong_key;
 
 use std::time::Duration;

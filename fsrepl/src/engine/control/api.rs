@@ -486,6 +486,9 @@ pub struct ConflictCopyInfo {
     /// Set while data is still being moved into the copy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moving: Option<MoveStage>,
+    /// Set if the copy holds saved blocks of a volume instead of its image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<ImageCopyInfo>,
     pub path: PathBuf,
     /// The replicated directory that the conflict copy belongs to, if the module has several.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -497,6 +500,15 @@ pub struct ConflictCopyInfo {
     /// The module that the conflict copy belongs to. It is filled in by the client, not the engine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
+}
+
+/// The image that an export reassembles from a conflict copy and the live volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ImageCopyInfo {
+    /// The size of the image in bytes.
+    pub size: u64,
+    /// Whether the image can still be reproduced exactly. Otherwise it is mixed with newer blocks.
+    pub exact: bool,
 }
 
 /// Groups the entries that have the same module, node and ID. They are the parts of one conflict
@@ -576,6 +588,9 @@ pub struct ExportResponse {
     /// The names of the directories of which the copy holds nothing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_directories: Vec<String>,
+    /// The exported images of volumes that may contain blocks that are newer than the copy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mixed_images: Vec<PathBuf>,
 }
 
 /// The response to [`Request::KeptRemove`].

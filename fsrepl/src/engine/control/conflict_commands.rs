@@ -2,8 +2,8 @@
 //! engine and on a directory without one.
 
 use super::api::{
-    ConflictCopies, ConflictCopyInfo, DataAtRisk, ExportResponse, MergeResponses, PendingCopy,
-    RemoveResponse, Request, SCHEMA, encode_response,
+    ConflictCopies, ConflictCopyInfo, DataAtRisk, ExportResponse, ImageCopyInfo, MergeResponses,
+    PendingCopy, RemoveResponse, Request, SCHEMA, encode_response,
 };
 use crate::apply::META_DIR;
 use crate::conflict_copy::{self, Manifest, MoveStage, copy};
@@ -21,7 +21,7 @@ use rustix::io::Errno;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
@@ -60,7 +60,21 @@ pub(crate) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInf
         moving: tree.moving,
         ..ConflictCopyInfo::default()
     };
-    copies.into_iter().map(to_status).collect()
+    let describe = |manifest: Manifest| {
+        let image_size = manifest.image_size;
+        let mut info = to_status(manifest);
+        if let Some(size) = image_size {
+            let blocks = conflict_copy::open_saved_blocks(meta_dir.as_fd(), &info.id);
+            let (exact, bytes) =
+                blocks.map_or((false, 0), |blocks| (blocks.is_exact, blocks.bytes));
+            info.image = Some(ImageCopyInfo { size, exact });
+            info.bytes = info.bytes.saturating_add(bytes);
+            info.whole &= exact;
+            info.path.pop();
+        }
+        info
+    };
+    copies.into_iter().map(describe).collect()
 }
 
 /// Returns a summary of the newest conflict copies, for reporting to the other node.
@@ -390,7 +404,7 @@ pub(crate) fn export_copy(
         ));
     }
     credentials::switch_to_root();
-    let parts = find_conflict_copy_parts(locations, "copy", id)?;
+    let mut parts = find_conflict_copy_parts(locations, "copy", id)?;
     let has_several = locations.len() > 1;
     let is_created = match rustix::fs::mkdir(to, Mode::RWXU) {
         Ok(()) => true,
@@ -409,26 +423,27 @@ pub(crate) fn export_copy(
         rustix::fs::fchmod(&target_dir, Mode::from_raw_mode(0o755))
             .map_err(|err| refused(err.to_string()))?;
     }
-    export_parts(&parts, target_dir.as_fd(), has_several).map_err(|err| {
-        for name in copy::list_names(target_dir.as_fd())
-            .unwrap_or_default()
-            .into_iter()
-            .filter(|name| !existing.contains(name))
-        {
-            let _ = remove_tree(&target_dir, &name, &AtomicBool::new(false));
-        }
-        let hint = match err {
-            copy::CopyError::System(errno) => hint_for_io_error(
-                &errno.into(),
-                "make sure that the target directory is writable",
-            ),
-            copy::CopyError::Budget(_) => "",
-        };
-        Failure {
-            hint: hint.into(),
-            ..refused(err.to_string())
-        }
-    })?;
+    let mixed_images =
+        export_parts(&mut parts, target_dir.as_fd(), has_several).map_err(|err| {
+            for name in copy::list_names(target_dir.as_fd())
+                .unwrap_or_default()
+                .into_iter()
+                .filter(|name| !existing.contains(name))
+            {
+                let _ = remove_tree(&target_dir, &name, &AtomicBool::new(false));
+            }
+            let hint = match err {
+                copy::CopyError::System(errno) => hint_for_io_error(
+                    &errno.into(),
+                    "make sure that the target directory is writable",
+                ),
+                copy::CopyError::Budget(_) => "",
+            };
+            Failure {
+                hint: hint.into(),
+                ..refused(err.to_string())
+            }
+        })?;
     let mut response = ExportResponse {
         schema: SCHEMA,
         exported: id.to_owned(),
@@ -440,6 +455,7 @@ pub(crate) fn export_copy(
         paths: Vec::new(),
         partial_directories: Vec::new(),
         missing_directories: Vec::new(),
+        mixed_images: mixed_images.iter().map(|path| to.join(path)).collect(),
     };
     for location in locations.iter().filter(|_| has_several) {
         let name = &location.options.name;
@@ -455,12 +471,14 @@ pub(crate) fn export_copy(
     Ok(response)
 }
 
-/// Copies each part into the empty directory `to`, or into a new subdirectory of it.
+/// Copies each part into the empty directory `to`, or into a new subdirectory of it. Returns the
+/// relative paths of the mixed images, whose parts no longer count as whole.
 fn export_parts(
-    parts: &[CopyPart<'_>],
+    parts: &mut [CopyPart<'_>],
     to: BorrowedFd<'_>,
     needs_subdirectories: bool,
-) -> Result<(), copy::CopyError> {
+) -> Result<Vec<PathBuf>, copy::CopyError> {
+    let mut mixed_images = Vec::new();
     for part in parts {
         let subdirectory = if needs_subdirectories {
             let name = part.subdirectory_name();
@@ -476,9 +494,15 @@ fn export_parts(
         };
         let target = subdirectory.as_ref().map_or(to, |dir| dir.as_fd());
         // The part is absent only if it was removed during the export.
-        conflict_copy::export_copy(part.meta_dir, &part.info.id, target)?.ok_or(Errno::NOENT)?;
+        let exported = conflict_copy::export_copy(part.meta_dir, &part.info.id, target)?
+            .ok_or(Errno::NOENT)?;
+        if exported.has_mixed_image {
+            part.info.whole = false;
+            let parent = PathBuf::from_iter(needs_subdirectories.then(|| part.subdirectory_name()));
+            mixed_images.push(parent.join(conflict_copy::MIXED_IMAGE_FILE));
+        }
     }
-    Ok(())
+    Ok(mixed_images)
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
         accumulate_dirty_region(
             touched.entry(first.0).or_default(),
             key.aspect(),
-            key.level() == Level::Extent,
+            key.level() < Level::Object,
             key.byte_range().1,
         );
     }

@@ -26,6 +26,7 @@ use super::volume::Volume;
 use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::identity::{IdentityStore, boot_id};
+use crate::objects::image::Provisioning;
 use fsrepl_types::identity::{Activity, Cache, Identity, Side};
 use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, flush_directory};
 
@@ -294,6 +295,18 @@ fn open_directory(
     let mut replicated_dir =
         open_replicated_dir(directory, options.directories.len(), tree, Some(&meta_dir))?;
     let objects = &replicated_dir.objects;
+    // A volume that is mounted without its settings keeps the recorded provisioning.
+    if let Some(volume) = &directory.volume {
+        let provisioning = if volume.thin {
+            Provisioning::Thin
+        } else {
+            Provisioning::Thick
+        };
+        objects.set_volume(&meta_dir, Some(provisioning.into()));
+    }
+    if objects.provisioning().is_some() {
+        activity_log.configure_for_volume();
+    }
     objects
         .init_unlinked_files_dir(&meta_dir)
         .map_err(|err| replication_failure(&directory.path, err))?;

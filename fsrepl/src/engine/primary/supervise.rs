@@ -163,6 +163,7 @@ impl PrimaryDirectory {
             exclude: self.options.exclude.clone(),
             dirty: dirty.coarsened(max_regions).to_wire(),
             limits: self.limits,
+            volume: self.objects().describe_volume(),
         }
     }
 

@@ -18,6 +18,7 @@ use crate::verify::{
     Differences, PeerError, Side, Verifier, VerifyError, VerifyOptions, VerifyProgress,
 };
 use crate::{conflict_copy, faults};
+use fsrepl_types::identity::Role;
 use fsrepl_types::report::{EngineReason, Failure, FailureKind};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering::Relaxed, Ordering::SeqCst};
@@ -172,6 +173,14 @@ fn create_conflict_copies(
             continue;
         }
         job.state.lock().phase = Phase::Preserving;
+        let is_volume = shared.directories[job.directory]
+            .objects()
+            .provisioning()
+            .is_some();
+        let selection = &Selection {
+            image_ranges: differences.find_repair_ranges().filter(|_| is_volume),
+            ..selection.clone()
+        };
         let copy = match side {
             Side::Primary => create_conflict_copy_on_primary(
                 shared,
@@ -205,8 +214,12 @@ fn create_conflict_copy_on_primary(
     if let Err(err) = conflict_copy::remove_unfinished_copies(meta_dir) {
         tracing::warn!(%err, "failed to remove an incomplete conflict copy");
     }
-    let copy =
-        conflict_copy::save_selection_as_conflict_copy(directory.objects(), meta_dir, selection);
+    let copy = conflict_copy::save_selection_as_conflict_copy(
+        directory.objects(),
+        meta_dir,
+        selection,
+        Role::Primary,
+    );
     shared.status.notify_watchers();
     copy.map_err(failed)
 }

@@ -154,6 +154,13 @@ fn has_recent_secondary_flush(shared: &PrimaryShared) -> bool {
 
 fn is_any_disk_full(shared: &PrimaryShared) -> bool {
     shared.directories.iter().any(|directory| {
-        fstatvfs(directory.objects().root()).is_ok_and(|usage| is_file_system_full(&usage))
+        fstatvfs(directory.objects().root()).is_ok_and(|mut usage| {
+            // A thick volume needs free space only for the engine's metadata, which may use the
+            // blocks that are reserved for root.
+            if directory.objects().is_thick_volume() {
+                usage.f_bavail = usage.f_bfree;
+            }
+            is_file_system_full(&usage)
+        })
     })
 }

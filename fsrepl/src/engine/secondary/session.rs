@@ -4,6 +4,7 @@
 mod admit;
 mod directory;
 mod error;
+mod image;
 mod keepalive;
 mod preserve;
 mod scan;
@@ -13,7 +14,8 @@ pub(crate) use directory::SecondaryDirectory;
 
 use self::error::{IdentityChangeError, QuiesceError, ResyncBlocked};
 use crate::identity::{IdentityStore, boot_id};
-use fsrepl_types::identity::{Cache, Identity, IdentityChange, Side};
+use crate::objects::image::VolumeLayout;
+use fsrepl_types::identity::{Cache, Identity, IdentityChange, Role, Side};
 
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
@@ -74,6 +76,7 @@ struct AdmittedDirectory {
     /// The objects that were dirty in the primary's activity log when it connected.
     dirty: DirtySet,
     compare: Compare,
+    volume: Option<VolumeLayout>,
 }
 
 /// The state of a secondary's engine.
@@ -429,6 +432,10 @@ impl Secondary {
         let (mut removed_patterns, mut directories) = (Vec::new(), Vec::new());
         for ((directory, admitted), objects) in self.directories.iter().zip(&admitted).zip(objects)
         {
+            // A volume stays one until its data is replaced, because conflict copies depend on that.
+            if admitted.volume.is_some() || self.is_initial_sync_incomplete(directory) {
+                objects.set_volume(&directory.meta_dir, admitted.volume);
+            }
             removed_patterns
                 .push(directory.mark_dirty_if_exclusions_removed(admitted.exclude.patterns())?);
             directories.push(SessionDirectory {
@@ -469,6 +476,7 @@ impl Secondary {
         let _ = keepalive_thread.join();
         let _ = mtime_thread.join();
         for directory in session.directories() {
+            directory.objects.suspend_image_copies();
             if let Err(err) = directory.objects.reset_staging_dir() {
                 tracing::warn!(
                     %err,
@@ -518,6 +526,10 @@ impl Secondary {
         let directories = || self.directories.iter().zip(admitted);
         for (directory, admitted) in directories() {
             directory.wait_for_scan(session, admitted.compare)?;
+            // Moving the image is not intercepted, and must invalidate its conflict copies.
+            session.directories()[directory.index]
+                .objects
+                .suspend_image_copies();
             self.move_preexisting_data_to_conflict_copy(directory, &admitted.exclude)?;
         }
         self.create_pending_conflict_copies(session, admitted)?;
@@ -528,6 +540,8 @@ impl Secondary {
                 removed,
                 &admitted.exclude,
             )?;
+            let objects = &session.directories()[directory.index].objects;
+            self.prepare_image(directory, admitted, objects)?;
         }
         Ok(())
     }
@@ -662,6 +676,7 @@ impl Secondary {
                             objects,
                             &directory.meta_dir,
                             selection,
+                            Role::Secondary,
                         );
                         self.status.notify_watchers();
                         QueryResult::Preserved(copy)
@@ -801,6 +816,7 @@ impl SessionObserver for Secondary {
         })?;
         for directory in &self.directories {
             rollback::drop_snapshot(directory.objects.lock().as_deref(), &directory.meta_dir);
+            directory.end_image_protection();
             *directory.copy_attempt.lock() = directory::CopyAttempt::NotFailed;
         }
         *self.last_rejection.lock() = None;
@@ -860,6 +876,7 @@ fn spawn_mtime_writer(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
                 let seq = session.last_applied_seq();
                 pause = (housekeepers.iter_mut().zip(session.directories()))
                     .map(|(housekeeper, directory)| {
+                        directory.objects.image_trackers.close_removed();
                         housekeeper.write_mtimes_and_trim_table(&directory.objects, seq)
                     })
                     .min()

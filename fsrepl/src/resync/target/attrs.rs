@@ -41,7 +41,7 @@ impl ResyncTarget {
                 "truncate",
                 crate::faults::inject_disk_fault_at("apply-truncate"),
             )?;
-            with_context("truncate", rustix::fs::ftruncate(fd, size))?;
+            with_context("truncate", objects.truncate(fd, size))?;
             was_truncated = true;
         }
         let owner_changed = with_context(

@@ -780,6 +780,12 @@ impl ResyncTarget {
             "moving an outdated file or directory aside",
             objects.check_subtree_ctimes(dir.as_fd(), path),
         )?;
+        if objects.is_image_entry(dir.id, path.to_bytes()) {
+            with_context(
+                "saving overwritten data",
+                objects.save_image_before_removal(),
+            )?;
+        }
         let entry = with_context(
             "moving an outdated file or directory aside",
             open_file_or_dir(dir.as_fd(), path),

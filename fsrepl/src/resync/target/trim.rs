@@ -4,7 +4,6 @@ use super::{ResyncTarget, decode_body, is_tree_mismatch};
 use crate::apply::remote::{ApplyError, Incoming, with_context};
 use crate::id::Timestamp;
 use crate::objects::{Kind, Objects};
-use crate::sys;
 use rustix::io::Errno;
 
 impl ResyncTarget {
@@ -58,13 +57,13 @@ impl ResyncTarget {
         objects.times.set_pending_mtime(op.object, outdated);
         if size < old_size {
             snapshot(objects.snapshot_before_resize(&*file, old_size, size))?;
-            with_context("truncate", rustix::fs::ftruncate(fd, size))?;
+            with_context("truncate", objects.truncate(fd, size))?;
         }
         for (from, to) in holes {
             let to = to.min(size);
             snapshot(objects.snapshot_before_content_change(&*file, from, to))?;
             let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-            with_context("fallocate", sys::fallocate(fd, mode, from, to - from))?;
+            with_context("fallocate", objects.fallocate(fd, mode, from, to - from))?;
         }
         Ok(())
     }

@@ -95,6 +95,7 @@ impl Secondary {
                     id_high_water: hello.id_high_water,
                     dirty: DirtySet::from_wire(hello.dirty, hello.id_high_water),
                     compare: welcome.compare,
+                    volume: hello.volume,
                 })
                 .collect();
                 // Use the longer of the two timeouts, so that neither side times out sooner than it

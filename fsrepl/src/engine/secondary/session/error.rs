@@ -55,6 +55,16 @@ pub(super) enum ResyncBlocked {
          automatically"
     )]
     MoreToCopy,
+    #[error(
+        "cannot reserve {mebibytes} MiB for the volume in {path}: {err}; free some space on that \
+         file system, or make the volume thin; the resync is retried automatically"
+    )]
+    ReserveImage {
+        path: PathBuf,
+        mebibytes: u64,
+        #[source]
+        err: Errno,
+    },
     /// The object table could not be opened.
     #[error(transparent)]
     OpenObjects(io::Error),

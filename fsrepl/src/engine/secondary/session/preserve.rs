@@ -202,6 +202,7 @@ impl SecondaryDirectory {
         // where only unflushed writes differ.
         let budget = Budget::from_free_space(&self.root)?;
         if scope == ConflictScope::Changes
+            && objects.provisioning().is_none()
             && conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget)?
         {
             dirty = DirtySet::everything();

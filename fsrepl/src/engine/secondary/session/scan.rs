@@ -85,6 +85,11 @@ impl Secondary {
             && !findings.is_empty()
             && !self.stopping.load(SeqCst)
         {
+            if let Ok(objects) = directory.get_or_open_objects() {
+                objects
+                    .image_trackers
+                    .drop_bases("the image may have been modified out of band");
+            }
             directory.mark_modified_objects_dirty(&[span], &findings);
             self.disconnect_to_resync_out_of_band_changes();
         }

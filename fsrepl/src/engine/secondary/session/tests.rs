@@ -124,6 +124,7 @@ fn encode_hello(secondary: &Secondary, session: Uuid) -> Vec<u8> {
         exclude: Vec::new(),
         dirty: Vec::new(),
         limits: None,
+        volume: None,
     };
     op::encode(&Hello::Ordered {
         session,

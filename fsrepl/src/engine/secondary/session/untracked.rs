@@ -68,7 +68,7 @@ impl Secondary {
 
     /// Returns true if the directory's initial sync is incomplete, so that it holds no data of its
     /// own to save.
-    fn is_initial_sync_incomplete(&self, directory: &SecondaryDirectory) -> bool {
+    pub(super) fn is_initial_sync_incomplete(&self, directory: &SecondaryDirectory) -> bool {
         let own = self
             .identity()
             .and_then(|identity| identity.for_directory(directory.index));
@@ -131,7 +131,7 @@ impl Secondary {
     ) -> Result<(), ResyncBlocked> {
         self.attempt_conflict_copy(directory, || {
             let copy = conflict_copy::save_matching_as_conflict_copy(
-                &directory.root,
+                &*directory.get_or_open_objects()?,
                 &directory.meta_dir,
                 exclude,
                 reason,
