@@ -31,3 +31,4 @@ pub mod resync;
 mod sync;
 pub mod sys;
 pub mod verify;
+pub mod wakeup;

@@ -17,6 +17,9 @@ pub const IDS_SKIPPED: u64 = 1 << 21;
 pub const FUSE_MAX_WRITE: usize = 1024 * 1024;
 /// The default duration of silence after which the peer is considered lost.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The spacing of the times at which periodic timers expire. It equals the default keepalive
+/// interval, and divides the other periods.
+pub const WAKEUP_GRID: Duration = Duration::from_nanos(1_000_000_000 / 3);
 /// Time after an unlink within which the kernel is expected to report that the file is no longer
 /// open.
 pub const ORPHAN_FORGET_DELAY: Duration = Duration::from_millis(200);

@@ -10,6 +10,7 @@ use crate::module::process::{CommandSpec, signal_session};
 use crate::module::systemd::Systemd;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use fsrepl::engine::options::FenceEvent;
+use fsrepl::wakeup::{align_delay, receive_without_spinning};
 use rustix::process::Signal;
 use std::io;
 use std::path::Path;
@@ -36,7 +37,7 @@ fn guard_service(spec: &EngineSpec, run: &Path, events: &Receiver<FenceEvent>) {
         if let Err(err) = renewer.renew(&spec.leased_ips, LIFETIME_SECS) {
             tracing::warn!(%err, "failed to renew the lifetime of the virtual IPs");
         }
-        match events.recv_timeout(RENEWAL_INTERVAL) {
+        match receive_without_spinning(events, Instant::now() + align_delay(RENEWAL_INTERVAL)) {
             Ok(event) => break event,
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,

@@ -8,7 +8,7 @@ use super::control::api::{DiskProblem, HealthResponse, SCHEMA};
 use crate::block_device::WriteProgress;
 use crate::limits::{DISK_PROBE_MAX_STEP, DISK_PROBE_WAIT};
 use crate::probe_file::write_probe_file;
-use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use crate::wakeup::align_delay;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, fdatasync, openat};
 use rustix::io::{Errno, pwrite};
@@ -16,6 +16,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 /// The probes of all directories of a replica.
@@ -42,10 +43,10 @@ impl DiskProbes {
         Ok(probes)
     }
 
-    /// Sleeps for `delay`, probes all disks, and returns those that have failed or are slow.
+    /// Sleeps up to `delay`, probes all disks, and returns those that have failed or are slow.
     /// Returns within [`DISK_PROBE_WAIT`] after the delay, whatever the disks do.
     pub fn measure_after(&self, delay: Duration) -> HealthResponse {
-        std::thread::sleep(delay);
+        std::thread::sleep(align_delay(delay));
         let deadline = Instant::now() + DISK_PROBE_WAIT;
         let mut probes = self.0.lock();
         probes.iter_mut().for_each(DiskProbe::start_unless_pending);
@@ -67,7 +68,7 @@ struct DiskProbe {
     write_progress: WriteProgress,
     /// Passes requests to the directory's thread, which starts with the first probe and exits when
     /// this is dropped.
-    requests: Option<Sender<Sender<Result<(), Errno>>>>,
+    requests: Option<SyncSender<SyncSender<Result<(), Errno>>>>,
     pending: Option<PendingProbe>,
 }
 
@@ -91,8 +92,8 @@ impl DiskProbe {
         })
     }
 
-    fn spawn_thread(&self) -> io::Result<Sender<Sender<Result<(), Errno>>>> {
-        let (sender, requests) = bounded::<Sender<_>>(1);
+    fn spawn_thread(&self) -> io::Result<SyncSender<SyncSender<Result<(), Errno>>>> {
+        let (sender, requests) = sync_channel::<SyncSender<_>>(1);
         let (meta_dir, write) = (self.meta_dir.clone(), self.write);
         let serve = move || {
             for reply in requests {
@@ -112,7 +113,7 @@ impl DiskProbe {
             // A lack of threads says nothing about the disk. The next request tries again.
             self.requests = self.spawn_thread().ok();
         }
-        let (reply, result) = bounded(1);
+        let (reply, result) = sync_channel(1);
         let is_sent = (self.requests.as_ref()).is_some_and(|thread| thread.try_send(reply).is_ok());
         self.pending = is_sent.then(|| PendingProbe {
             result,
@@ -125,7 +126,8 @@ impl DiskProbe {
     /// Waits for the pending probe until `deadline`. Returns `None` if the disk works.
     fn wait_for_result(&mut self, deadline: Instant) -> Option<DiskProblem> {
         let mut pending = self.pending.take()?;
-        let (error, stalled_for) = match pending.result.recv_deadline(deadline) {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let (error, stalled_for) = match pending.result.recv_timeout(timeout) {
             Ok(Err(err)) if is_disk_failure(err) => {
                 (Some(io::Error::from(err).to_string()), Duration::ZERO)
             }
@@ -203,7 +205,7 @@ mod tests {
     fn stall_counts_neither_progress_nor_pauses() {
         let start = Instant::now();
         let mut pending = PendingProbe {
-            result: bounded(1).1,
+            result: sync_channel(1).1,
             checked_at: start,
             completed_writes: None,
             stalled_for: Duration::ZERO,

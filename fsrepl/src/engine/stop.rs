@@ -1,12 +1,13 @@
 //! The events that stop an engine: a signal or a fatal error.
 
+use crate::wakeup::receive_without_spinning;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use fsrepl_types::report::Failure;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::cell::Cell;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The reason why the engine must stop.
 #[derive(Debug)]
@@ -68,7 +69,7 @@ impl StopSignal {
 
     /// Waits up to `timeout` for a stop request. Returns `None` if there is none.
     pub fn wait(&self, timeout: Duration) -> Option<StopReason> {
-        match self.receiver.recv_timeout(timeout) {
+        match receive_without_spinning(&self.receiver, Instant::now() + timeout) {
             Ok(reason) => Some(reason),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => Some(StopReason::Terminate),

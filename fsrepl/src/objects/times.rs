@@ -172,7 +172,7 @@ impl Housekeeper {
         objects.write_pending_mtimes(LAZY_MTIME_DELAY.as_millis() as u64);
         objects.table.write_back_and_evict();
         if std::mem::replace(&mut self.progress, progress) == progress {
-            IDLE_MTIME_DELAY
+            crate::wakeup::align_delay(IDLE_MTIME_DELAY)
         } else {
             LAZY_MTIME_DELAY
         }

@@ -5,6 +5,7 @@
 //! machine) does not count against the peer, because the data that it sent meanwhile has not been
 //! read yet.
 
+use crate::wakeup::align_delay_from;
 use std::time::Duration;
 
 /// The minimum interval between two checks.
@@ -43,6 +44,8 @@ pub struct Keepalive {
     /// The start of the connection, or the last time that this process resumed after a pause. The
     /// timeout never counts from earlier than this.
     grace_start: Duration,
+    /// The host's clock at the caller's time 0, if keepalives are aligned to the wakeup grid.
+    host_clock_offset: Option<Duration>,
 }
 
 impl Keepalive {
@@ -55,13 +58,24 @@ impl Keepalive {
         last_sent: Duration,
     ) -> Duration {
         let timeout_at = last_received.max(self.grace_start) + self.timeout;
-        let keepalive_at = last_sent + self.interval;
+        let keepalive_at = self.next_keepalive_time(last_sent);
         let delay = timeout_at
             .min(keepalive_at)
             .saturating_sub(now)
             .clamp(MIN_CHECK_INTERVAL, self.interval);
         self.due = now + delay;
         delay
+    }
+
+    /// Sends keepalives together with those of the host's other engines, and never later than
+    /// otherwise. `host_clock` is the time of the host's clock at `now`.
+    pub fn align_to_wakeup_grid(&mut self, now: Duration, host_clock: Duration) {
+        self.host_clock_offset = Some(host_clock.saturating_sub(now));
+    }
+
+    fn next_keepalive_time(&self, last_sent: Duration) -> Duration {
+        let align = |offset| align_delay_from(last_sent + offset, self.interval);
+        last_sent + self.host_clock_offset.map_or(self.interval, align)
     }
 
     /// Returns the last time that this process resumed after a pause (a local stall). Delays before
@@ -87,6 +101,7 @@ impl Keepalive {
             interval,
             due: now,
             grace_start: now,
+            host_clock_offset: None,
         }
     }
 
@@ -114,7 +129,7 @@ impl Keepalive {
         let interval = now.saturating_sub(last_received.max(self.grace_start));
         if interval >= self.timeout {
             PeerHealth::Lost(interval)
-        } else if now.saturating_sub(last_sent) >= self.interval {
+        } else if now >= self.next_keepalive_time(last_sent) {
             PeerHealth::KeepaliveDue
         } else {
             PeerHealth::Healthy
@@ -228,6 +243,18 @@ mod tests {
         );
         assert_eq!(
             keepalive.check_peer_health(ms(340), ms(330), ms(0)),
+            PeerHealth::KeepaliveDue
+        );
+    }
+
+    #[test]
+    fn aligned_keepalive_is_due_at_the_scheduled_check() {
+        let mut keepalive = Keepalive::new(ms(1000), ms(0));
+        keepalive.align_to_wakeup_grid(ms(0), ms(100));
+        let delay = keepalive.schedule_next_check(ms(0), ms(0), ms(0));
+        assert_eq!(delay, keepalive.interval - ms(100));
+        assert_eq!(
+            keepalive.check_peer_health(delay, ms(0), ms(0)),
             PeerHealth::KeepaliveDue
         );
     }

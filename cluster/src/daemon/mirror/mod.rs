@@ -76,6 +76,7 @@ use crossbeam::channel::{Receiver, RecvTimeoutError, Sender};
 use evidence::Evidence;
 use fsrepl::engine::control::api::EngineView;
 use fsrepl::engine::options::Ack;
+use fsrepl::wakeup::{align_delay, receive_without_spinning};
 use parking_lot::Mutex;
 use pause::PauseDetector;
 use protection::ProtectionCheck;
@@ -276,7 +277,7 @@ impl Mirror {
         crate::watchdog::record_progress();
         self.reattach_engine_and_application();
         fsrepl::sys::set_timer_slack(TICK / 10);
-        let mut due = Instant::now() + self.tick_interval();
+        let mut due = Instant::now() + align_delay(self.tick_interval());
         loop {
             crate::watchdog::record_progress();
             match receive_without_spinning(mailbox, due) {
@@ -300,7 +301,7 @@ impl Mirror {
             }
             self.run_periodic_tasks();
             self.publish_status();
-            due = Instant::now() + self.tick_interval();
+            due = Instant::now() + align_delay(self.tick_interval());
         }
     }
 
@@ -512,18 +513,6 @@ pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
         policy.stop_timeout = app.stop_timeout;
     }
     policy
-}
-
-/// Like [`Receiver::recv_deadline`], which spins and yields four times before it sleeps. The
-/// threads of idle modules wake together, so each of those yields would be a context switch.
-fn receive_without_spinning<T>(
-    receiver: &Receiver<T>,
-    deadline: Instant,
-) -> Result<T, RecvTimeoutError> {
-    let mut select = crossbeam::channel::Select::new();
-    select.recv(receiver);
-    let ready = (select.select_deadline(deadline)).map_err(|_| RecvTimeoutError::Timeout)?;
-    Ok(ready.recv(receiver)?)
 }
 
 /// The tick interval while a timer is pending.

@@ -17,6 +17,7 @@ use crate::limits::{
     REMOUNT_BACKOFF, SPARE_MOUNTS, STALE_MOUNTS,
 };
 use crate::sys::{MountAttributes, set_mount_attributes};
+use crate::wakeup::align_delay;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -180,10 +181,6 @@ impl MountGuard {
         interval: Duration,
         notify: impl Fn(Result<MountRepair, Failure>) + Send + 'static,
     ) -> io::Result<()> {
-        let timeout = Timespec {
-            tv_sec: interval.as_secs() as _,
-            tv_nsec: interval.subsec_nanos() as _,
-        };
         // The new thread shares this thread's mount namespace.
         let table = File::open("/proc/thread-self/mountinfo")?;
         let guard = self.clone();
@@ -201,9 +198,10 @@ impl MountGuard {
                             return notify(Err(build_mount_restore_error(&guard.dir, &err)));
                         }
                     }
+                    let timeout = Timespec::try_from(align_delay(interval)).ok();
                     // This returns immediately if the table has changed since the last poll.
                     let events = retry_on_intr(|| {
-                        poll(&mut [PollFd::new(&table, PollFlags::PRI)], Some(&timeout))
+                        poll(&mut [PollFd::new(&table, PollFlags::PRI)], timeout.as_ref())
                     });
                     is_periodic = events == Ok(0);
                     if events.is_err() {

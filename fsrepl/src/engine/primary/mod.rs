@@ -638,7 +638,7 @@ fn wait_for_stop(
 ) -> Option<Failure> {
     let mut fatal = None;
     loop {
-        match stop.wait(MOUNT_POLL_INTERVAL) {
+        match stop.wait(crate::wakeup::align_delay(MOUNT_POLL_INTERVAL)) {
             Some(StopReason::Terminate) => return fatal,
             Some(StopReason::Fatal(failure)) if shared.options.clustered.is_none() => {
                 return Some(failure);

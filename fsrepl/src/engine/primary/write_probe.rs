@@ -12,12 +12,13 @@ use crate::fuse::activity::REQUESTS;
 use crate::limits::{
     DISK_PROBE_WAIT, NO_SPACE_ERROR_LIFETIME, RECENT_FLUSH, SECONDARY_PROBE_POLL_INTERVAL,
 };
-use crossbeam::channel::{Sender, bounded};
+use crate::wakeup::align_delay;
 use parking_lot::Mutex;
 use rustix::fs::fstatvfs;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 /// A job for the probe thread.
@@ -31,7 +32,7 @@ enum ProbeJob {
 /// The probes of a primary. Its thread exits when this is dropped.
 pub(crate) struct WriteProbe {
     disks: DiskProbes,
-    trigger: Sender<ProbeJob>,
+    trigger: SyncSender<ProbeJob>,
     is_disk_full: Arc<AtomicBool>,
     local_flush_at: Mutex<Instant>,
     /// The progress marker of the running resync, and the time at which it was first seen.
@@ -42,7 +43,7 @@ impl WriteProbe {
     /// Starts the probe thread. The caller has just stored the replica's identity, which counts as
     /// the first local flush.
     pub fn start(shared: Arc<PrimaryShared>, disks: DiskProbes) -> io::Result<WriteProbe> {
-        let (trigger, triggers) = bounded::<ProbeJob>(1);
+        let (trigger, triggers) = sync_channel::<ProbeJob>(1);
         let is_disk_full = Arc::new(AtomicBool::new(false));
         let full_flag = is_disk_full.clone();
         let run = move || {
@@ -72,10 +73,10 @@ impl WriteProbe {
         })
     }
 
-    /// Sleeps for `delay`, and then probes the local disks and the secondary concurrently. Returns
+    /// Sleeps up to `delay`, and then probes the local disks and the secondary concurrently. Returns
     /// within [`DISK_PROBE_WAIT`] after the delay.
     pub fn measure_after(&self, shared: &PrimaryShared, delay: Duration) -> HealthResponse {
-        std::thread::sleep(delay);
+        std::thread::sleep(align_delay(delay));
         let deadline = Instant::now() + DISK_PROBE_WAIT;
         // The channel is full if the thread is still blocked on an earlier probe.
         let _ = self.trigger.try_send(ProbeJob::Measure);

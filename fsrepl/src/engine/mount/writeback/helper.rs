@@ -6,6 +6,7 @@
 
 use crate::limits::WRITEBACK_INTERVAL;
 use crate::sys::{self, Handle, Sys};
+use crate::wakeup::align_delay;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{Mode, OFlags, openat};
@@ -56,15 +57,18 @@ fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
 }
 
 fn write_back_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
-    let interval = Timespec::try_from(WRITEBACK_INTERVAL).map_err(io::Error::other)?;
     let stdin = io::stdin();
     let mut lifeline = [PollFd::new(&stdin, PollFlags::IN)];
-    while retry_on_intr(|| poll(&mut lifeline, Some(&interval)))? == 0 {
+    loop {
+        let delay =
+            Timespec::try_from(align_delay(WRITEBACK_INTERVAL)).map_err(io::Error::other)?;
+        if retry_on_intr(|| poll(&mut lifeline, Some(&delay)))? != 0 {
+            return Ok(());
+        }
         // On FUSE this only starts writeback: it flushes no disk, and sends no request if no page
         // is dirty. Its errors are those of earlier writes, which the engine has recorded.
         let _ = sys::syncfs(root);
     }
-    Ok(())
 }
 
 /// Flushes every listed file, even after an error, and returns the first error.

@@ -9,6 +9,7 @@ use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
 use crate::replica::mode::{self, Reason};
 use crate::replica::stall::DiskStallDetector;
 use crate::resync::ResyncWatchdog;
+use crate::wakeup::read_host_clock;
 use fsrepl_net::transport::{Link, TcpSendStats};
 use fsrepl_types::report::{DataState, EngineReason, State};
 use std::sync::Arc;
@@ -48,6 +49,7 @@ fn monitor_session(
     let timeout = shared.options.peer_timeout;
     let (started, mut resync_reason) = (Instant::now(), Some(resync_reason));
     let mut keepalive = Keepalive::new(timeout, primary.time_since_start());
+    keepalive.align_to_wakeup_grid(primary.time_since_start(), read_host_clock());
     crate::sys::set_timer_slack(keepalive.timer_slack());
     let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.time_since_start());
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
