@@ -261,9 +261,13 @@ pub struct ModuleState {
     pub may_lack_writes: bool,
     /// When and how the service started on this node.
     pub service: Option<Service>,
-    /// While the other node is serving, the errors of the TCP checks that this node runs against
-    /// the module's virtual IPs, as a client would.
+    /// While the other node is serving, the errors of the TCP checks and pings that this node runs
+    /// against the module's virtual IPs, as a client would.
     pub unreached: Vec<String>,
+    /// For each virtual IP, true if the default route uses its interface, and false if there is no
+    /// default route. The address is omitted in any other case.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub default_routes: BTreeMap<String, bool>,
     /// On a primary, the MAC addresses of the other hosts that hold each virtual IP.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub other_address_holders: BTreeMap<String, Vec<String>>,

@@ -22,6 +22,8 @@ use crossbeam::channel::Sender;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, RestoreResponse, Resync};
 use fsrepl_types::report::{Failure, OpenEnum};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 use std::time::{Instant, SystemTime};
 
@@ -61,6 +63,24 @@ impl AddressOperation {
     }
 }
 
+/// The measurements of the client network that affect the status, but not failover (ADR 85).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientPaths {
+    /// See [`ModuleState::default_routes`].
+    pub default_routes: Vec<(IpAddr, bool)>,
+    /// The virtual IPs on the peer that have stopped replying to echo requests.
+    pub silent_addresses: Vec<IpAddr>,
+}
+
+impl ClientPaths {
+    /// Returns the value of [`ModuleState::default_routes`].
+    pub fn format_default_routes(&self) -> BTreeMap<String, bool> {
+        (self.default_routes.iter())
+            .map(|(ip, exists)| (ip.to_string(), *exists))
+            .collect()
+    }
+}
+
 /// A message for a module's thread.
 pub enum ModuleMessage {
     /// An event from the module's engine. The ID tells which start of the engine it belongs to.
@@ -73,6 +93,8 @@ pub enum ModuleMessage {
     Steady(bool),
     /// The condition of one of this node's components has changed.
     Health(Component, Condition),
+    /// The measurements of the paths to the clients have changed.
+    ClientPaths(ClientPaths),
     /// An event from the application.
     App(AppEvent),
     Check(CheckEvent),

@@ -634,6 +634,14 @@ impl StatusStore {
         self.inner.lock().remote.get(&node).cloned()
     }
 
+    /// Returns true if `node` is reachable and serves `module`.
+    pub fn is_served_by(&self, node: NodeId, module: &str) -> bool {
+        let serves = |remote: Arc<RemoteStatus>| {
+            (remote.modules.get(module)).is_some_and(|status| status.snapshot.serves)
+        };
+        self.unreachable_since(node).is_none() && self.remote_status(node).is_some_and(serves)
+    }
+
     /// Returns the digest of the configuration with which `node` runs `module`.
     pub fn remote_config_digest(&self, node: NodeId, module: &str) -> Option<String> {
         let inner = self.inner.lock();

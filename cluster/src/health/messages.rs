@@ -402,7 +402,8 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is down: {down}. A replicated directory is unavailable on {node}: {why}.",
             "Whether data is lost is unknown until the disk is back.",
             "Mount or repair that disk. {module} starts automatically on {node} when the disk is \
-             back.",
+             back. To continue without it, shut {node} down and run `understudy promote {module} \
+             --node {peer}`, which shows what may be lost.",
         ),
         Case::CheckWaits => (
             Critical,

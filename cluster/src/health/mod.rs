@@ -740,6 +740,7 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
         return;
     }
     report_address_conflicts(module, found);
+    report_missing_default_routes(module, found);
     report_delayed_failback(module, found);
     if !module.checks_on {
         found.add_warning(
@@ -904,6 +905,27 @@ fn report_address_conflicts(module: &ModuleStatus, found: &mut Findings) {
                  address, such as keepalived, and run `ip address del {address} dev {interface}`"
             );
             found.add_critical(FindingCode::AddressStray, text);
+        }
+    }
+}
+
+/// Reports a serving node that has no default route, although another node has one on the clients'
+/// network. A secondary is not reported, because its route may be added together with the address.
+fn report_missing_default_routes(module: &ModuleStatus, found: &mut Findings) {
+    // A route that was lost while the daemon was running is reported as a fault of the node.
+    let is_affected = |node: &&ModuleOnNode| node.is_serving() && node.health.is_healthy();
+    for node in module.nodes.iter().filter(is_affected) {
+        for (ip, _) in node.default_routes.iter().filter(|(_, exists)| !**exists) {
+            let has_route = |other: &&ModuleOnNode| other.default_routes.get(ip) == Some(&true);
+            let Some(other) = module.nodes.iter().find(has_route) else {
+                continue;
+            };
+            let text = format!(
+                "{} has no default route, so it cannot reply to clients of {ip} in other \
+                 networks; add the route that `ip route` shows on {}",
+                node.node, other.node
+            );
+            found.add_warning(FindingCode::ApplicationUnreachable, text);
         }
     }
 }

@@ -67,7 +67,8 @@ pub fn open_icmp_socket(address: IpAddr) -> io::Result<Socket> {
     }
 }
 
-fn build_echo_request(address: IpAddr, token: &[u8; 16]) -> Vec<u8> {
+/// Returns an echo request to `address` whose payload is `token`.
+pub(crate) fn build_echo_request(address: IpAddr, token: &[u8; 16]) -> Vec<u8> {
     let kind = if address.is_ipv4() { 8 } else { 128 };
     let mut bytes = vec![kind, 0, 0, 0, token[0], token[1], 0, 1];
     bytes.extend_from_slice(token);

@@ -160,6 +160,7 @@ fn fuzz_farm_heartbeats(input: &[u8]) -> bool {
             |bytes| FarmHeartbeat::decode(bytes).ok(),
             FarmHeartbeat::encode,
         );
+        let _ = vip::farm::heartbeat::StableFields::decode(record);
         is_accepted &= beat.is_some_and(|beat| member.on_heartbeat(beat, STEP * step).is_ok());
         for local in tick_and_collect_heartbeats(&mut member, STEP * step) {
             assert_eq!(FarmHeartbeat::decode(&local.encode()).ok(), Some(local));

@@ -12,6 +12,11 @@ const ADDRESS_LOSS: SlowSuite = SlowSuite {
     files: &[],
 };
 
+const IP_FAULTS: SlowSuite = SlowSuite {
+    name: "a primary that responds to ARP but not to IP",
+    files: &[],
+};
+
 /// Waits until both nodes have probed the hub, which runs the clients, often enough to rely on it.
 /// Each probe recreates the node's entry in the hub's neighbour table.
 pub fn wait_until_hub_is_probed(site: &Site) {
@@ -108,5 +113,59 @@ fn primary_without_own_address_hands_over() {
 fn primary_cut_off_with_carrier_hands_over() {
     assert_client_network_loss_causes_handover("c-cut-off", |site, lost| {
         site.set_port_forwarding(0, 0, !lost)
+    });
+}
+
+/// Waits until the health summary on both nodes has `code` and contains `text`.
+fn wait_for_summaries(site: &Site, code: &str, text: &str) {
+    for node in &site.nodes {
+        node.wait_for_status(code, REACTION_TIMEOUT, |status| {
+            status["verdict"]["code"] == code && status["verdict"].to_string().contains(text)
+        });
+    }
+}
+
+/// Adds a default route through the hub.
+pub fn add_default_route(site: &Site, node_index: usize) {
+    let command = format!("ip route add default via {}", site.host_address(9));
+    site.nodes[node_index].host.run(command.split(' '));
+}
+
+/// Regression test: a route that was missing when the daemon started was not reported.
+#[test]
+fn primary_without_the_default_route_of_its_peer_is_reported() {
+    run_scenario("c-no-default", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        add_default_route(&site, 1);
+        wait_for_summaries(&site, "unreached", "a has no default route");
+        add_default_route(&site, 0);
+        wait_for_summaries(&site, "in_sync", "");
+        site.wait_in_sync_with_primary(0);
+    });
+}
+
+/// Regression test: the status stayed OK unless the module had a TCP check of its virtual IP.
+#[test]
+fn virtual_ip_that_drops_packets_is_reported_without_a_handover() {
+    if !IP_FAULTS.should_run() {
+        return;
+    }
+    run_scenario("c-ip-dropped", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let (host, ip) = (&site.nodes[0].host, site.virtual_address());
+        let nft = |script: &str| host.run(["nft", script]);
+        nft(&format!(
+            "add table ip fault; add chain ip fault c {{ type filter hook input priority 0; }}; \
+             add rule ip fault c ip daddr {ip} icmp type echo-request counter"
+        ));
+        let is_pinged = || (!nft("list table ip fault").contains("packets 0 ")).then_some(());
+        poll_until_some(REACTION_TIMEOUT, is_pinged).expect("the secondary pings the address");
+        nft(&format!(
+            "add rule ip fault c iifname != lo ip daddr {ip} drop"
+        ));
+        wait_for_summaries(&site, "unreached", "no longer responds to ping");
+        nft("delete table ip fault");
+        wait_for_summaries(&site, "in_sync", "");
+        site.wait_in_sync_with_primary(0);
     });
 }

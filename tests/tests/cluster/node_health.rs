@@ -41,6 +41,10 @@ const ISOLATED_WITH_HUNG_DISK: SlowSuite = SlowSuite {
     name: "a primary that is isolated while its disk hangs",
     files: &[],
 };
+const ABANDONED_PROMOTION: SlowSuite = SlowSuite {
+    name: "recovery by an operator after an abandoned promotion",
+    files: &[],
+};
 const DISK_MEGABYTES: u64 = 128;
 /// The interval at which the daemon has the disks probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -604,18 +608,61 @@ fn hung_disk_of_starting_secondary_is_detected_but_slow_start_is_not() {
     });
 }
 
+/// Starts a switchover, freezes the disk of `b` during its promotion, and waits until both nodes
+/// report the outage.
+fn hang_disk_during_promotion(site: &Site, disks: &[LoopDisk; 2]) -> Freeze {
+    let hold = hold_engine_start(&site.nodes[1], || {
+        site.nodes[0].send_module_request("swap", serde_json::json!({}));
+    });
+    let freeze = freeze_disk(site, disks, 1);
+    fs::remove_file(hold).expect("release the engine");
+    wait_until_out_of_service(site, 1, "directory_unavailable");
+    for node in &site.nodes {
+        wait_for_health_code(node, "directory_unavailable");
+        wait_for_check_result(node, &[CRITICAL]);
+    }
+    freeze
+}
+
+/// Follows the advice of the status.
+#[test]
+fn operator_ends_the_outage_after_an_abandoned_promotion() {
+    if !ABANDONED_PROMOTION.should_run() {
+        return;
+    }
+    run_scenario("c-sick-abandon", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, disks) = start_on_loop_disks(lab, SHORT_DISK_TIMEOUT);
+        let clients = site.start_clients("c-sick-abandon");
+        clients.wait_for_acks_from("a", ACKS, WORK_TIMEOUT);
+        let freeze = hang_disk_during_promotion(&site, &disks);
+        site.nodes[1].freeze();
+        drop(freeze);
+        site.power_off(1);
+
+        let a = &site.nodes[0];
+        wait_for_health_code(a, "outdated");
+        let (code, output) = a.try_run_cli(["promote", MODULE, "--node", "a"]);
+        assert!(
+            code == Some(3) && output.contains("--accept outdated"),
+            "{output}"
+        );
+        a.run_cli(["promote", MODULE, "--accept", "outdated"]);
+        clients.wait_for_acks_from("a", ACKS, WORK_TIMEOUT);
+
+        site.boot(1);
+        mount_replica(&mut site.nodes[1], &disks[1]);
+        site.nodes[1].start_daemon();
+        site.wait_in_sync_with_primary(0);
+        site.stop_and_assert_no_data_loss(0, clients, None);
+    });
+}
+
 /// Regression test: the new primary stayed in phase `Promoting` without reporting its disk.
 #[test]
 fn hung_disk_of_starting_primary_is_detected() {
     run_scenario("c-sick-promote", SCENARIO_TIMEOUT, |lab| {
         let (site, disks) = start_on_loop_disks(lab, SHORT_DISK_TIMEOUT);
-        let hold = hold_engine_start(&site.nodes[1], || {
-            site.nodes[0].send_module_request("swap", serde_json::json!({}));
-        });
-        let freeze = freeze_disk(&site, &disks, 1);
-        fs::remove_file(hold).expect("release the engine");
-        wait_until_out_of_service(&site, 1, "directory_unavailable");
-        wait_for_check_result(&site.nodes[1], &[WARNING, CRITICAL]);
+        let freeze = hang_disk_during_promotion(&site, &disks);
         drop(freeze);
         site.wait_in_sync_with_primary(site.wait_for_primary());
     });

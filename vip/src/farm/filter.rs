@@ -114,7 +114,7 @@ impl Filter {
                 self.load_ruleset(rules)?;
                 tracing::warn!(
                     "failed to add packet counters to {}, so the status does not report \
-                     unanswered clients; check that the kernel module nft_fib_netdev is \
+                     unanswered clients; check that the kernel module nft_objref is \
                      available: {err}",
                     self.table
                 );

@@ -5,10 +5,12 @@ use super::limits;
 use super::parameters::{Parameters, PastRules};
 use super::reachability::NetworkState;
 use super::share::{Member, Members, Shares};
+use serde::de::{self, Deserializer as _, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
-/// The format version. Increment it if an older server would misinterpret a heartbeat.
+/// The format version. Increment it if an older server would misinterpret a heartbeat. Every
+/// version must keep the fields of [`StableFields`].
 pub const VERSION: u8 = 1;
 
 /// A MAC address.
@@ -143,6 +145,61 @@ pub struct FarmHeartbeat {
     /// positional, so only the last field may be omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mtus: Vec<Option<u32>>,
+}
+
+/// The fields of a [`FarmHeartbeat`] that have the same position, encoding and meaning in every
+/// format version. Servers of different versions use them to choose one ARP owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StableFields {
+    pub version: u8,
+    pub joining: bool,
+    pub leaving: bool,
+    pub network: NetworkState,
+    pub answers_arp: bool,
+}
+
+impl StableFields {
+    /// Decodes untrusted bytes. Returns `None` if they are not a heartbeat of any version.
+    pub fn decode(bytes: &[u8]) -> Option<StableFields> {
+        let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
+        decoder.set_max_depth(limits::MAX_HEARTBEAT_DEPTH);
+        decoder.deserialize_seq(StableFieldsVisitor).ok()
+    }
+}
+
+struct StableFieldsVisitor;
+
+impl<'de> Visitor<'de> for StableFieldsVisitor {
+    type Value = StableFields;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("a farm heartbeat")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<StableFields, A::Error> {
+        let stable = StableFields {
+            version: skip_and_read(&mut fields, 0)?,
+            joining: skip_and_read(&mut fields, 4)?,
+            leaving: skip_and_read(&mut fields, 0)?,
+            network: skip_and_read(&mut fields, 1)?,
+            answers_arp: skip_and_read(&mut fields, 7)?,
+        };
+        IgnoredAny.visit_seq(fields)?;
+        Ok(stable)
+    }
+}
+
+/// Skips `count` fields of any type, and decodes the next one.
+fn skip_and_read<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(
+    fields: &mut A,
+    count: usize,
+) -> Result<T, A::Error> {
+    for _ in 0..count {
+        fields.next_element::<IgnoredAny>()?;
+    }
+    fields
+        .next_element()?
+        .ok_or_else(|| de::Error::custom("too few fields"))
 }
 
 /// The reason for rejecting a heartbeat.

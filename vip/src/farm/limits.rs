@@ -22,6 +22,9 @@ pub const MAX_NAME_LEN: usize = 60;
 /// The maximum size of a heartbeat, in bytes. It is sufficient for a farm that has reached all
 /// other limits.
 pub const MAX_HEARTBEAT_LEN: usize = 8 * 1024;
+
+/// The maximum nesting depth in a heartbeat of another format version.
+pub const MAX_HEARTBEAT_DEPTH: usize = 32;
 /// The number of previous assignments of client buckets to servers that a farm retains, so that
 /// connections established under them can still be routed.
 pub const MAX_PAST_DISTRIBUTIONS: usize = 16;

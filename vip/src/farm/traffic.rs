@@ -181,15 +181,14 @@ impl TrafficMonitor {
 }
 
 const FORWARDING_FAULT: &str = "the connection requests that another server forwards to it do not \
-     arrive, or it has no route to their senders; check its routes, its ingress filters and the \
-     switch";
+     arrive; check its ingress filters and the switch";
 
 fn describe_fault(comparison: &Comparison) -> String {
     let (ip, ports) = (comparison.ip, comparison.ports);
     match comparison.exchange {
         Exchange::Connect => format!(
             "it accepts none of the connections to TCP port {ports} of {ip}; check its firewall, \
-             and that the application listens on that address"
+             its routes, and that the application listens on that address"
         ),
         Exchange::Segment => format!(
             "it acknowledges none of the data sent to TCP port {ports} of {ip}; check its firewall"

@@ -3,19 +3,21 @@
 //! probed once for all its modules. `state` and `routes` make the decisions; this file performs the
 //! I/O.
 
-mod mirror_routes;
+mod echo;
+mod lookup;
 mod record;
 mod reply_routes;
 mod routes;
 mod state;
 
-use super::mailbox::ModuleMessage;
+use super::mailbox::{ClientPaths, ModuleMessage};
 use super::node::{ModuleHandle, Node};
-use cluster_config::{Cluster, ModuleKind, Quorum, VirtualIp};
+use cluster_config::{Cluster, Module, ModuleKind, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::node_health::{Component, Condition};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
-use mirror_routes::MirrorAddress;
+use echo::EchoMonitor;
+use lookup::PlacedAddress;
 use record::NeighborRecord;
 use routes::RouteState;
 use state::{InterfaceState, Link, Role, TICK, Timing};
@@ -48,6 +50,8 @@ pub fn spawn_monitor(node: &Arc<Node>) -> io::Result<MonitorGuard> {
         modules: BTreeMap::new(),
         interfaces: BTreeMap::new(),
         record: NeighborRecord::load(&super::socket_directory(&node.config.paths.run)),
+        echo: EchoMonitor::new(),
+        mirrors: BTreeMap::new(),
         ticks_until_refresh: 0,
         is_refresh_failing: false,
     };
@@ -71,6 +75,9 @@ struct Monitor {
     modules: BTreeMap<String, WatchedModule>,
     interfaces: BTreeMap<String, WatchedInterface>,
     record: NeighborRecord,
+    echo: EchoMonitor,
+    /// The mirror of each virtual IP that `echo` monitors.
+    mirrors: BTreeMap<IpAddr, Arc<Module>>,
     ticks_until_refresh: u32,
     is_refresh_failing: bool,
 }
@@ -81,10 +88,11 @@ struct WatchedModule {
     placements: BTreeMap<IpAddr, Option<String>>,
     /// The state of the routes to the clients. It is not updated for services.
     routes: RouteState,
-    /// For each virtual IP of a mirror, true if the node has had an own address in its subnet.
+    /// For each virtual IP, true if the node has had an own address in its subnet.
     had_own_subnet: BTreeMap<IpAddr, bool>,
     /// The last condition that the module's current thread has been sent.
     reported: Option<Condition>,
+    reported_paths: ClientPaths,
 }
 
 impl Monitor {
@@ -124,10 +132,14 @@ impl Monitor {
             Some((index, watched.state.save_fault()?))
         });
         self.record.store(established.collect(), faults.collect());
+        self.echo.tick(|ip| {
+            (self.mirrors.get(&ip)).is_some_and(|module| is_served_by_peer(&self.node, module, ip))
+        });
         for module in self.modules.values_mut() {
             module.routes.tick();
             if module.handle.module.kind != ModuleKind::Service {
                 module.report_condition(&self.interfaces);
+                module.report_paths(&self.echo);
             }
         }
     }
@@ -157,8 +169,19 @@ impl Monitor {
                     },
                     had_own_subnet: BTreeMap::new(),
                     reported: None,
+                    reported_paths: ClientPaths::default(),
                 });
         }
+        self.mirrors = (handles.values().map(|handle| &handle.module))
+            .filter(|module| module.kind == ModuleKind::Mirror)
+            .flat_map(|module| {
+                (module.virtual_ips.iter())
+                    .filter(|address| address.script.is_none())
+                    .map(|address| (address.address, module.clone()))
+            })
+            .collect();
+        self.echo
+            .set_addresses(&self.mirrors.keys().copied().collect());
         true
     }
 
@@ -197,8 +220,7 @@ impl Monitor {
             return Ok(());
         }
         for watched in self.modules.values_mut() {
-            watched.look_up_routes(&snapshot);
-            watched.look_up_mirror_routes(&snapshot, &virtual_ips);
+            watched.look_up_routes(&snapshot, &virtual_ips);
         }
         let known_hosts = self.reader.read_known_hosts();
         if let Ok(hosts) = &known_hosts {
@@ -243,33 +265,8 @@ impl Monitor {
 }
 
 impl WatchedModule {
-    fn look_up_routes(&mut self, snapshot: &Snapshot) {
+    fn look_up_routes(&mut self, snapshot: &Snapshot, virtual_ips: &[IpAddr]) {
         let module = &self.handle.module;
-        if module.kind != ModuleKind::Farm {
-            return;
-        }
-        for address in &module.virtual_ips {
-            let (ip, prefix) = (address.address, address.prefix);
-            let Some(assigned) = snapshot.addresses.iter().find(|other| other.ip == ip) else {
-                self.routes.discard_lookup(ip);
-                continue;
-            };
-            let index = assigned.index;
-            let has_own_subnet = snapshot.addresses.iter().any(|own| {
-                own.index == index && !own.deprecated && is_in_network(ip, own.ip, own.prefix)
-            });
-            match look_up_client_routes(ip, prefix) {
-                Ok(routes) => self.routes.record_lookup(ip, index, has_own_subnet, routes),
-                Err(err) => tracing::debug!(%ip, %err, "failed to look up the routes to clients"),
-            }
-        }
-    }
-
-    fn look_up_mirror_routes(&mut self, snapshot: &Snapshot, virtual_ips: &[IpAddr]) {
-        let module = &self.handle.module;
-        if module.kind != ModuleKind::Mirror {
-            return;
-        }
         for address in &module.virtual_ips {
             let ip = address.address;
             let name = self.placements.get(&ip).and_then(|name| name.as_deref());
@@ -278,7 +275,8 @@ impl WatchedModule {
                 self.routes.discard_lookup(ip);
                 continue;
             };
-            let placed = MirrorAddress {
+            let placed = PlacedAddress {
+                kind: module.kind,
                 ip,
                 prefix: address.prefix,
                 index: interface.index,
@@ -300,6 +298,23 @@ impl WatchedModule {
             Some((*ip, interface.index))
         });
         self.routes.update(placed, hosts);
+    }
+
+    /// Sends the measurements that affect only the status, if they have changed.
+    fn report_paths(&mut self, echo: &EchoMonitor) {
+        let paths = ClientPaths {
+            default_routes: self.routes.list_default_routes(),
+            silent_addresses: (self.placements.keys().copied())
+                .filter(|&ip| echo.is_silent(ip))
+                .collect(),
+        };
+        if paths == self.reported_paths {
+            return;
+        }
+        let message = ModuleMessage::ClientPaths(paths.clone());
+        if self.handle.inputs.try_send(message).is_ok() {
+            self.reported_paths = paths;
+        }
     }
 
     /// Sends the worst condition of the module's interfaces, if it has changed.
@@ -325,6 +340,16 @@ impl WatchedModule {
             self.reported = Some(condition);
         }
     }
+}
+
+/// Returns true if a packet to `ip` should reach another node that serves `module`.
+fn is_served_by_peer(node: &Node, module: &Module, ip: IpAddr) -> bool {
+    let mut peers = module
+        .nodes
+        .iter()
+        .filter(|&&id| id != node.config.local_id);
+    peers.any(|&peer| node.status_store.is_served_by(peer, &module.name))
+        && node.addresses.find_local_address(ip).is_none()
 }
 
 /// Returns the interface that has `address`, or else the one to which it would be added.

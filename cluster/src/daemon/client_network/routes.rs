@@ -7,7 +7,7 @@ use cluster_core::node_health::Condition;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use vip::probe::KnownHost;
-use vip::route::ClientRoutes;
+use vip::route::{ClientRoutes, Route};
 
 /// The number of ticks after which a missing route is a failure.
 const FAILED_TICKS: u32 = 6;
@@ -22,11 +22,13 @@ pub struct RouteState {
     required: BTreeMap<IpAddr, RequiredRoutes>,
     /// The description of a missing route for each virtual IP that lacks one.
     lookup_faults: BTreeMap<IpAddr, String>,
+    /// True if the default route uses the interface of the virtual IP, false if there is none.
+    default_routes: BTreeMap<IpAddr, bool>,
     ticks_unrouted: u32,
     /// The limits of a mirror, which are those of its links. `None` for a farm.
     timing: Option<Timing>,
     ticks_until_recovered: u32,
-    /// For each virtual IP that a mirror holds, its entries of `routed` and `required` from before
+    /// For each virtual IP that the node holds, its entries of `routed` and `required` from before
     /// it was acquired.
     before_acquisition: BTreeMap<IpAddr, (bool, RequiredRoutes)>,
 }
@@ -39,7 +41,7 @@ impl RouteState {
         }
     }
 
-    /// Records that a mirror holds `ip`. Call this before its routes are recorded.
+    /// Records that the node holds `ip`. Call this before its routes are recorded.
     pub fn record_held(&mut self, ip: IpAddr) {
         let required = self.required.get(&ip).cloned().unwrap_or_default();
         let current = (self.routed.contains(&ip), required);
@@ -91,6 +93,12 @@ impl RouteState {
         has_own_subnet: bool,
         routes: ClientRoutes,
     ) {
+        let is_on_interface = routes.remote == Route::Gateway { index };
+        if routes.inbound == Route::Local && (is_on_interface || routes.remote == Route::Missing) {
+            self.default_routes.insert(ip, is_on_interface);
+        } else {
+            self.default_routes.remove(&ip);
+        }
         let required = self.required.entry(ip).or_default();
         match required.evaluate(ip, index, has_own_subnet, routes) {
             Some(fault) => self.lookup_faults.insert(ip, fault),
@@ -101,6 +109,14 @@ impl RouteState {
     /// Discards the last lookup for `ip`, whose routes cannot be looked up while it is unassigned.
     pub fn discard_lookup(&mut self, ip: IpAddr) {
         self.lookup_faults.remove(&ip);
+        self.default_routes.remove(&ip);
+    }
+
+    /// Returns the default routes of the last lookups, for comparison with those of other nodes.
+    pub fn list_default_routes(&self) -> Vec<(IpAddr, bool)> {
+        (self.default_routes.iter())
+            .map(|(&ip, &exists)| (ip, exists))
+            .collect()
     }
 
     fn has_fault(&self) -> bool {

@@ -397,6 +397,16 @@ impl InterfaceState {
     }
 }
 
+/// Returns the letter that stands for `condition` in the history of a test.
+#[cfg(test)]
+pub fn to_initial(condition: &Condition) -> char {
+    match condition {
+        Condition::Healthy => 'H',
+        Condition::Suspect(_) => 'S',
+        Condition::Failed(_) => 'F',
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -451,11 +461,7 @@ mod tests {
                         mac: MacAddr(2, 0, 0, 0, 0, host % 100),
                     })
                     .collect();
-                history.push(match self.state.condition() {
-                    Condition::Healthy => 'H',
-                    Condition::Suspect(_) => 'S',
-                    Condition::Failed(_) => 'F',
-                });
+                history.push(to_initial(self.state.condition()));
             }
             history
         }

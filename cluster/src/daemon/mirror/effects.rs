@@ -3,7 +3,6 @@
 
 use super::super::mailbox::{AddressOperation, ModuleMessage, QuorumResponse};
 use super::engine::EngineStartError;
-use super::lease_gate::is_disk_unmeasured;
 use super::withdrawal::Withdrawal;
 use super::{
     Mirror, PRIMARY_EXIT_TIMEOUT, PendingPromotion, SECONDARY_EXIT_TIMEOUT,
@@ -18,6 +17,7 @@ use cluster_config::AddressLossPolicy;
 use cluster_core::controller::{Effect, Input, Promotion, ScriptContext, Session};
 use cluster_core::failover::{Event, Phase, ReasonCode};
 use cluster_core::heartbeat::Presence;
+use cluster_core::node_health::DISK_SUSPECT_AFTER;
 use cluster_core::quorum::lease::LeaseMessage;
 use cluster_core::quorum::witness::{Reply, WitnessRequest};
 use cluster_core::replica::{Candidate, Generation};
@@ -252,6 +252,10 @@ impl Mirror {
     }
 
     /// Returns true unless the disks are known to work, so that a new lease holder can be recorded.
+    ///
+    /// The secondary gives up its right to take over in the first step of a transfer, and regains
+    /// it only after the primary has written to its disk. A restarted daemon always repeats the
+    /// transfer, and does not know yet whether the disk hangs.
     fn may_lease_record_block(&self) -> bool {
         let flushed_at = self.evidence.local_flush_at();
         let is_unmeasured = |at: Instant| is_disk_unmeasured(at, flushed_at, Instant::now());
@@ -665,5 +669,29 @@ pub fn to_address_manager_config(address: &cluster_config::VirtualIp) -> Desired
             AddressLossPolicy::Failover => LossPolicy::Fail,
         },
         reset_connections: address.reset_connections,
+    }
+}
+
+/// Returns true if the disks of an engine that was adopted at `adopted_at` have neither completed a
+/// flush since, nor been probed for long enough to be suspect. `flushed_at` is their last flush.
+fn is_disk_unmeasured(adopted_at: Instant, flushed_at: Option<Instant>, now: Instant) -> bool {
+    flushed_at.is_none_or(|at| at < adopted_at) && now < adopted_at + DISK_SUSPECT_AFTER * 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// Regression test: a daemon that restarted during a disk hang blocked on the lease record, and
+    /// its status blamed the witness.
+    #[test]
+    fn adopted_disk_is_unmeasured_until_a_new_flush_or_a_timeout() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert!(is_disk_unmeasured(at(5), None, at(6)));
+        assert!(is_disk_unmeasured(at(5), Some(at(4)), at(9)));
+        assert!(!is_disk_unmeasured(at(5), Some(at(6)), at(6)));
+        assert!(!is_disk_unmeasured(at(5), Some(at(4)), at(11)));
     }
 }

@@ -45,6 +45,7 @@ impl Mirror {
             ModuleMessage::Health(component, condition) => {
                 self.on_health_change(component, condition)
             }
+            ModuleMessage::ClientPaths(paths) => self.client_paths = paths,
             ModuleMessage::App(event) => self.on_application_event(event),
             ModuleMessage::Check(event) => self.on_check_event(event),
             ModuleMessage::PromotionDecided(id, decision) => {

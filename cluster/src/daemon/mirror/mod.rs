@@ -33,7 +33,6 @@ mod engine;
 mod evidence;
 mod fence;
 mod lease;
-mod lease_gate;
 mod messages;
 mod pause;
 mod protection;
@@ -47,7 +46,7 @@ mod withdrawal;
 
 pub use data::LocalReplica;
 
-use super::mailbox::ModuleMessage;
+use super::mailbox::{ClientPaths, ModuleMessage};
 use super::next_attempt::NextAttempt;
 use super::node::{LocalConfig, Node, build_state_event};
 use super::parts;
@@ -139,6 +138,7 @@ pub struct Mirror {
     checks_on: bool,
     /// Checks that probe the service from a client's perspective while the peer is serving.
     client_checks: Checks,
+    client_paths: ClientPaths,
     peer_is_serving: bool,
     _drift_check: Option<DriftCheck>,
     drift_values: DriftValues,
@@ -253,6 +253,7 @@ impl Mirror {
             checks,
             checks_on: true,
             client_checks,
+            client_paths: ClientPaths::default(),
             peer_is_serving: false,
             _drift_check,
             drift_values: DriftValues::new(),
@@ -420,12 +421,16 @@ impl Mirror {
             self.peer_is_serving = peer_is_serving;
             self.client_checks.set_application_running(peer_is_serving);
         }
+        let silent_addresses = (self.client_paths.silent_addresses.iter())
+            .filter(|_| peer_is_serving)
+            .map(|ip| format!("{ip} no longer responds to ping"));
         let unreached = self
             .client_checks
             .status()
             .into_iter()
             .filter(|check| check.ok == Some(false))
             .map(|check| check.output)
+            .chain(silent_addresses)
             .collect();
         let mut snapshot = build_module_status(
             &self.controller,
@@ -439,6 +444,7 @@ impl Mirror {
         }
         snapshot.engine_outdated = self.engine.is_some() && self.engine_outdated;
         snapshot.unreached = unreached;
+        snapshot.default_routes = self.client_paths.format_default_routes();
         snapshot.next_attempt = self
             .next_attempt
             .format(machine.next_attempt(), self.node.time_since_daemon_start());

@@ -208,6 +208,7 @@ impl Standalone {
                 }
                 self.network.measured = Some(condition)
             }
+            ModuleMessage::ClientPaths(paths) => self.network.paths = paths,
             ModuleMessage::Replaced(message) => {
                 self.replaced = Some(message.clone());
                 self.handle_service_event(ServiceEvent::Wait(message));
@@ -366,6 +367,7 @@ impl Standalone {
         };
         snapshot.checks_on = self.checks_on;
         snapshot.here.health = self.network.published.clone();
+        snapshot.default_routes = self.network.paths.format_default_routes();
         snapshot.is_cut_off = self.is_cut_off();
         snapshot.next_attempt = self.next_attempt.format(
             self.machine.next_attempt(),

@@ -5,6 +5,7 @@
 //! on this one must not be stopped by a network fault that may affect all servers.
 
 use super::Standalone;
+use crate::daemon::mailbox::ClientPaths;
 use cluster_core::failover::ReasonCode;
 use cluster_core::node_health::Condition;
 use vip::farm::{Farm, NetworkState};
@@ -17,6 +18,7 @@ pub(super) struct NetworkHealth {
     /// The worse of `measured` and the farm's own finding. It is healthy while the module is
     /// stopped.
     pub(super) published: Condition,
+    pub(super) paths: ClientPaths,
 }
 
 impl Standalone {

@@ -3,6 +3,7 @@
 use super::network::{NETWORK_FAULTS, read_status, wait_until_shared};
 use super::{PORT, start_farm};
 use crate::SCENARIO_TIMEOUT;
+use crate::client_network::add_default_route;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 use tests::cluster::{REACTION_TIMEOUT, Site};
@@ -52,5 +53,28 @@ fn dropped_client_packets_are_reported() {
             host.run(["nft", "delete", "table", family, "fault"]);
             connect_until_summary(&site, address, owner, "up", "");
         }
+    });
+}
+
+/// Regression test: the status stayed OK if the route had been missing since the daemon started.
+#[test]
+fn missing_route_to_remote_clients_is_reported() {
+    if !NETWORK_FAULTS.should_run() {
+        return;
+    }
+    run_scenario("c-farm-unrouted", SCENARIO_TIMEOUT, |lab| {
+        let (site, address) = start_farm(lab);
+        let owner = wait_until_shared(&site, address);
+        // The hub's connections now come from another network.
+        let script = format!(
+            "add table ip remote; add chain ip remote c {{ type nat hook postrouting priority 100; \
+             }}; add rule ip remote c tcp dport {PORT} snat to 192.0.2.9"
+        );
+        site.hub.run(["nft", script.as_str()]);
+        connect_until_summary(&site, address, owner, "farm_trouble", "accepts none");
+        add_default_route(&site, 0);
+        connect_until_summary(&site, address, owner, "unreached", "b has no default route");
+        add_default_route(&site, 1);
+        connect_until_summary(&site, address, owner, "up", "");
     });
 }

@@ -7,11 +7,14 @@
 //! - Among incompatible servers that start together, the first in name order creates the farm.
 //! - If two running farms meet, as after a partition, the smaller one stops responding to ARP.
 //!   Until it has, the larger one does not respond (see [`super::arp_claim`]).
+//! - Between protocol versions, the newer farm yields whatever its size, as it does at its start.
 
-use super::super::heartbeat::{FarmHeartbeat, HeartbeatError};
+use super::super::heartbeat::{FarmHeartbeat, HeartbeatError, StableFields, VERSION};
 use super::super::plan::Plan;
+use super::super::reachability::NetworkState;
 use super::Membership;
 use super::arp_claim::ArpClaim;
+use std::cmp::Reverse;
 use std::time::Duration;
 
 const OTHER_SERVERS: &str = "its module.toml lists different nodes";
@@ -34,16 +37,35 @@ enum Claim {
     Starting,
     /// It is in a farm of this rank.
     Running(Rank),
-    /// Its heartbeats cannot be decoded, so it may be in a farm.
+    /// It may be in a farm, but a running one does not yield to it.
     Unknown,
 }
 
 /// The precedence of a running farm. The higher one keeps the addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    version: Reverse<u8>,
     servers: usize,
     /// The digest of the settings, which breaks a tie.
     digest: u64,
+}
+
+/// Returns the claims of a server with another protocol version.
+fn derive_claims(fields: StableFields) -> (Claim, ArpClaim) {
+    let rank = Rank {
+        version: Reverse(fields.version),
+        servers: 0,
+        digest: 0,
+    };
+    if fields.leaving || fields.network == NetworkState::Down {
+        (Claim::Unknown, ArpClaim::Absent)
+    } else if fields.answers_arp {
+        (Claim::Running(rank), ArpClaim::Responding)
+    } else if fields.joining {
+        (Claim::Starting, ArpClaim::Absent)
+    } else {
+        (Claim::Running(rank), ArpClaim::Absent)
+    }
 }
 
 impl Membership {
@@ -75,6 +97,7 @@ impl Membership {
                     Claim::Starting
                 } else {
                     Claim::Running(Rank {
+                        version: Reverse(VERSION),
                         servers: heartbeat.map.as_ref().map_or(0, |map| map.seats.len()),
                         digest: heartbeat.digest,
                     })
@@ -86,7 +109,12 @@ impl Membership {
                     HeartbeatError::Rejected(heartbeat.from, reason),
                 )
             }
-            Err(err) => (OTHER_PROTOCOL, Claim::Unknown, ArpClaim::Absent, err),
+            Err(err) => {
+                let (claim, arp_claim) = StableFields::decode(bytes)
+                    .filter(|fields| fields.version != VERSION)
+                    .map_or((Claim::Unknown, ArpClaim::Absent), derive_claims);
+                (OTHER_PROTOCOL, claim, arp_claim, err)
+            }
         };
         let conflict = Conflict {
             last_seen: now,
@@ -130,6 +158,7 @@ impl Membership {
         }
         let Some(map) = &self.map else { return };
         let local = Rank {
+            version: Reverse(VERSION),
             servers: map.seats.len(),
             digest: self.settings.compute_digest(),
         };

@@ -10,10 +10,6 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-/// Matches if the sender is routable. The kernel cannot answer others, whose addresses are usually
-/// forged.
-const HAS_ROUTE: &str = "fib saddr oif exists";
-
 /// The hooks of the counting chains. `sent` follows the firewall and the reversal of DNAT.
 /// `received` and `admitted` enclose the firewall's input chains, and precede IPVS.
 const CHAINS: [(&str, &str); 3] = [
@@ -132,7 +128,7 @@ pub fn build_counter_rules(table: &str, locals: &[LocalAddress], plan: &Plan) ->
         let from = format!("{family} saddr {ip}");
         match comparison.exchange {
             Exchange::Connect => {
-                count("netdev", &format!("{chain}_new"), HAS_ROUTE, &requests);
+                count("netdev", &format!("{chain}_new"), "", &requests);
                 // Most ports of a range are closed, so a reset is a valid answer there.
                 let flags = if ports.is_single() {
                     "syn"
@@ -141,13 +137,13 @@ pub fn build_counter_rules(table: &str, locals: &[LocalAddress], plan: &Plan) ->
                 };
                 let condition = format!("{from} tcp sport {ports} tcp flags & {flags} != 0");
                 count(family, "sent", &condition, &answers);
-                let condition = format!("tcp flags & (fin | syn | rst | ack) == syn {HAS_ROUTE}");
+                let condition = "tcp flags & (fin | syn | rst | ack) == syn";
                 for member in plan.others.keys() {
                     let counter = build_forwarding_counter_name(*member);
                     count(
                         "netdev",
                         &format!("{chain}_to{member}"),
-                        &condition,
+                        condition,
                         &counter,
                     );
                 }

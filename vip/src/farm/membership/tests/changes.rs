@@ -287,6 +287,49 @@ fn unlisted_or_undecodable_sender_keeps_a_server_from_starting_a_farm() {
     }
 }
 
+/// Runs two single servers, to each of which the other appears to have a different protocol
+/// version. Server 1 is the older one. Only `receivers` get heartbeats, starting after `delay`.
+/// Returns whether each responds to ARP at the end.
+fn run_two_protocol_versions(delay: Duration, receivers: &[usize]) -> [bool; 2] {
+    let mut farms = [0, 1].map(|member| {
+        let mut farm = SimFarm::new(2);
+        farm.kill_server(1 - member);
+        farm
+    });
+    let mut now = farms[0].now;
+    let meet_at = now + delay;
+    while now < meet_at + SETTLE_TIME * 2 {
+        farms.iter_mut().for_each(|farm| farm.run_for(STEP));
+        now = farms[0].now;
+        for &to in receivers.iter().filter(|_| now >= meet_at) {
+            let from = 1 - to;
+            let mut heartbeat = farms[from].server_mut(from as Member).build_heartbeat(now);
+            heartbeat.version = [heartbeat.version + 1, heartbeat.version - 1][from];
+            let receiver = farms[to].server_mut(to as Member);
+            receiver
+                .decode_compatible_heartbeat(&format!("n0{from}"), &heartbeat.encode(), now)
+                .unwrap_err();
+        }
+    }
+    farms.map(|farm| !farm.arp_responders().is_empty())
+}
+
+/// Regression test: running farms both responded, and starting servers both waited.
+#[test]
+fn servers_with_different_protocols_choose_one_arp_owner() {
+    assert_eq!(run_two_protocol_versions(SETTLE_TIME, &[]), [true, true]);
+    assert_eq!(
+        run_two_protocol_versions(SETTLE_TIME, &[0, 1]),
+        [false, true]
+    );
+    assert_eq!(run_two_protocol_versions(SETTLE_TIME, &[0]), [false, true]);
+    assert_eq!(run_two_protocol_versions(SETTLE_TIME, &[1]), [true, false]);
+    assert_eq!(
+        run_two_protocol_versions(Duration::ZERO, &[0, 1]),
+        [true, false]
+    );
+}
+
 #[test]
 fn smaller_incompatible_farm_yields_after_a_partition() {
     let mut farm = SimFarm::new(3);

@@ -1,15 +1,17 @@
-//! Applies the route checks of `routes` to a mirror. Unlike the servers of a farm, only one of its
-//! nodes holds the virtual IP, but the other must detect the same faults: otherwise a fault of both
-//! nodes would cause a handover. This module performs no I/O.
+//! Selects the route lookup for a virtual IP, and records its result. Only one node of a mirror
+//! holds the address, but the other must detect the same faults: otherwise a fault of both nodes
+//! would cause a handover. This module performs no I/O.
 
 use super::routes::RouteState;
+use cluster_config::ModuleKind;
 use std::io;
 use std::net::IpAddr;
 use vip::interface::{AssignedAddress, Snapshot, is_in_network};
 use vip::route::ClientRoutes;
 
-/// A virtual IP of a mirror.
-pub struct MirrorAddress {
+/// A virtual IP of a mirror or a farm.
+pub struct PlacedAddress {
+    pub kind: ModuleKind,
     pub ip: IpAddr,
     pub prefix: u8,
     /// The index of the interface that carries it, or would carry it.
@@ -18,7 +20,7 @@ pub struct MirrorAddress {
     pub is_interface_named: bool,
 }
 
-impl MirrorAddress {
+impl PlacedAddress {
     /// Records the routes of this address in `state`. `had_own_subnet` persists between calls, and
     /// `look_up` returns the routes for a source address and a prefix length.
     pub fn record_routes(
@@ -46,7 +48,9 @@ impl MirrorAddress {
         if is_held {
             state.record_held(ip);
         }
-        if !has_own_subnet && (*had_own_subnet || !self.is_interface_named) {
+        // A farm reports the loss of the own address itself, because its rules contain it.
+        let is_mirror = self.kind == ModuleKind::Mirror;
+        if is_mirror && !has_own_subnet && (*had_own_subnet || !self.is_interface_named) {
             // The virtual IP may have been flushed too, which is not a release.
             state.record_lost_address(ip);
             return;
@@ -54,9 +58,11 @@ impl MirrorAddress {
         let own = in_subnet.or_else(|| own_addresses().find(|own| own.index == self.index));
         let source = if is_held {
             Some(ip)
-        } else {
+        } else if is_mirror {
             state.record_released(ip, own.is_some());
             own.filter(|own| own.usable).map(|own| own.ip)
+        } else {
+            None
         };
         let Some(source) = source else {
             state.discard_lookup(ip);
@@ -77,10 +83,9 @@ impl MirrorAddress {
 
 #[cfg(test)]
 mod tests {
-    use super::super::state::Timing;
+    use super::super::state::{Timing, to_initial};
     use super::*;
     use cluster_core::heartbeat::Profile;
-    use cluster_core::node_health::Condition;
     use vip::route::Route::{self, Direct, Gateway, Local, Missing};
 
     const VIP: [u8; 4] = [10, 0, 0, 100];
@@ -92,7 +97,7 @@ mod tests {
     const UNROUTED: [Route; 2] = [Missing, Missing];
 
     struct TestNode {
-        address: MirrorAddress,
+        address: PlacedAddress,
         state: RouteState,
         had_own_subnet: bool,
     }
@@ -100,7 +105,8 @@ mod tests {
     impl TestNode {
         fn new(is_interface_named: bool) -> TestNode {
             TestNode {
-                address: MirrorAddress {
+                address: PlacedAddress {
+                    kind: ModuleKind::Mirror,
                     ip: IpAddr::from(VIP),
                     prefix: 24,
                     index: 2,
@@ -141,11 +147,7 @@ mod tests {
                     |_, _| Ok(routes),
                 );
                 self.state.tick();
-                history.push(match self.state.condition() {
-                    Condition::Healthy => 'H',
-                    Condition::Suspect(_) => 'S',
-                    Condition::Failed(_) => 'F',
-                });
+                history.push(to_initial(&self.state.condition()));
             }
             history
         }
@@ -166,6 +168,15 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn farm_needs_routes_only_while_it_has_the_virtual_ip() {
+        let mut node = TestNode::new(false);
+        (node.address.kind, node.state) = (ModuleKind::Farm, RouteState::default());
+        assert_eq!(node.run(1, &[VIP], ROUTED), "H");
+        assert_eq!(node.run(1, &[OWN], UNROUTED), "H");
+        assert_eq!(node.run(7, &[OWN, VIP], LOCAL_ONLY), "SSSSSSF");
     }
 
     #[test]
