@@ -45,6 +45,8 @@ pub enum BenchConfig {
     FsyncSockets,
     /// Like `fsync`, but with the earlier binary given by `--before`.
     FsyncBefore,
+    /// ext4 on a replicated block volume with `ack = fsync`.
+    Volume,
     /// A replicated pair with `ack = async`.
     Async,
     /// A comparable product, such as rsync or the database's own replication.
@@ -65,6 +67,7 @@ impl BenchConfig {
             BenchConfig::Sockets => "sockets",
             BenchConfig::FsyncSockets => "fsync-sockets",
             BenchConfig::FsyncBefore => "fsync-before",
+            BenchConfig::Volume => "volume",
             BenchConfig::Async => "async",
             BenchConfig::Peer => "peer",
         }

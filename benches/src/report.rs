@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-const CONFIGS: [BenchConfig; 12] = [
+const CONFIGS: [BenchConfig; 13] = [
     BenchConfig::Plain,
     BenchConfig::Fuse,
     BenchConfig::Raw,
@@ -21,6 +21,7 @@ const CONFIGS: [BenchConfig; 12] = [
     BenchConfig::FsyncBefore,
     BenchConfig::FsyncSockets,
     BenchConfig::Fsync,
+    BenchConfig::Volume,
     BenchConfig::Async,
     BenchConfig::Peer,
 ];

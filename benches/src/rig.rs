@@ -11,6 +11,7 @@ use serde_json::Value;
 use std::fs;
 use std::io::Write;
 use std::net::SocketAddr;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -80,23 +81,9 @@ impl Rig {
         needs: Needs,
     ) -> Result<Rig> {
         let root = settings.base.join(bench);
-        let pairs = [
-            DEFAULT_PAIR,
-            SOCKETS,
-            BEFORE,
-            FSYNC,
-            FSYNC_SOCKETS,
-            FSYNC_BEFORE,
-            ASYNC,
-        ];
-        let replicas = pairs.iter().flat_map(|config| {
-            [
-                config.configuration.name().to_owned() + "-a",
-                config.replica.to_owned(),
-            ]
-        });
+        let replicas = PAIRS.iter().flat_map(PairConfig::directory_names);
         for name in [
-            "plain", "fuse", "raw-a", "raw-b", "peer-a", "peer-b", "logs",
+            "plain", "fuse", "volume", "raw-a", "raw-b", "peer-a", "peer-b", "logs",
         ]
         .map(str::to_owned)
         .into_iter()
@@ -128,18 +115,44 @@ impl Rig {
         if configurations.contains(&BenchConfig::Fuse) {
             rig.fuse = Some(MountedEngine::start_unreplicated_mount(&rig)?);
         }
-        for config in pairs {
+        for config in PAIRS {
             if configurations.contains(&config.configuration) && !needs.no_engines {
                 rig.add_latency_relay(config.port, rig.hosts.b.socket_addr(config.port))?;
-                let pair = Pair::start(&rig, config)?;
-                if config.configuration == BenchConfig::Ours {
-                    rig.pair = Some(pair)
-                } else {
-                    rig.other_pairs.push(pair)
-                }
+                rig.start_pair(config.configuration)?;
             }
         }
         Ok(rig)
+    }
+
+    /// Starts the pair of `configuration` and waits until it is in sync.
+    pub fn start_pair(&mut self, configuration: BenchConfig) -> Result<()> {
+        let pair = Pair::start(self, PairConfig::find(configuration)?)?;
+        if configuration == BenchConfig::Ours {
+            self.pair = Some(pair);
+        } else {
+            self.other_pairs.push(pair);
+        }
+        Ok(())
+    }
+
+    /// Stops the pair of `configuration`, and deletes the data and state of both nodes.
+    pub fn reset_pair(&mut self, configuration: BenchConfig) -> Result<()> {
+        let config = PairConfig::find(configuration)?;
+        (self.pair).take_if(|pair| pair.config.configuration == configuration);
+        (self.other_pairs).retain(|pair| pair.config.configuration != configuration);
+        let states = config.nodes.map(|node| format!("{node}-state"));
+        for name in states.into_iter().chain(config.directory_names()) {
+            let path = self.root.join(name);
+            fs::remove_dir_all(&path)?;
+            fs::create_dir(&path)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the running pair of `configuration`, if there is one.
+    pub fn find_pair(&self, configuration: BenchConfig) -> Option<&Pair> {
+        (self.pair.iter().chain(&self.other_pairs))
+            .find(|pair| pair.config.configuration == configuration)
     }
 
     /// Returns the two hosts.
@@ -196,7 +209,9 @@ impl Rig {
     /// Returns the working directory of a benchmark configuration.
     pub fn working_dir(&self, configuration: BenchConfig) -> PathBuf {
         self.root.join(match configuration {
-            BenchConfig::Plain | BenchConfig::Fuse => configuration.name().to_owned(),
+            BenchConfig::Plain | BenchConfig::Fuse | BenchConfig::Volume => {
+                configuration.name().to_owned()
+            }
             BenchConfig::Floor => "raw-a".to_owned(),
             _ => format!("{}-a", configuration.name()),
         })
@@ -245,8 +260,10 @@ impl Rig {
 
     /// Flushes dirty pages, so that the writeback of one configuration does not slow down the next.
     pub fn flush_file_system(&self) -> Result<()> {
-        let root = fs::File::open(&self.root)?;
-        rustix::fs::syncfs(&root).context("cannot flush the file system")
+        for dir in [&self.working_dir(BenchConfig::Volume), &self.root] {
+            rustix::fs::syncfs(fs::File::open(dir)?).context("cannot flush the file system")?;
+        }
+        Ok(())
     }
 
     /// Fails if an engine has exited or the pair is no longer in sync, which would invalidate the
@@ -352,8 +369,41 @@ const ASYNC: PairConfig = PairConfig {
     replica: "async-b",
     ..DEFAULT_PAIR
 };
+const VOLUME: PairConfig = PairConfig {
+    port: 7407,
+    configuration: BenchConfig::Volume,
+    nodes: ["volume-primary", "volume-secondary"],
+    replica: "volume-b",
+    ..FSYNC
+};
+const PAIRS: [PairConfig; 8] = [
+    DEFAULT_PAIR,
+    SOCKETS,
+    BEFORE,
+    FSYNC,
+    FSYNC_SOCKETS,
+    FSYNC_BEFORE,
+    ASYNC,
+    VOLUME,
+];
+/// The size of the volume, which must hold the table and the WAL of the `recovery` benchmark.
+const VOLUME_SIZE: &str = "6GiB";
 
 impl PairConfig {
+    fn find(configuration: BenchConfig) -> Result<PairConfig> {
+        (PAIRS.into_iter())
+            .find(|config| config.configuration == configuration)
+            .with_context(|| format!("the column {} has no replicated pair", configuration.name()))
+    }
+
+    /// Returns the names of the replicated directory on the primary and on the secondary.
+    fn directory_names(&self) -> [String; 2] {
+        [
+            format!("{}-a", self.configuration.name()),
+            self.replica.to_owned(),
+        ]
+    }
+
     /// Returns the arguments that select the transport.
     fn transport_args(&self) -> impl Iterator<Item = &'static str> {
         self.transport
@@ -510,7 +560,7 @@ impl Pair {
 
     /// Starts the primary and waits until its directory is mounted.
     fn start_primary(rig: &Rig, config: PairConfig) -> Result<MountedEngine> {
-        let dir = rig.working_dir(config.configuration);
+        let dir = rig.path_in_benchmark_dir(&config.directory_names()[0]);
         let mut command = understudy_command(rig, config.nodes[0]);
         command.arg("mount").arg(&dir).arg("--to").arg(
             rig.hosts()
@@ -523,6 +573,17 @@ impl Pair {
             .arg(rig.path_in_benchmark_dir("key"))
             .args(["--name", "bench", "--ack", config.ack, "--json"])
             .args(config.transport_args());
+        if config.configuration == BenchConfig::Volume {
+            command
+                .args([
+                    "--volume",
+                    VOLUME_SIZE,
+                    "--filesystem",
+                    "ext4",
+                    "--mount-point",
+                ])
+                .arg(rig.working_dir(BenchConfig::Volume));
+        }
         if rig.cpu_tuning_mode() == Regime::LowLatency {
             command.arg("--low-latency");
         }
@@ -550,6 +611,14 @@ impl Pair {
             .as_ref()
             .context("the secondary is not running")?
             .pid())
+    }
+
+    /// Returns the CPU time that the primary's and the secondary's engine have used, in seconds.
+    pub fn read_cpu_seconds(&self) -> Result<[f64; 2]> {
+        Ok([
+            process::read_cpu_seconds(self.primary.pid())?,
+            process::read_cpu_seconds(self.secondary_pid()?)?,
+        ])
     }
 
     /// Returns the peak memory use of the primary and the secondary, in MB.
@@ -735,6 +804,9 @@ impl Pair {
     fn check_write_reaches_secondary(&mut self) -> Result<()> {
         self.probes += 1;
         let text = self.probes.to_string();
+        if self.config.configuration == BenchConfig::Volume {
+            return self.check_volume_write_reaches_secondary(&text);
+        }
         let mut file = fs::File::create(self.primary.dir.join(PROBE_FILE))?;
         file.write_all(text.as_bytes())?;
         if self.config.ack == FSYNC.ack {
@@ -748,6 +820,36 @@ impl Pair {
         ensure!(
             found == text,
             "the secondary has `{found}` where `{text}` was written"
+        );
+        Ok(())
+    }
+
+    /// Flushes `text` to a file in the volume, and reads its block from the secondary's image.
+    fn check_volume_write_reaches_secondary(&self, text: &str) -> Result<()> {
+        let mount = self.replica.with_file_name(BenchConfig::Volume.name());
+        let path = mount.join(PROBE_FILE);
+        fs::write(&path, text)?;
+        fs::File::open(&path)?.sync_data()?;
+        let extents =
+            run_and_capture_stdout(Command::new("filefrag").args(["-e", "-b1024"]).arg(&path))?;
+        // The first extent is listed as `0: LOGICAL..LOGICAL: PHYSICAL..PHYSICAL: ...`.
+        let block: u64 = (extents.lines())
+            .find(|line| line.trim_start().starts_with("0:"))
+            .and_then(|line| {
+                line.split(':')
+                    .nth(2)?
+                    .split_once("..")?
+                    .0
+                    .trim()
+                    .parse()
+                    .ok()
+            })
+            .with_context(|| format!("cannot parse the output of filefrag: {extents}"))?;
+        let mut found = vec![0; text.len()];
+        fs::File::open(self.replica.join("image"))?.read_exact_at(&mut found, block * 1024)?;
+        ensure!(
+            found == text.as_bytes(),
+            "the secondary's image lacks a flushed write"
         );
         Ok(())
     }

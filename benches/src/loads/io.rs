@@ -8,13 +8,14 @@
 //! - `rtt`: writes between distant hosts, where only the round trip may be added.
 //! - `read`: cached reads, which never leave the primary and must be unaffected by replication.
 
+use super::cpu_cost::{PRIMARY_CPU, SECONDARY_CPU, compute_cpu_cost};
 use super::files::{
     BLOCK, LARGE, Latencies, XorShift, create_file, measure_parallel_ops_per_second,
     open_read_write, write_blocks_to_echo_server, write_random_blocks,
 };
 use super::{Load, Needs};
 use crate::options::BenchConfig;
-use crate::rig::Rig;
+use crate::rig::{Pair, Rig};
 use crate::stats::{
     Bound, Metric, Readings, Reference, Round, SOCKET_LATENCY, SOCKET_RATE, Target,
 };
@@ -222,6 +223,7 @@ impl Load for Writers4 {
 }
 
 const SEQ_RATE: &str = "1 MiB writes";
+const SEQ_FLUSHED_RATE: &str = "1 MiB writes and a flush";
 const SEQ_SIZE: u64 = 256 << 20;
 
 /// The `seqwrite` benchmark.
@@ -229,14 +231,22 @@ pub struct SeqWrite;
 
 impl Load for SeqWrite {
     fn description(&self) -> &'static str {
-        "sequential 1 MiB overwrites of a 256 MiB file, without a flush"
+        "sequential 1 MiB overwrites of a 256 MiB file, without and with a final flush"
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &[Metric {
-            name: SEQ_RATE,
-            unit: "MB/s",
-        }]
+        &[
+            Metric {
+                name: SEQ_RATE,
+                unit: "MB/s",
+            },
+            Metric {
+                name: SEQ_FLUSHED_RATE,
+                unit: "MB/s",
+            },
+            PRIMARY_CPU,
+            SECONDARY_CPU,
+        ]
     }
 
     fn performance_targets(&self) -> &'static [Target] {
@@ -274,6 +284,7 @@ impl Load for SeqWrite {
             BenchConfig::Sockets,
             BenchConfig::Fsync,
             BenchConfig::FsyncSockets,
+            BenchConfig::Volume,
         ]
     }
 
@@ -285,14 +296,35 @@ impl Load for SeqWrite {
         let file = open_read_write(&rig.working_dir(config).join("file"))?;
         let data = XorShift::new(7).generate_bytes(LARGE);
         let passes = rig.choose_value_for_full_or_quick_run(2, 1);
-        let start = Instant::now();
+        let read_cpu_seconds = || {
+            rig.find_pair(config)
+                .map(Pair::read_cpu_seconds)
+                .transpose()
+        };
+        let cpu_before = read_cpu_seconds()?;
+        let (mut writing, start) = (Duration::ZERO, Instant::now());
         for _ in 0..passes {
+            let pass_start = Instant::now();
             for offset in (0..SEQ_SIZE).step_by(LARGE) {
                 file.write_all_at(&data, offset)?;
             }
+            writing += pass_start.elapsed();
+            // Without a flush, a volume would replicate only the last pass.
+            file.sync_data()?;
         }
-        let rate = (passes * SEQ_SIZE) as f64 / start.elapsed().as_secs_f64();
-        Ok(Readings::from([(SEQ_RATE, rate / 1e6)]))
+        let bytes = passes * SEQ_SIZE;
+        let rate = |elapsed: Duration| bytes as f64 / 1e6 / elapsed.as_secs_f64();
+        let mut readings = Readings::from([
+            (SEQ_RATE, rate(writing)),
+            (SEQ_FLUSHED_RATE, rate(start.elapsed())),
+        ]);
+        if let Some((before, after)) = cpu_before.zip(read_cpu_seconds()?) {
+            readings.extend(compute_cpu_cost(
+                [0, 1].map(|node| after[node] - before[node]),
+                bytes,
+            ));
+        }
+        Ok(readings)
     }
 }
 
@@ -356,6 +388,7 @@ impl Load for Fdatasync {
             BenchConfig::Sockets,
             BenchConfig::Fsync,
             BenchConfig::FsyncSockets,
+            BenchConfig::Volume,
         ]
     }
 

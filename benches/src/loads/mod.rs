@@ -1,5 +1,6 @@
 //! The benchmark workloads, grouped into files by kind.
 
+mod cpu_cost;
 mod failover;
 mod farm;
 mod files;
@@ -89,6 +90,7 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("resync-sparse", Box::new(resync::Sparse)),
         ("resync-busy", Box::new(resync::Busy::default())),
         ("resync-first", Box::new(resync_first::FirstCopy)),
+        ("resync-large", Box::new(resync_first::LargeFirstCopy)),
         ("tracking", Box::new(resources::Tracking)),
         ("verify", Box::new(verify::Verify)),
         ("volume-memory", Box::new(volume_memory::VolumeMemory)),

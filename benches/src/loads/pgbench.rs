@@ -102,6 +102,7 @@ impl Load for Pgbench {
                 BenchConfig::Sockets,
                 BenchConfig::Fsync,
                 BenchConfig::FsyncSockets,
+                BenchConfig::Volume,
                 BenchConfig::Peer,
             ]
         }
@@ -183,7 +184,7 @@ const LAN_TARGETS: [Target; 7] = [
         ..Target::for_default_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.7))
     },
     Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.3)),
-    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.75)),
+    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Fuse), Bound::AtLeast(0.9)),
     Target::for_io_uring_relative_to_plain_sockets(TPS, BenchConfig::Ours, SOCKET_RATE),
     Target::for_io_uring_relative_to_plain_sockets(TPS, BenchConfig::Fsync, SOCKET_RATE),
 ];
@@ -223,16 +224,24 @@ impl Load for Recovery {
 
     fn performance_targets(&self) -> &'static [Target] {
         &const {
-            [Target::for_fsync_ack_mode(
-                RECOVERY_TIME,
-                Reference::To(BenchConfig::Plain),
-                Bound::AtMost(2.0),
-            )]
+            [Target {
+                configuration: BenchConfig::Volume,
+                ..Target::for_fsync_ack_mode(
+                    RECOVERY_TIME,
+                    Reference::To(BenchConfig::Plain),
+                    Bound::AtMost(2.0),
+                )
+            }]
         }
     }
 
     fn supported_configs(&self) -> &'static [BenchConfig] {
-        &[BenchConfig::Plain, BenchConfig::Fuse, BenchConfig::Fsync]
+        &[
+            BenchConfig::Plain,
+            BenchConfig::Fuse,
+            BenchConfig::Fsync,
+            BenchConfig::Volume,
+        ]
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {

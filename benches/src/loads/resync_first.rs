@@ -2,8 +2,9 @@
 //! rsync over the same network, and with the raw network and disk throughput.
 
 use super::Load;
+use super::cpu_cost::{PRIMARY_CPU, SECONDARY_CPU, compute_cpu_cost};
 use super::files::{LARGE, XorShift, create_file};
-use super::resync::{create_tree, restart_both_nodes_with_new_files};
+use super::resync::create_tree;
 use crate::hosts::run_and_capture_stdout;
 use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
@@ -25,13 +26,12 @@ const FILES: u64 = 100_000;
 const RSYNC_PORT: u16 = 8730;
 const STREAM_PORT: u16 = 8731;
 
-/// Measures the initial sync to an empty secondary.
+/// Measures the initial sync of many small files to an empty secondary.
 pub struct FirstCopy;
 
 impl Load for FirstCopy {
     fn description(&self) -> &'static str {
-        "first copy of 100,000 files of 4 KiB and of one 4 GiB file; peer: rsync -a; raw: the \
-         slower of network and disk"
+        "first copy of 100,000 files of 4 KiB; peer: rsync -a"
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -39,10 +39,6 @@ impl Load for FirstCopy {
             Metric {
                 name: SMALL,
                 unit: "files/s",
-            },
-            Metric {
-                name: LARGE_FILE,
-                unit: "MB/s",
             },
             Metric {
                 name: PEAK,
@@ -63,11 +59,6 @@ impl Load for FirstCopy {
                     Reference::To(BenchConfig::Peer),
                     Bound::AtLeast(3.0),
                 ),
-                Target::for_default_ack_mode(
-                    LARGE_FILE,
-                    Reference::To(BenchConfig::Raw),
-                    Bound::AtLeast(0.8),
-                ),
                 Target::for_default_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
                 Target::for_default_ack_mode(
                     PEAK_SECONDARY,
@@ -79,28 +70,98 @@ impl Load for FirstCopy {
     }
 
     fn supported_configs(&self) -> &'static [BenchConfig] {
-        &[BenchConfig::Raw, BenchConfig::Ours, BenchConfig::Peer]
+        &[BenchConfig::Ours, BenchConfig::Peer]
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         if config != BenchConfig::Peer {
             return Ok(());
         }
-        let root = rig.working_dir(BenchConfig::Peer);
-        for name in ["small", "large"] {
-            fs::create_dir_all(root.join(name))?;
-        }
-        create_tree(&root.join("small"), file_count(rig))?;
-        create_file(&root.join("large/file"), file_size(rig), LARGE).map(drop)
+        create_tree(&rig.working_dir(config), file_count(rig)).map(drop)
     }
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
-        let (files, size) = (file_count(rig), file_size(rig));
-        match config {
-            BenchConfig::Ours => measure_initial_sync(rig, files, size),
-            BenchConfig::Peer => measure_rsync(rig, files, size),
-            _ => measure_network_and_disk_throughput(rig, size),
+        let files = file_count(rig);
+        let (elapsed, mut readings) = match config {
+            BenchConfig::Peer => (measure_rsync(rig)?, Readings::new()),
+            _ => measure_initial_sync(rig, config, |root| create_tree(root, files).map(drop))?,
+        };
+        readings.insert(SMALL, files as f64 / elapsed.as_secs_f64());
+        Ok(readings)
+    }
+}
+
+/// Measures the initial sync of one large file to an empty secondary.
+pub struct LargeFirstCopy;
+
+impl Load for LargeFirstCopy {
+    fn description(&self) -> &'static str {
+        "first copy of one cached 4 GiB file; peer: rsync -a; raw: the slower of network and disk"
+    }
+
+    fn metrics(&self) -> &'static [Metric] {
+        &[
+            Metric {
+                name: LARGE_FILE,
+                unit: "MB/s",
+            },
+            PRIMARY_CPU,
+            SECONDARY_CPU,
+            Metric {
+                name: PEAK,
+                unit: "MB",
+            },
+            Metric {
+                name: PEAK_SECONDARY,
+                unit: "MB",
+            },
+        ]
+    }
+
+    fn performance_targets(&self) -> &'static [Target] {
+        &const {
+            [
+                Target::for_fsync_ack_mode(
+                    LARGE_FILE,
+                    Reference::To(BenchConfig::Raw),
+                    Bound::AtLeast(0.8),
+                ),
+                Target::for_fsync_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_fsync_ack_mode(PEAK_SECONDARY, Reference::Itself, Bound::AtMost(250.0)),
+            ]
         }
+    }
+
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[
+            BenchConfig::Raw,
+            BenchConfig::Fsync,
+            BenchConfig::FsyncSockets,
+            BenchConfig::Peer,
+        ]
+    }
+
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let size = file_size(rig);
+        // All columns copy hard links to this file, so that it occupies the page cache only once.
+        let source = rig.working_dir(BenchConfig::Peer).join("file");
+        if !source.exists() {
+            create_file(&source, size, LARGE)?;
+        }
+        let (elapsed, mut readings) = match config {
+            BenchConfig::Raw => return measure_network_and_disk_throughput(rig, size),
+            BenchConfig::Peer => (measure_rsync(rig)?, Readings::new()),
+            _ => measure_initial_sync(rig, config, |root| {
+                Ok(fs::hard_link(&source, root.join("file"))?)
+            })?,
+        };
+        readings.insert(LARGE_FILE, mb_per_second(size, elapsed));
+        if let Some(pair) = rig.find_pair(config) {
+            readings.extend(compute_cpu_cost(pair.read_cpu_seconds()?, size));
+            rig.check_engines_healthy(config)?;
+            rig.reset_pair(config)?;
+        }
+        Ok(readings)
     }
 }
 
@@ -117,40 +178,30 @@ fn mb_per_second(bytes: u64, elapsed: Duration) -> f64 {
 }
 
 /// Measures from the start of the engines until they are in sync, which includes the flush on the
-/// secondary.
-fn measure_initial_sync(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> {
-    let mut times = Vec::new();
-    let mut peaks = [0.0_f64; 2];
-    for small in [true, false] {
-        let started = std::cell::Cell::new(Instant::now());
-        restart_both_nodes_with_new_files(rig, |root| {
-            if small {
-                create_tree(root, files)?;
-            } else {
-                create_file(&root.join("file"), size, LARGE)?;
-            }
-            started.set(Instant::now());
-            Ok(())
-        })?;
-        times.push(started.get().elapsed());
-        let pair = rig
-            .pair
-            .as_ref()
-            .context("the replicated pair is not running")?;
-        for (peak, now) in peaks.iter_mut().zip(pair.read_peak_memory()?) {
-            *peak = peak.max(now);
-        }
-    }
-    Ok(Readings::from([
-        (SMALL, files as f64 / times[0].as_secs_f64()),
-        (LARGE_FILE, mb_per_second(size, times[1])),
-        (PEAK, peaks[0]),
-        (PEAK_SECONDARY, peaks[1]),
-    ]))
+/// secondary. Also returns their peak memory use.
+fn measure_initial_sync(
+    rig: &mut Rig,
+    config: BenchConfig,
+    populate: impl FnOnce(&Path) -> Result<()>,
+) -> Result<(Duration, Readings)> {
+    rig.reset_pair(config)?;
+    populate(&rig.working_dir(config))?;
+    rig.flush_file_system()?;
+    let start = Instant::now();
+    rig.start_pair(config)?;
+    let elapsed = start.elapsed();
+    let pair = rig
+        .find_pair(config)
+        .context("the replicated pair is not running")?;
+    let [primary, secondary] = pair.read_peak_memory()?;
+    Ok((
+        elapsed,
+        Readings::from([(PEAK, primary), (PEAK_SECONDARY, secondary)]),
+    ))
 }
 
 /// Measures `rsync -a` to a daemon on the other host, including a flush of the result.
-fn measure_rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
+fn measure_rsync(rig: &Rig) -> Result<Duration> {
     let (from, to, config) = (
         rig.working_dir(BenchConfig::Peer),
         rig.path_in_benchmark_dir("peer-b"),
@@ -188,23 +239,16 @@ fn measure_rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
         }
         Ok(())
     })?;
-    let copy = |name: &str| -> Result<Duration> {
-        let start = Instant::now();
-        let (source, target) = (
-            format!("{}/", from.join(name).display()),
-            format!("rsync://{address}/to/{name}/"),
-        );
-        rig.hosts().a.run_in_namespace(|| {
-            run_and_capture_stdout(Command::new("rsync").args(["-a", &source, &target])).map(drop)
-        })?;
-        rig.flush_file_system()?;
-        Ok(start.elapsed())
-    };
-    let (small, large) = (copy("small")?, copy("large")?);
-    Ok(Readings::from([
-        (SMALL, files as f64 / small.as_secs_f64()),
-        (LARGE_FILE, mb_per_second(size, large)),
-    ]))
+    let (source, target) = (
+        format!("{}/", from.display()),
+        format!("rsync://{address}/to/"),
+    );
+    let start = Instant::now();
+    rig.hosts().a.run_in_namespace(|| {
+        run_and_capture_stdout(Command::new("rsync").args(["-a", &source, &target])).map(drop)
+    })?;
+    rig.flush_file_system()?;
+    Ok(start.elapsed())
 }
 
 fn clear_directory(dir: &Path) -> Result<()> {

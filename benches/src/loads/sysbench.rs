@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 const TPS: &str = "transactions";
 const TARGETS: [Target; 2] = [
-    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.0)),
-    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.5)),
+    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.5)),
+    Target::for_fsync_ack_mode(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.7)),
 ];
 
 /// The `sysbench` benchmark, with one running database for each configuration.
@@ -37,8 +37,10 @@ impl Load for Sysbench {
     fn supported_configs(&self) -> &'static [BenchConfig] {
         &[
             BenchConfig::Plain,
+            BenchConfig::Fuse,
             BenchConfig::Ours,
             BenchConfig::Fsync,
+            BenchConfig::Volume,
             BenchConfig::Peer,
         ]
     }

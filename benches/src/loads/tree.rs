@@ -78,6 +78,7 @@ impl Load for Tree {
             BenchConfig::Fuse,
             BenchConfig::Ours,
             BenchConfig::Fsync,
+            BenchConfig::Volume,
         ]
     }
 
