@@ -123,6 +123,8 @@ pub const XATTR_LIST: usize = 64 * 1024;
 pub const HELLO_DIRTY_REGIONS_EXACT: usize = 16 * 1024;
 /// Maximum dirty regions in a handshake hello if the secondary makes no conflict copy of them.
 pub const HELLO_DIRTY_REGIONS: usize = 800;
+/// The scheduler time slice of the engine's threads. It is the shortest that Linux allows.
+pub const ENGINE_TIME_SLICE: Duration = Duration::from_micros(100);
 /// FUSE request threads in addition to one per core.
 pub const FUSE_THREADS_EXTRA: usize = 2;
 /// Threads that run flushes when no request thread can be spared.
@@ -243,6 +245,12 @@ pub const RESYNC_CHUNK: usize = 1024 * 1024;
 /// During a resync, the secondary starts writeback after this many bytes of one file. The kernel
 /// would otherwise wait until a tenth of memory is dirty.
 pub const RESYNC_WRITEBACK_BYTES: u64 = 16 * 1024 * 1024;
+/// Both nodes start writeback of a volume's image after this many bytes of unflushed writes.
+pub const IMAGE_WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
+/// Writes to a volume's image count as sequential after this many bytes without a seek.
+pub const IMAGE_SEQUENTIAL_AFTER: u64 = 2 * ACTIVITY_LOG_EXTENT;
+/// Sequential writes mark a volume's image dirty up to the next multiple of this many bytes.
+pub const IMAGE_MARK_AHEAD: u64 = 8 * ACTIVITY_LOG_EXTENT;
 /// Maximum bytes of content covered by one range of a digest query.
 pub const RESYNC_QUERY_BYTES: usize = 4 * RESYNC_CHUNK;
 /// Maximum dirty regions per response. At 16 bytes each plus encoding overhead, they stay below

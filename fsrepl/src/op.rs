@@ -84,12 +84,14 @@ pub const STABLE: u8 = 4;
 pub const FIRST: u8 = 8;
 /// No request is waiting for this operation's acknowledgement.
 pub const NO_WAITER: u8 = 16;
+/// For WRITE, a hint to start writeback of the file, because a flush is likely to follow.
+pub const WRITEBACK: u8 = 32;
 
 /// An outgoing operation.
 pub struct Op<'a> {
     /// One of [`kind`].
     pub kind: u8,
-    /// [`VARIANT`], [`STABLE`], and for SYNC_NAMES [`FIRST`] and [`MORE`].
+    /// [`VARIANT`], [`STABLE`], [`WRITEBACK`], and for SYNC_NAMES [`FIRST`] and [`MORE`].
     pub flags: u8,
     /// The object that is changed, or the new object for CREATE.
     pub object: ObjectId,

@@ -683,8 +683,9 @@ pub fn set_write_hint(fd: BorrowedFd<'_>, hint: u64) -> Sys<()> {
         .map(drop)
 }
 
-/// Starts writeback of the dirty pages in the first `length` bytes of a file. This gives no
-/// durability, and does not consume an error that a later flush would report.
+/// Starts writeback of the dirty pages in the first `length` bytes of a file, or in all of it if
+/// `length` is 0. This gives no durability, and does not consume an error that a later flush would
+/// report.
 pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
     // SAFETY: touches no memory.
     int_result_or_errno(unsafe {
@@ -856,6 +857,35 @@ pub fn set_malloc_mmap_threshold() {
         // Setting `M_MMAP_THRESHOLD` also stops glibc from adjusting the trim threshold, whose
         // default is only 128 KiB.
         libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
+    }
+}
+
+/// Sets the time slice of this thread and of those that it starts, unless it has a scheduling
+/// policy other than the default. Linux before 6.12 ignores the value.
+pub fn set_time_slice(slice: std::time::Duration) -> Sys<()> {
+    let size = size_of::<libc::sched_attr>();
+    // SAFETY: the structure consists of integers, so all zeros are valid. It outlives both calls,
+    // and the kernel accesses at most `size` bytes of it.
+    unsafe {
+        let mut attr: libc::sched_attr = std::mem::zeroed();
+        long_result_or_errno(libc::syscall(
+            libc::SYS_sched_getattr,
+            0,
+            &raw mut attr,
+            size,
+            0,
+        ))?;
+        if attr.sched_policy != libc::SCHED_OTHER as u32 {
+            return Ok(());
+        }
+        attr.sched_runtime = slice.as_nanos() as u64;
+        long_result_or_errno(libc::syscall(
+            libc::SYS_sched_setattr,
+            0,
+            &raw const attr,
+            0,
+        ))
+        .map(drop)
     }
 }
 

@@ -4,10 +4,11 @@
 //! flushes locally while the secondary does the same. `split_callback_to_await_both` replies when both halves
 //! have finished, with the first error.
 
+use super::image::WritePlan;
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Timestamp};
 use crate::limits::{COPY_CHUNK, MAX_STAGED_RENAME_BYTES};
-use crate::objects::{OpenObject, credentials, mtime};
+use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
 use crate::sys::{self, Sys};
 use fsrepl_types::report::EngineReason;
@@ -83,7 +84,10 @@ impl ReplicatedDir {
     ) {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
-        match self.write_local(caller, id, offset, data, &tracked) {
+        let plan = (self.image.as_ref()).map_or_else(WritePlan::default, |image| {
+            image.plan_write(offset, data.len() as u64)
+        });
+        match self.write_local(caller, id, offset, data, plan, &tracked) {
             Err(err) => self.replicate_attrs_after_failure(
                 id,
                 tracked,
@@ -100,6 +104,11 @@ impl ReplicatedDir {
                         self.count_write_bytes_to_replicate(resync_epoch, id, offset, written)?;
                     Some(Op {
                         offset,
+                        flags: if plan.starts_writeback {
+                            op::WRITEBACK
+                        } else {
+                            0
+                        },
                         payload: &data[..sent],
                         ..Op::new(kind::WRITE, id).with_mtime(modified_at)
                     })
@@ -113,6 +122,12 @@ impl ReplicatedDir {
             }
         }
         drop(guard);
+        if plan.starts_writeback
+            && let Some(image) = &self.image
+            && let Ok(file) = self.objects.get_or_open(id)
+        {
+            image.start_writeback(&file);
+        }
     }
 
     /// Returns how many leading bytes of a write must be replicated, or `None` if nothing is sent.
@@ -155,6 +170,7 @@ impl ReplicatedDir {
         id: ObjectId,
         offset: u64,
         data: &[u8],
+        plan: WritePlan,
         tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, usize, bool)> {
         let file = self.objects.get_or_open(id)?;
@@ -164,7 +180,7 @@ impl ReplicatedDir {
         }
         let had_set_id = caller.uid != 0 && file.has_set_id_bits();
         let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
-        tracked.mark_extent_dirty(id, offset, data.len() as u64)?;
+        tracked.mark_extent_dirty(id, offset, data.len() as u64 + plan.mark_ahead)?;
         let written = credentials::with_caller_credentials(
             caller.uid,
             caller.gid,
@@ -266,7 +282,7 @@ impl ReplicatedDir {
     pub fn fsync(
         &self,
         id: ObjectId,
-        data_only: bool,
+        mut data_only: bool,
         done: impl FnOnce(Sys<()>) + Send + 'static,
     ) {
         let guard = self.objects.locks.lock_one(id);
@@ -274,6 +290,14 @@ impl ReplicatedDir {
             Ok(file) => file,
             Err(err) => return done(Err(err)),
         };
+        if let Some(image) = &self.image
+            && file.kind == Kind::File
+        {
+            // A loop device always requests a full fsync. The volume does not depend on the image's
+            // timestamps, which would cost a journal commit on both nodes.
+            data_only = true;
+            image.record_flush();
+        }
         if !data_only && let Err(err) = self.objects.write_mtime_locked(id) {
             return done(Err(err));
         }

@@ -3,7 +3,7 @@
 
 use super::peer_limits::PeerLimits;
 use super::scope::{Cursors, ResyncState};
-use super::{Exclude, META_DIR};
+use super::{Exclude, ImageWrites, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{Kind, Objects};
@@ -76,6 +76,8 @@ pub struct ReplicatedDir {
     pub exclude: Exclude,
     /// The limits of the secondary's file system.
     pub peer_limits: PeerLimits,
+    /// `Some` if the directory holds the image of a block volume.
+    pub image: Option<ImageWrites>,
     /// The activity log, or `None` without replication.
     pub activity_log: Option<Arc<ActivityLog>>,
     /// The replication stream, or `None` without replication.
@@ -169,6 +171,7 @@ impl ReplicatedDir {
             objects,
             exclude,
             peer_limits: PeerLimits::default(),
+            image: None,
             activity_log: None,
             sink: None,
             resync_queue,

@@ -97,11 +97,19 @@ fn enter_request_span(
     (span, REQUESTS.begin_request())
 }
 
-fn build_io_params(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
+fn build_io_params(
+    ino: INodeNo,
+    offset: u64,
+    flags: OpenFlags,
+    owner: Option<LockOwner>,
+) -> Transfer {
+    let direct = flags.0 & libc::O_DIRECT != 0;
     Transfer {
         id: to_object_id(ino),
         offset,
-        direct: flags.0 & libc::O_DIRECT != 0,
+        direct,
+        // The kernel sets a lock owner only if the transfer bypasses the page cache.
+        bypasses_cache: direct && owner.is_some(),
     }
 }
 
@@ -545,7 +553,7 @@ impl Filesystem for Device {
         offset: u64,
         size: u32,
         flags: OpenFlags,
-        _owner: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let _span = enter_request_span(request, ino);
@@ -554,10 +562,10 @@ impl Filesystem for Device {
             if buffer.len() < size {
                 buffer.resize(size, 0);
             }
-            match self
-                .bridge
-                .read(build_io_params(ino, offset, flags), &mut buffer[..size])
-            {
+            match self.bridge.read(
+                build_io_params(ino, offset, flags, owner),
+                &mut buffer[..size],
+            ) {
                 Ok(bytes_read) => reply.data(&buffer[..bytes_read]),
                 Err(err) => reply.error(to_fuse_errno(err)),
             }
@@ -576,15 +584,12 @@ impl Filesystem for Device {
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let target = build_io_params(ino, offset, flags);
-        // The kernel sets a lock owner only if the write bypasses the page cache. `O_DIRECT` alone
-        // does not prove that, because the write may have fallen back to buffered I/O.
-        let is_direct = target.direct && owner.is_some();
+        let target = build_io_params(ino, offset, flags, owner);
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let writeback = is_writeback.then(|| self.bridge.clone());
+        let bridge = self.bridge.clone();
         let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
         let done = move |result| {
-            if let Some(bridge) = writeback {
+            if is_writeback {
                 // Do not invalidate the cached pages: after a failed writeback, they are the only
                 // copy of the data.
                 return write_reply_callback(reply)(
@@ -596,7 +601,7 @@ impl Filesystem for Device {
                 offset,
                 length: requested.into(),
             };
-            if is_direct {
+            if target.bypasses_cache && !bridge.try_complete_direct_write(target.id) {
                 return invalidator
                     .invalidate_before_reply(pages, move || write_reply_callback(reply)(result));
             }

@@ -1,7 +1,8 @@
 //! Invalidation of the kernel's page cache, in the cases where the kernel leaves stale pages.
 //!
 //! - An `O_DIRECT` write through native AIO or io_uring: pages that other processes read in the
-//!   meantime keep the old data (at least until Linux 6.18). They are dropped before the reply.
+//!   meantime keep the old data (at least until Linux 6.18). They are dropped before the reply,
+//!   unless the file has only been accessed with direct I/O.
 //! - A failed `fallocate` that has zeroed part of its range: likewise dropped before the reply.
 //! - A failed or short buffered write: the pages keep data that was never stored. They are dropped
 //!   after the reply, because the writer may hold a page lock until then.

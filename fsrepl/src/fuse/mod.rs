@@ -40,6 +40,9 @@ struct Transfer {
     offset: u64,
     /// True if the file is open with `O_DIRECT`.
     direct: bool,
+    /// True if the data does not pass through the page cache. `direct` alone does not prove that,
+    /// because the file may be mapped, or a write may have fallen back to buffered I/O.
+    bypasses_cache: bool,
 }
 
 impl Bridge {
@@ -162,21 +165,47 @@ impl Bridge {
     }
 
     /// Returns true if the backing file system would reject this `O_DIRECT` transfer as misaligned.
+    /// An image is exempt, because its loop device has a sector size of its own.
     fn is_misaligned(&self, transfer: Transfer, length: usize) -> bool {
         transfer.direct
+            && self.replicated_dir.image.is_none()
             && self
                 .replicated_dir
                 .is_misaligned(transfer.id, transfer.offset, length as u64)
+    }
+
+    /// Records whether `transfer` fills the page cache. Call this before accessing the file.
+    fn record_cache_use(&self, transfer: Transfer) {
+        if !transfer.bypasses_cache {
+            self.replicated_dir
+                .objects
+                .table
+                .mark_pages_cached(transfer.id);
+        }
+    }
+
+    /// Updates the kernel's caches after a direct write has been applied, if that cannot block.
+    /// Returns false if pages must be dropped.
+    ///
+    /// A buffered read is recorded before it accesses the file. If none has been recorded yet, every
+    /// later one returns the new data.
+    fn try_complete_direct_write(&self, id: ObjectId) -> bool {
+        if self.replicated_dir.objects.table.may_have_cached_pages(id) {
+            return false;
+        }
+        // The kernel keeps the old modification time after an asynchronous write. A loop device
+        // does not use it.
+        if self.replicated_dir.image.is_none() {
+            self.invalidate_kernel_cache(id, -1, 0);
+        }
+        true
     }
 
     fn read(&self, transfer: Transfer, buf: &mut [u8]) -> Sys<usize> {
         if self.is_misaligned(transfer, buf.len()) {
             Err(Errno::INVAL)
         } else {
-            self.replicated_dir
-                .objects
-                .table
-                .mark_pages_cached(transfer.id);
+            self.record_cache_use(transfer);
             self.replicated_dir.read(transfer.id, transfer.offset, buf)
         }
     }
@@ -207,10 +236,7 @@ impl Bridge {
             return done(Err(Errno::INVAL));
         }
         crate::faults::inject_fault_at("write");
-        self.replicated_dir
-            .objects
-            .table
-            .mark_pages_cached(transfer.id);
+        self.record_cache_use(transfer);
         self.replicated_dir.write(
             caller,
             transfer.id,

@@ -59,8 +59,8 @@ pub struct Entry {
     pub close_count: u32,
     /// The FUSE lookup count: references returned to the kernel and not yet released with FORGET.
     pub lookups: u64,
-    /// True if the kernel has read or written this file since its last FORGET, and may therefore
-    /// cache its pages.
+    /// True if the kernel has read or written this file through the page cache since its last
+    /// FORGET.
     pub(super) has_cached_pages: bool,
     /// True if the application flushed this file while it was not replicated, so the secondary must
     /// flush it too when it receives it.

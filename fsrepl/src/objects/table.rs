@@ -492,12 +492,17 @@ impl Table {
             && self.with_entry(id, |entry| entry.local).unwrap_or(false)
     }
 
-    /// Records that the kernel may cache pages of this file. Call it before the reply to a read or
-    /// a write.
+    /// Records that the kernel may cache pages of this file. Call it before a buffered read or
+    /// write accesses the file.
     pub fn mark_pages_cached(&self, id: ObjectId) {
         if self.with_entry(id, |entry| entry.has_cached_pages) == Some(false) {
             self.update(id, |entry| entry.has_cached_pages = true);
         }
+    }
+
+    /// Returns false if the kernel is known to cache no page of this file.
+    pub fn may_have_cached_pages(&self, id: ObjectId) -> bool {
+        self.with_entry(id, |entry| entry.has_cached_pages) != Some(false)
     }
 
     /// Returns the files of which the kernel may cache pages. No other file can have dirty pages.

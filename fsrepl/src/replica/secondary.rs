@@ -167,7 +167,7 @@ struct Flush {
 }
 
 enum FlushScope {
-    /// Starts writeback of the data that a resync has written before this offset, while more
+    /// Starts writeback of the data before this offset (0 for the whole file), while more
     /// arrives. No request waits for it.
     StartWriteback(Arc<OpenObject>, u64),
     /// Writes and flushes the probe file of every directory. No request waits for it.
@@ -1036,8 +1036,10 @@ impl Applier<'_> {
         let streamed = op.kind == kind::WRITE
             && op.mtime == Timestamp::default()
             && op.offset / RESYNC_WRITEBACK_BYTES < end / RESYNC_WRITEBACK_BYTES;
+        let is_requested =
+            op.kind == kind::WRITE && op.flags & (op::WRITEBACK | op::MORE) == op::WRITEBACK;
         let flushes = &self.flushes.directories[self.directory];
-        if streamed
+        if (streamed || is_requested)
             && flushes.is_empty()
             && let Ok(object) = objects.get_or_open(op.object)
         {
@@ -1045,7 +1047,7 @@ impl Applier<'_> {
                 seq: 0,
                 directory: self.directory,
                 data_only: true,
-                scope: FlushScope::StartWriteback(object, end),
+                scope: FlushScope::StartWriteback(object, if streamed { end } else { 0 }),
             });
         }
         Ok(stable.then_some(FlushScope::Objects(touched)))

@@ -4,7 +4,9 @@
 
 use crate::LIMIT;
 use std::fs;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::UNIX_EPOCH;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 
@@ -61,6 +63,37 @@ fn direct_writes_leave_no_stale_cached_pages() {
                 .count();
             assert_eq!(stale_pages, 0, "stale pages after round {round}");
         }
+        pair.stop_and_compare();
+    });
+}
+
+/// The engine skips the invalidation until a file is first accessed through the page cache.
+#[test]
+fn direct_writes_are_visible_before_and_after_the_first_buffered_read() {
+    run_scenario("direct-only", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let path = pair.mount_path().join("file");
+        let file = fs::File::options()
+            .write(true)
+            .create_new(true)
+            .custom_flags(libc::O_DIRECT)
+            .open(&path)
+            .expect("create");
+        file.write_all_at(&[0; 4096], 0).expect("write");
+        for byte in [1, 2] {
+            file.set_modified(UNIX_EPOCH).expect("set the time");
+            let mut fio = pair.a.command("fio");
+            fio.args(["--name=direct", "--ioengine=libaio", "--direct=1"])
+                .args(["--rw=write", "--size=4k", "--invalidate=0"])
+                .arg(format!("--buffer_pattern={byte:#04x}"))
+                .arg("--filename")
+                .arg(pair.dir_a.join("file"));
+            testbed::run_checked(&mut fio, "").expect("run fio");
+            let modified = file.metadata().and_then(|metadata| metadata.modified());
+            assert_ne!(modified.expect("stat"), UNIX_EPOCH);
+            assert_eq!(fs::read(&path).expect("read"), [byte; 4096]);
+        }
+        drop(file);
         pair.stop_and_compare();
     });
 }
