@@ -6,7 +6,6 @@ use std::path::Path;
 
 const MODE_DIRECTORY: u32 = 0o040_755;
 const MODE_EXECUTABLE: u32 = 0o100_755;
-const MODE_PRIVATE: u32 = 0o100_600;
 const MODE_SYMLINK: u32 = 0o120_777;
 const MODE_CONSOLE: u32 = 0o020_600;
 
@@ -40,11 +39,6 @@ impl<W: Write> Archive<W> {
     /// Adds an executable file with the given content.
     pub fn add_executable(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
         self.add_entry(name, MODE_EXECUTABLE, (0, 0), content)
-    }
-
-    /// Adds a copy of a file that only root may read.
-    pub fn add_private_file(&mut self, name: &str, from: &Path) -> io::Result<()> {
-        self.add_entry(name, MODE_PRIVATE, (0, 0), &std::fs::read(from)?)
     }
 
     /// Adds a symbolic link.

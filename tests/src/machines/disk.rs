@@ -58,7 +58,7 @@ impl Disk {
         let mut sector = vec![0; SECTOR_SIZE];
         for n in 0..sectors {
             file.read_exact(&mut sector)?;
-            if sector.iter().any(|&byte| byte != 0) {
+            if sector != [0; SECTOR_SIZE] {
                 state.durable.insert(n, sector.clone().into());
             }
         }

@@ -6,8 +6,9 @@
 //! |---|---|---|
 //! | `engine ARG…` | starts `understudy ARG…` | `said LINE`, `log LINE`, and `ended CODE` on exit |
 //! | `kill`, `stop` | sends SIGKILL or SIGTERM to the engine and waits | |
-//! | `run ARG…` | runs `understudy ARG…` to completion | `ran CODE OUTPUT` |
-//! | `work LEDGER STAMP SEED` | starts the workload | lines for `record` |
+//! | `sh SCRIPT` | runs a shell script to completion | `ran CODE OUTPUT` |
+//! | `work DIR LEDGER STAMP SEED` | starts the workload in DIR | lines for `record` |
+//! | `pause`, `resume` | suspends the workload between two operations, or continues it | |
 //! | `rest` | stops the workload | `rested` |
 
 use super::record::format_write_target_key;
@@ -21,10 +22,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+/// The options of every `understudy` command in a guest.
+pub const GLOBAL_OPTIONS: &str = "--state /disk/state --run /run --config /tmp";
 /// The replicated directory.
 pub const DATA_DIR: &str = "/disk/data";
 /// The number of threads of the ledger workload, whose acknowledged writes are recorded and checked
@@ -48,6 +51,14 @@ pub const SHAPE: Shape = Shape {
 const PAUSE: Duration = Duration::from_millis(2);
 /// The prefix of the serial device's name. Its number depends on the guest's other devices.
 const PORT_PREFIX: &str = "vport";
+
+static IS_PAUSED: Mutex<bool> = Mutex::new(false);
+static RESUMED: Condvar = Condvar::new();
+
+fn wait_while_paused() {
+    let is_paused = IS_PAUSED.lock().expect("lock is not poisoned");
+    drop(RESUMED.wait_while(is_paused, |is_paused| *is_paused));
+}
 
 /// Returns the path of a pre-existing (cold) file in the replicated directory.
 pub fn preexisting_file_path(root: &Path, file: u64) -> PathBuf {
@@ -78,6 +89,7 @@ impl SerialWriter {
 
 impl OpObserver for SerialWriter {
     fn on_issued(&self, register: Register, version: u64, removes: bool) {
+        wait_while_paused();
         self.send_line(&format!(
             "i {} {version} {}",
             format_write_target_key(register),
@@ -118,7 +130,7 @@ pub fn serve_commands() {
     };
     for line in BufReader::new(port).lines() {
         let line = line.expect("read the serial line");
-        let args: Vec<&str> = line.split(' ').collect();
+        let args: Vec<&str> = line.split_whitespace().collect();
         agent.handle_command(&args);
     }
 }
@@ -145,10 +157,11 @@ impl Agent {
             ["engine", args @ ..] => self.start_engine(args),
             ["kill"] => self.stop_engine(Signal::KILL),
             ["stop"] => self.stop_engine(Signal::TERM),
-            ["run", args @ ..] => {
-                let output = build_understudy_command(args)
+            ["sh", script @ ..] => {
+                let output = Command::new("/bin/sh")
+                    .args(["-ec", &script.join(" ")])
                     .output()
-                    .expect("run understudy");
+                    .expect("run the shell");
                 let text = [output.stdout, output.stderr]
                     .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
                     .concat();
@@ -157,19 +170,24 @@ impl Agent {
                     output.status.code().unwrap_or(-1)
                 ));
             }
-            ["work", ledger, stamp, seed] => {
+            ["work", dir, ledger, stamp, seed] => {
                 let number = |arg: &str| arg.parse().expect("a number");
-                let root = Path::new(DATA_DIR).join(format!("ledger{ledger}"));
+                let root = Path::new(dir).join(format!("ledger{ledger}"));
                 fs::create_dir(&root).expect("create the ledger");
-                File::open(DATA_DIR)
+                File::open(dir)
                     .and_then(|dir| dir.sync_all())
                     .expect("flush the directory");
                 self.application = Some(Application::start(
+                    Path::new(dir),
                     &root,
                     &self.serial,
                     number(stamp),
                     number(seed),
                 ));
+            }
+            [command @ ("pause" | "resume")] => {
+                *IS_PAUSED.lock().expect("lock is not poisoned") = *command == "pause";
+                RESUMED.notify_all();
             }
             ["rest"] => {
                 if let Some(application) = self.application.take() {
@@ -182,10 +200,12 @@ impl Agent {
     }
 
     fn start_engine(&mut self, args: &[&str]) {
-        let mut command = build_understudy_command(args);
+        let mut command = Command::new("/opt/understudy");
+        command.args(GLOBAL_OPTIONS.split(' ')).args(args);
         // Power cuts are more frequent than the engine's checkpoints at their default interval, so
         // shorten the interval to let some cuts occur during a checkpoint.
         command
+            .env("NO_COLOR", "1")
             .env("UNDERSTUDY_TEST_CHECKPOINT", "2s")
             .env("RUST_LOG", "info,fsrepl::engine::primary::supervise=debug")
             .stdin(Stdio::null());
@@ -208,22 +228,6 @@ impl Agent {
             listener.join().expect("listener thread did not panic");
         }
     }
-}
-
-fn build_understudy_command(args: &[&str]) -> Command {
-    let mut command = Command::new("/bin/understudy");
-    command
-        .args([
-            "--state",
-            "/disk/state",
-            "--run",
-            "/run",
-            "--config",
-            "/tmp",
-        ])
-        .args(args)
-        .env("NO_COLOR", "1");
-    command
 }
 
 /// Forwards an engine's output and finally its exit code.
@@ -265,19 +269,21 @@ struct Application {
 }
 
 impl Application {
-    fn start(root: &Path, serial: &SerialWriter, stamp: u64, seed: u64) -> Application {
+    fn start(dir: &Path, root: &Path, serial: &SerialWriter, stamp: u64, seed: u64) -> Application {
         let stop = Arc::new(AtomicBool::new(false));
         let ledger = Workload::start_with_observer(root, THREADS, seed, Box::new(serial.clone()));
         let mut cold = ColdWriter {
+            dir: dir.to_owned(),
             rng: Rng::new(seed ^ 1),
             stamp,
             serial: serial.clone(),
         };
-        let mut actor = Actor::new(Path::new(DATA_DIR).join("storm"), SHAPE, Rng::new(seed ^ 2));
+        let mut actor = Actor::new(dir.join("storm"), SHAPE, Rng::new(seed ^ 2));
         let spawn_loop = |stop: &Arc<AtomicBool>, mut act: Box<dyn FnMut() + Send>| {
             let stop = stop.clone();
             std::thread::spawn(move || {
                 while !stop.load(Relaxed) {
+                    wait_while_paused();
                     act();
                     std::thread::sleep(PAUSE);
                 }
@@ -320,6 +326,7 @@ impl Application {
 }
 
 struct ColdWriter {
+    dir: PathBuf,
     rng: Rng,
     stamp: u64,
     serial: SerialWriter,
@@ -336,7 +343,7 @@ impl ColdWriter {
         self.serial.send_line(&format!("i {key} writes"));
         let handle = OpenOptions::new()
             .write(true)
-            .open(preexisting_file_path(Path::new(DATA_DIR), file))?;
+            .open(preexisting_file_path(&self.dir, file))?;
         handle.write_all_at(
             &build_preexisting_file_block(file, n, self.stamp),
             n * BLOCK_SIZE as u64,

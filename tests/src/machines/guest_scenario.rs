@@ -153,7 +153,6 @@ fn run_in_guest(
                 kernel: guest.kernel,
                 modules: guest.modules,
                 programs: &[],
-                key: None,
             },
         );
         let [socket, console, test_output] = ["files.sock", "console.log", "output.log"]

@@ -9,9 +9,6 @@ use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The path of the pair's key inside the guest.
-pub const KEY_PATH: &str = "/pair.key";
-
 /// The start of every guest's init script, which mounts the pseudo file systems and loads modules.
 const INIT_PROLOGUE: &str = r#"#!/bin/busybox sh
 b=/bin/busybox
@@ -24,11 +21,15 @@ done
 "#;
 
 /// The rest of the init script for a machine of a pair. It sets up the network and the disk and
-/// starts the guest agent. `address` comes from the kernel command line.
+/// starts the guest agent. `address` comes from the kernel command line. Jumbo frames make up for
+/// the lack of segmentation offload, because every packet is expensive to emulate.
 const PAIR_INIT_SCRIPT: &str = r#"$b ip link set lo up
 $b ip address add $address dev eth0
-$b ip link set eth0 up
+$b ip link set eth0 mtu 9000 up
 $b mount -t ext4 /dev/vda /disk || $b echo "the disk cannot be mounted"
+for last in /dev/vd?; do :; done
+$b mount -t ext4 -o ro $last /opt
+export PATH=/bin:/opt
 exec /bin/hand machine
 "#;
 
@@ -43,8 +44,6 @@ pub struct Content<'a> {
     pub modules: &'a [&'a str],
     /// The programs to include, each as its name in the guest and its path on the host.
     pub programs: &'a [(&'a str, PathBuf)],
-    /// The pair's key.
-    pub key: Option<&'a Path>,
 }
 
 /// One of Debian's cloud kernels.
@@ -81,23 +80,50 @@ pub fn locate_guest_file(name: &str) -> PathBuf {
     path
 }
 
-/// Builds the initramfs for a machine of a pair in `dir`. It contains the binaries under test and
-/// `key`.
-pub fn build_initramfs_for_pair(dir: &Path, key: &Path) -> PathBuf {
-    let programs = [
-        ("understudy", understudy_binary().to_owned()),
-        ("hand", helper_binary()),
-    ];
-    build_initramfs(
+/// The files from which both machines of a pair boot.
+#[derive(Clone)]
+pub struct BootImage {
+    pub kernel: Kernel,
+    pub initramfs: PathBuf,
+    /// A read-only ext4 with the binary under test. Unlike an initramfs, it is not copied at every
+    /// boot, and its pages can be evicted. It must be the machine's last disk.
+    pub program_disk: PathBuf,
+}
+
+/// Builds the boot image of a pair in `dir`, with the given groups of kernel modules. The host's
+/// programs in `tools` are copied to `/bin`.
+pub fn build_boot_image(
+    dir: &Path,
+    kernel: Kernel,
+    modules: &[&str],
+    tools: &[PathBuf],
+) -> BootImage {
+    let program_disk = dir.join("program.img");
+    let mut build = Command::new("sh");
+    let script = "mkdir program && strip -o program/understudy \"$0\" && \
+                  mkfs.ext4 -q -b 4096 -O ^has_journal -d program program.img 256M";
+    let binary = understudy_binary().canonicalize().expect("find the binary");
+    build.args(["-c", script]).arg(binary).current_dir(dir);
+    testbed::run_checked(&mut build, "").expect("build the program disk");
+    let mut programs = vec![("hand", helper_binary())];
+    programs.extend(tools.iter().map(|path| {
+        let name = path.file_name().and_then(|name| name.to_str());
+        (name.expect("the tool has a file name"), path.clone())
+    }));
+    let initramfs = build_initramfs(
         dir,
         &Content {
             init_script: PAIR_INIT_SCRIPT,
-            kernel: Kernel::Linux6_1,
-            modules: &["base"],
+            kernel,
+            modules: &[&["base"], modules].concat(),
             programs: &programs,
-            key: Some(key),
         },
-    )
+    );
+    BootImage {
+        kernel,
+        initramfs,
+        program_disk,
+    }
 }
 
 /// Builds an initramfs in `dir` and returns its path.
@@ -115,7 +141,7 @@ fn write_archive(
     content: &Content<'_>,
 ) -> std::io::Result<()> {
     let mut archive = Archive::new(writer)?;
-    for name in ["bin", "disk", "modules", "proc", "run", "sys", "tmp"] {
+    for name in ["bin", "disk", "modules", "opt", "proc", "run", "sys", "tmp"] {
         archive.add_directory(name)?;
     }
     archive.add_executable(
@@ -124,9 +150,6 @@ fn write_archive(
     )?;
     archive.add_executable_file("bin/busybox", &locate_guest_file("busybox"))?;
     archive.add_symlink("bin/sh", "busybox")?;
-    if let Some(key) = content.key {
-        archive.add_private_file(KEY_PATH.trim_start_matches('/'), key)?;
-    }
     let mut modules = BTreeSet::new();
     for group in content.modules {
         let list = fs::read_to_string(content.kernel.locate_file(&format!("{group}.modules")))?;
@@ -139,7 +162,8 @@ fn write_archive(
             }
         }
     }
-    let mut libraries = BTreeSet::new();
+    // The binary under test is never in the archive, but may be run from a disk.
+    let mut libraries = BTreeSet::from_iter(list_shared_libraries(understudy_binary())?);
     for (name, binary) in content.programs {
         // Symbols make up four fifths of a debug build.
         let stripped = dir.join(name);

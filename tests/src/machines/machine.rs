@@ -1,9 +1,13 @@
 //! One virtual machine: power control and communication over its serial line.
 
-use super::disk::{CacheLoss, Disk};
-use super::{initrd, nbd};
+use super::disk::{CacheLoss, Disk, SECTOR_SIZE};
+use super::guest_agent::{DATA_DIR, GLOBAL_OPTIONS};
+use super::initrd::BootImage;
+use super::nbd;
 use crate::engine::{DEFAULT_TIMEOUT as HOST_TIMEOUT, OutputEvent, poll_until_some};
 use crate::hosts::{Host, find_only_child_pid, send_signal};
+use crate::lab::Lab;
+use crate::pair::PORT;
 use crate::rng::Rng;
 use rustix::process::Signal;
 use std::fs;
@@ -22,6 +26,13 @@ pub const GUEST_TIMEOUT: Duration = Duration::from_secs(180);
 const MAX_SOCKET_PATH: usize = 107;
 /// The number of recent output lines that are included in a failure message.
 const RECENT_LINES: usize = 40;
+/// The silence after which a peer is considered lost. It is long because guests stall occasionally;
+/// a rebooted machine resets the connection sooner.
+const PEER_TIMEOUT: &str = "4s";
+/// QEMU arguments. CPU features that are expensive to emulate are disabled: byte-wise string copies
+/// and five-level paging.
+const QEMU_ARGS: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off -accel tcg,thread=multi \
+     -cpu max,-cx16,-erms,-fsrm,-la57,-smap -nodefaults -no-user-config -display none -no-reboot";
 
 /// A callback for every line that the machine outputs. It returns true if it has consumed the line.
 pub type LineHandler = Arc<dyn Fn(&str) -> bool + Send + Sync>;
@@ -37,10 +48,11 @@ pub struct Machine {
     pub name: String,
     /// The simulated host in which QEMU runs, so that QEMU exits with the scenario.
     pub host: Host,
-    pub disk: Arc<Disk>,
+    hardware: Hardware,
     /// The machine's address in the network of the pair.
     pub address: String,
-    initrd: PathBuf,
+    /// The address of the other machine.
+    pub peer_address: String,
     /// The datagram sockets of the network card: local and peer.
     network: [PathBuf; 2],
     line_handler: LineHandler,
@@ -59,37 +71,81 @@ struct Running {
     engine_start: usize,
 }
 
+/// The disks of a machine. The first one must contain ext4, and is mounted at `/disk`.
+pub enum Storage {
+    /// One disk that loses unflushed writes in a power cut.
+    Volatile(Arc<Disk>),
+    /// Image files on the host. They keep every write, and a flush returns at once.
+    Files(Vec<PathBuf>),
+}
+
+/// The clock source of a guest.
+#[derive(Clone, Copy)]
+pub enum Clock {
+    /// The ACPI timer, which has a fixed frequency but is slow to read.
+    Acpi,
+    /// The time stamp counter, as on a real server. It runs far too fast if it is calibrated on a
+    /// busy host.
+    Tsc,
+}
+
 /// The components of a machine.
-pub struct MachineParts {
-    pub disk: Arc<Disk>,
-    pub initrd: PathBuf,
-    /// The machine's host number in the network, 1 or 2.
-    pub number: u8,
-    pub network: [PathBuf; 2],
-    pub line_handler: LineHandler,
+pub struct Hardware {
+    pub boot_image: BootImage,
+    pub memory_mib: u32,
+    pub storage: Storage,
+    pub clock: Clock,
+}
+
+impl Storage {
+    /// Creates `count` sparse files named `PREFIX.N` of `mib` MiB, each with an empty ext4.
+    pub fn create_files(prefix: &Path, count: usize, mib: u64) -> Storage {
+        let create = |n: usize| {
+            let image = prefix.with_extension(n.to_string());
+            let mut mkfs = std::process::Command::new("mkfs.ext4");
+            // Without lazy initialisation, the kernel does no background writes later.
+            mkfs.args(["-q", "-b", "4096", "-E", "lazy_itable_init=0"]);
+            testbed::run_checked(mkfs.arg(&image).arg(format!("{mib}M")), "")
+                .expect("format a disk");
+            image
+        };
+        Storage::Files((0..count).map(create).collect())
+    }
 }
 
 impl Machine {
-    /// Creates a machine that is powered off.
-    pub fn new(host: Host, parts: MachineParts) -> Machine {
-        let MachineParts {
-            disk,
-            initrd,
-            number,
-            network,
-            line_handler,
-        } = parts;
-        Machine {
-            name: host.name.clone(),
-            host,
-            disk,
+    /// Creates the connected machines `a` and `b`, which are powered off. `hardware` is called with
+    /// each name.
+    pub fn create_pair(lab: &Arc<Lab>, hardware: impl Fn(&str) -> Hardware) -> [Machine; 2] {
+        [("a", 1, 2), ("b", 2, 1)].map(|(name, number, peer)| Machine {
+            name: name.to_owned(),
+            host: lab.start_host(name),
+            hardware: hardware(name),
             address: format!("10.9.0.{number}"),
-            initrd,
-            network,
-            line_handler,
+            peer_address: format!("10.9.0.{peer}"),
+            network: [number, peer].map(|n| lab.dir.join(format!("net{n}"))),
+            line_handler: Arc::new(|_| false),
             running: None,
             boots: 0,
+        })
+    }
+
+    /// Sets the callback for the machine's output, from the next boot on.
+    pub fn set_line_handler(&mut self, handler: LineHandler) {
+        self.line_handler = handler;
+    }
+
+    /// Returns the disk of a machine with [`Storage::Volatile`].
+    pub fn disk(&self) -> &Disk {
+        match &self.hardware.storage {
+            Storage::Volatile(disk) => disk,
+            Storage::Files(_) => panic!("{} has no simulated disk", self.name),
         }
+    }
+
+    /// Returns the errors that the kernel has printed during all boots.
+    pub fn read_console(&self) -> String {
+        String::from_utf8_lossy(&fs::read(self.console_log_path()).unwrap_or_default()).into_owned()
     }
 
     fn console_log_path(&self) -> PathBuf {
@@ -117,13 +173,16 @@ impl Machine {
         )
         .expect("create a log");
         let mut nsenter = command.stderr(log).spawn().expect("run nsenter");
-        let served_disk = self.disk.clone();
-        let server = std::thread::spawn(move || {
-            // The connection ends with a power cut, so errors are expected.
-            let _ = disk
-                .accept()
-                .and_then(|(stream, _)| nbd::serve_nbd(stream, &served_disk));
-        });
+        let mut threads = Vec::new();
+        if let Storage::Volatile(served_disk) = &self.hardware.storage {
+            let served_disk = served_disk.clone();
+            threads.push(std::thread::spawn(move || {
+                // The connection ends with a power cut, so errors are expected.
+                let _ = disk
+                    .accept()
+                    .and_then(|(stream, _)| nbd::serve_nbd(stream, &served_disk));
+            }));
+        }
         serial.set_nonblocking(true).expect("set a socket's mode");
         let connected = poll_until_some(HOST_TIMEOUT, || {
             serial
@@ -149,12 +208,13 @@ impl Machine {
             self.line_handler.clone(),
             &log,
         );
+        threads.push(reader);
         self.running = Some(Running {
             nsenter,
             pid,
             serial: stream,
             output,
-            threads: vec![server, reader],
+            threads,
             sockets,
             engine_start: 0,
         });
@@ -166,26 +226,31 @@ impl Machine {
             .network
             .each_ref()
             .map(|path| path.display().to_string());
-        // A clock that is calibrated on a busy host runs far too fast, so use one with a fixed
-        // frequency. Without `no_timer_check`, the guest kernel mistakes a late timer on a busy
-        // host for a broken one and panics.
+        let clock = match self.hardware.clock {
+            Clock::Acpi => "tsc=unstable clocksource=acpi_pm",
+            Clock::Tsc => "tsc=reliable",
+        };
+        // Without `no_timer_check`, the guest kernel mistakes a late timer on a busy host for a
+        // broken one and panics.
         let line = format!(
-            "console=ttyS0 quiet panic=-1 reboot=t tsc=unstable clocksource=acpi_pm \
-             no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests address={}/24",
+            "console=ttyS0 quiet panic=-1 reboot=t {clock} no_timer_check mitigations=off \
+             random.trust_cpu=on cryptomgr.notests init_on_alloc=0 address={}/24",
             self.address
         );
         let number = self.address.rsplit('.').next().unwrap_or_default();
-        let mut args: Vec<String> = "-M q35,hpet=off,smbus=off,sata=off,usb=off -accel \
-             tcg,thread=multi -cpu max,-cx16 -m 384 -nodefaults -no-user-config -display none \
-             -no-reboot"
-            .split_whitespace()
-            .map(str::to_owned)
-            .collect();
+        let mut args: Vec<String> = QEMU_ARGS.split_whitespace().map(str::to_owned).collect();
         args.extend([
+            "-m".into(),
+            self.hardware.memory_mib.to_string(),
             "-kernel".into(),
-            initrd::Kernel::Linux6_1.image_path().display().to_string(),
+            self.hardware
+                .boot_image
+                .kernel
+                .image_path()
+                .display()
+                .to_string(),
             "-initrd".into(),
-            self.initrd.display().to_string(),
+            self.hardware.boot_image.initramfs.display().to_string(),
         ]);
         args.extend(["-append".into(), line]);
         args.extend([
@@ -196,14 +261,31 @@ impl Machine {
             ),
         ]);
         args.extend(["-serial".into(), "chardev:console".into()]);
-        args.extend([
-            "-blockdev".into(),
-            format!(
-                "driver=nbd,node-name=disk,cache.direct=on,server.type=unix,server.path={disk}"
-            ),
-        ]);
-        args
-            .extend(["-device".into(), "virtio-blk-pci,drive=disk,write-cache=on,logical_block_size=4096,physical_block_size=4096".into()]);
+        let (mut backends, sector_size) = match &self.hardware.storage {
+            Storage::Volatile(_) => {
+                let backend = format!("nbd,cache.direct=on,server.type=unix,server.path={disk}");
+                (vec![backend], SECTOR_SIZE)
+            }
+            Storage::Files(images) => {
+                let backend = |image: &PathBuf| {
+                    format!("file,cache.no-flush=on,filename={}", image.display())
+                };
+                (images.iter().map(backend).collect(), 512)
+            }
+        };
+        let program_disk = self.hardware.boot_image.program_disk.display();
+        backends.push(format!("file,read-only=on,filename={program_disk}"));
+        for (n, backend) in backends.iter().enumerate() {
+            args.extend([
+                "-blockdev".into(),
+                format!("node-name=disk{n},driver={backend}"),
+                "-device".into(),
+                format!(
+                    "virtio-blk-pci,drive=disk{n},write-cache=on,\
+                     logical_block_size={sector_size},physical_block_size=4096"
+                ),
+            ]);
+        }
         args.extend([
             "-netdev".into(),
             format!(
@@ -239,6 +321,12 @@ impl Machine {
     /// Completes a power cut after [`Machine::cut_power`]: receives all remaining output and
     /// applies the cache loss to the disk. Returns the number of sectors lost.
     pub fn finish_power_cut(&mut self, loss: CacheLoss, rng: &mut Rng) -> usize {
+        self.wait_until_off();
+        self.disk().cut_power(loss, rng)
+    }
+
+    /// Waits for QEMU to exit after [`Machine::cut_power`].
+    pub fn wait_until_off(&mut self) {
         let mut running = self
             .running
             .take()
@@ -256,7 +344,6 @@ impl Machine {
             .sockets
             .iter()
             .for_each(|path| fs::remove_file(path).expect("remove a socket"));
-        self.disk.cut_power(loss, rng)
     }
 
     /// Sends a command line to the guest agent.
@@ -271,14 +358,91 @@ impl Machine {
         });
     }
 
-    /// Starts an engine.
-    pub fn start_engine(&mut self, args: &str) {
+    /// Runs a shell script, which must succeed, and returns its output as one line. BusyBox's
+    /// commands take precedence over `PATH`.
+    pub fn run_script(&self, script: &str) -> String {
+        let mark = self.line_count();
+        let script = script.lines().collect::<Vec<_>>().join(";");
+        self.send_command(&format!("sh {script}"));
+        let result = self.wait_for_line(mark, "ran");
+        let (code, output) = result.split_once(' ').unwrap_or((&result, ""));
+        assert!(
+            code == "0",
+            "{}: `{script}` exited with code {code}: {output}",
+            self.name
+        );
+        output.to_owned()
+    }
+
+    /// Flushes everything that the primary engine `name` has received to the disks of both machines.
+    pub fn flush_both_disks(&self, name: &str) {
+        let output = self.run_script(&format!(
+            "understudy {GLOBAL_OPTIONS} sync {name} --json --timeout 170s"
+        ));
+        assert!(output.contains("\"synced\":true"), "sync: {output}");
+    }
+
+    /// Starts the engine `pair` as the secondary.
+    pub fn start_secondary(&mut self) {
+        self.start_engine(&format!(
+            "receive {DATA_DIR} --listen {}:{PORT}",
+            self.address
+        ));
+    }
+
+    /// Starts the engine `pair` as the primary, with further options for `mount`.
+    pub fn start_primary(&mut self, options: &str) {
+        let args = format!(
+            "mount {DATA_DIR} --to {}:{PORT} {options}",
+            self.peer_address
+        );
+        self.start_engine(&args);
+    }
+
+    /// Waits until the engine is ready. Returns its exit code if it exited instead.
+    pub fn wait_until_ready_or_exited(&self) -> Option<i32> {
+        self.wait_for_engine_output("`ready`", |lines| {
+            let exited = find_exit_code(lines).map(Some);
+            exited.or_else(|| is_ready(lines).then_some(None))
+        })
+    }
+
+    /// Waits until the engine is ready, and panics if it exits instead.
+    pub fn wait_ready(&self) {
+        let code = self.wait_until_ready_or_exited();
+        assert_eq!(
+            code,
+            None,
+            "{} failed to start: {:#?}",
+            self.name,
+            self.engine_output()
+        );
+    }
+
+    /// Waits until the engine is in the state `expected` and its data is up to date.
+    pub fn wait_state(&self, expected: &str) {
+        self.wait_for_engine_output(expected, |lines| {
+            find_last_state(lines).filter(|(state, data)| state == expected && data == "uptodate")
+        });
+    }
+
+    /// Stops the engine with SIGTERM, and asserts that it exits with code 0.
+    pub fn stop_engine(&self) {
+        self.send_command("stop");
+        let code = self.wait_for_engine_output("the engine's exit", find_exit_code);
+        assert_eq!(code, 0, "{} did not stop cleanly", self.name);
+    }
+
+    /// Starts an engine without encryption, which is very slow under emulation.
+    fn start_engine(&mut self, args: &str) {
         let mark = self.line_count();
         self.running
             .as_mut()
             .expect("the machine is running")
             .engine_start = mark;
-        self.send_command(&format!("engine {args}"));
+        self.send_command(&format!(
+            "engine {args} --insecure --name pair --json --peer-timeout {PEER_TIMEOUT}"
+        ));
     }
 
     /// Kills the engine with SIGKILL and waits for it to exit.
@@ -423,7 +587,7 @@ pub fn find_exit_code(lines: &[String]) -> Option<i32> {
 }
 
 /// Returns true if an engine's output reports that it is ready.
-pub fn is_ready(lines: &[String]) -> bool {
+fn is_ready(lines: &[String]) -> bool {
     lines
         .iter()
         .filter_map(|line| line.strip_prefix("said "))

@@ -7,6 +7,7 @@
 //!   end, inside the guest.
 //! - `record` tracks the acknowledged writes and checks that they survive.
 //! - `resync_scope` predicts how much a resync must compare.
+//! - `volume` describes a volume and checks its file system on the host.
 //! - `power_cut_pair` drives a pair through power cuts and checks the outcome.
 //! - `guest_scenario` runs a complete scenario inside one guest.
 
@@ -20,12 +21,15 @@ mod nbd;
 mod power_cut_pair;
 mod record;
 mod resync_scope;
+mod volume;
 
 pub use disk::{CacheLoss, Disk};
 pub use guest_scenario::{run_scenario_in_guest, run_volume_scenario_in_guest};
 pub use initrd::Kernel;
+pub use machine::{Clock, GUEST_TIMEOUT, Hardware, Machine, Storage};
 pub use nbd::serve_nbd;
-pub use power_cut_pair::{PowerCutKind, PowerCutPair, random_power_cut_sequence};
+pub use power_cut_pair::{PowerCutKind, PowerCutPair, PowerCutSetup, random_power_cut_sequence};
+pub use volume::{Filesystem, VOLUME_MOUNT, Volume};
 
 /// The tests that boot a guest in QEMU.
 pub const GUESTS: testbed::SlowSuite = testbed::SlowSuite {

@@ -2,13 +2,13 @@
 
 use super::disk::{CacheLoss, Disk};
 use super::guest_agent::{DATA_DIR, SHAPE};
-use super::initrd::{self, KEY_PATH};
-use super::machine::{Machine, MachineParts, find_exit_code, find_last_state, is_ready};
+use super::initrd::{self, Kernel};
+use super::machine::{Clock, Hardware, Machine, Storage, find_exit_code, find_last_state};
 use super::record::{Durability, WriteRecord, create_preexisting_files};
 use super::resync_scope::{FullCompareReason, ResyncState};
+use super::volume::{VOLUME_MOUNT, Volume};
 use crate::engine::poll_until_some;
 use crate::lab::Lab;
-use crate::pair::{PORT, create_key};
 use crate::rng::Rng;
 use crate::storm::generate_tree;
 use crate::tree::{Ignore, list_tree_differences};
@@ -17,11 +17,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// The disk size in MiB. Only non-zero sectors use memory.
+/// The disk size in MiB, without the space for a volume. Only non-zero sectors use memory.
 const DISK_MIB: u64 = 256;
-/// The silence after which a peer is considered lost. It is long because guests stall occasionally;
-/// a rebooted machine resets the connection sooner.
-const PEER_TIMEOUT: &str = "4s";
+/// The directory on the first disk from which a new volume is filled.
+const INITIAL_DATA: &str = "initial";
 
 /// The maximum number of writes and flushes before a disk stalls for a power cut, and how long to
 /// wait for an idle disk to reach that number.
@@ -76,8 +75,19 @@ pub fn random_power_cut_sequence(count: usize, rng: &mut Rng) -> Vec<PowerCutKin
     kinds
 }
 
+/// The configuration under test.
+#[derive(Clone, Copy, Debug)]
+pub struct PowerCutSetup {
+    pub kernel: Kernel,
+    /// The value of `--ack`.
+    pub ack: &'static str,
+    /// The volume in which the workload runs; `None` for a replicated directory.
+    pub volume: Option<Volume>,
+}
+
 /// A replicating pair of virtual machines.
 pub struct PowerCutPair {
+    setup: PowerCutSetup,
     machines: [Machine; 2],
     primary: usize,
     record: Arc<Mutex<WriteRecord>>,
@@ -94,29 +104,36 @@ pub struct PowerCutPair {
 
 impl PowerCutPair {
     /// Starts two machines with some existing data and waits until they are in sync.
-    pub fn start(lab: &Arc<Lab>, seed: u64) -> PowerCutPair {
-        let key = create_key(&lab.dir.join("pair.key"), 1);
-        let initrd = initrd::build_initramfs_for_pair(&lab.dir, &key);
-        let record: Arc<Mutex<WriteRecord>> = Arc::default();
-        let machines = [("a", 1), ("b", 2)].map(|(name, number)| {
-            let shared_record = record.clone();
-            let parts = MachineParts {
-                disk: Arc::new(new_disk(&lab.dir, number == 1, seed)),
-                initrd: initrd.clone(),
-                number,
-                network: [number, 3 - number].map(|n| lab.dir.join(format!("net{n}"))),
-                line_handler: Arc::new(move |line| {
-                    shared_record
-                        .lock()
-                        .expect("lock is not poisoned")
-                        .parse_and_record_guest_line(line)
-                        .is_some()
-                }),
-            };
-            Machine::new(lab.start_host(name), parts)
+    pub fn start(lab: &Arc<Lab>, setup: PowerCutSetup, seed: u64) -> PowerCutPair {
+        let (modules, tools) = setup
+            .volume
+            .map(|Volume { filesystem, .. }| {
+                (filesystem.required_modules(), filesystem.required_tools())
+            })
+            .unwrap_or_default();
+        let boot_image = initrd::build_boot_image(&lab.dir, setup.kernel, modules, &tools);
+        let mut machines = Machine::create_pair(lab, |name| Hardware {
+            boot_image: boot_image.clone(),
+            memory_mib: 384,
+            storage: Storage::Volatile(Arc::new(new_disk(
+                &lab.dir,
+                setup.volume,
+                name == "a",
+                seed,
+            ))),
+            clock: Clock::Acpi,
         });
+        let record: Arc<Mutex<WriteRecord>> = Arc::default();
+        for machine in &mut machines {
+            let record = record.clone();
+            machine.set_line_handler(Arc::new(move |line| {
+                let mut record = record.lock().expect("lock is not poisoned");
+                record.parse_and_record_guest_line(line).is_some()
+            }));
+        }
         let rng = Rng::new(seed);
         let mut pair = PowerCutPair {
+            setup,
             machines,
             primary: 0,
             record,
@@ -129,16 +146,18 @@ impl PowerCutPair {
         };
         pair.boot(&[0, 1]);
         pair.log("booted");
-        pair.start_secondary(1);
+        pair.machines[1].start_secondary();
         pair.start_primary(0, "");
-        pair.assert_ready(0);
+        pair.machines[0].wait_ready();
         pair.wait_in_sync();
+        if setup.volume.is_some() {
+            pair.machines[0].run_script(&format!("cp -a /disk/{INITIAL_DATA}/* {VOLUME_MOUNT}"));
+        }
         // Stop the primary cleanly. The initial sync marks everything as dirty, and that stays on
         // disk until a checkpoint or a clean shutdown.
-        pair.machines[0].send_command("stop");
-        pair.machines[0].wait_for_engine_output("the engine's exit", find_exit_code);
+        pair.machines[0].stop_engine();
         pair.start_primary(0, "");
-        pair.assert_ready(0);
+        pair.machines[0].wait_ready();
         pair.wait_in_sync();
         pair.log("in sync");
         pair
@@ -172,6 +191,10 @@ impl PowerCutPair {
             self.flush_both_disks();
             let more = self.rng.random_below(40);
             self.wait_for_acks(more);
+        }
+        if self.setup.volume.is_some_and(|volume| volume.is_thin) {
+            // The cut follows while the holes may still be unflushed.
+            self.machines[self.primary].run_script(&format!("fstrim {VOLUME_MOUNT}"));
         }
         match kind {
             PowerCutKind::Secondary => self.power_cycle_secondary(),
@@ -211,9 +234,20 @@ impl PowerCutPair {
                 self.recover_pair(self.primary);
             }
         }
+        let has_workload = matches!(
+            kind,
+            PowerCutKind::Secondary | PowerCutKind::Primary | PowerCutKind::SecondaryInResync
+        );
+        if has_workload && self.setup.volume.is_some() {
+            // Let writes overlap the resync.
+            self.wait_resync_started();
+            self.wait_for_random_number_of_acks();
+        }
         self.wait_in_sync();
         self.assert_predicted_resync_scope();
         let required = match kind {
+            // The unflushed writes to a volume are only in the primary's page cache.
+            PowerCutKind::Primary if self.setup.volume.is_some() => Durability::Flushed,
             PowerCutKind::Secondary | PowerCutKind::Primary | PowerCutKind::SecondaryInResync => {
                 Durability::Acknowledged
             }
@@ -233,13 +267,13 @@ impl PowerCutPair {
         self.flush_both_disks();
         self.machines
             .iter()
-            .for_each(|machine| machine.disk.set_ignores_flushes(true));
+            .for_each(|machine| machine.disk().set_ignores_flushes(true));
         self.start_workload();
         self.wait_for_acks(120);
         self.machines.iter().for_each(Machine::cut_power);
         for machine in &mut self.machines {
             machine.finish_power_cut(CacheLoss::KeepNone, &mut self.rng);
-            machine.disk.set_ignores_flushes(false);
+            machine.disk().set_ignores_flushes(false);
         }
         let flushed = self.lock_recorded_writes().flushed_count();
         self.boot(&[0, 1]);
@@ -251,14 +285,15 @@ impl PowerCutPair {
         )
     }
 
-    /// Stops both engines in random order and compares the disks a final time.
+    /// Stops both engines and compares the disks a final time.
     pub fn stop_and_compare_disks(mut self) {
-        let mut order = [0, 1];
-        order.rotate_left(self.rng.random_below(2) as usize);
+        let mut order = [self.primary, self.secondary_index()];
+        // Unmounting a volume writes to it, so its secondary must stop last to remain equal.
+        if self.setup.volume.is_none() {
+            order.rotate_left(self.rng.random_below(2) as usize);
+        }
         for n in order {
-            self.machines[n].send_command("stop");
-            let code = self.machines[n].wait_for_engine_output("the engine's exit", find_exit_code);
-            assert_eq!(code, 0, "{} did not stop cleanly", self.machines[n].name);
+            self.machines[n].stop_engine();
         }
         let missing = self.compare_disks_and_find_missing_writes(Durability::Acknowledged);
         assert!(
@@ -277,12 +312,15 @@ impl PowerCutPair {
     /// Cuts the primary's power, promotes the secondary, and brings the old primary back.
     fn power_cycle_primary(&mut self) {
         self.cut_power(&[self.primary], &[self.primary]);
+        if self.setup.volume.is_some() {
+            self.lock_recorded_writes().forget_unflushed_writes();
+        }
         self.primary = self.secondary_index();
         // Kill the new primary's engine instead of stopping it: without cluster daemons, the
         // replica state after a clean stop would be unpredictable.
         self.machines[self.primary].kill_engine();
-        self.start_primary(self.primary, " --alone");
-        self.assert_ready(self.primary);
+        self.start_primary(self.primary, "--alone");
+        self.machines[self.primary].wait_ready();
         self.log("the secondary is now primary");
         self.start_workload();
         self.wait_for_random_number_of_acks();
@@ -297,14 +335,15 @@ impl PowerCutPair {
         self.wait_until_degraded();
         self.wait_for_random_number_of_acks();
         self.predict_resync_scope();
-        self.start_secondary(secondary);
+        self.machines[secondary].start_secondary();
     }
 
     /// Reads both disks to predict whether the next resync compares all files or only the dirty
     /// regions. A full comparison is allowed only if power was cut as a replication session began,
     /// which may leave the session number on only one disk.
     fn predict_resync_scope(&mut self) {
-        let [a, b] = [0, 1].map(|n| self.with_mounted_disk(n, |_, root| ResyncState::read(root)));
+        let [a, b] = [0, 1]
+            .map(|n| self.with_mounted_disk(n, |disk| ResyncState::read(&self.data_dir(n, disk))));
         let reason = a.full_compare_reason(&b);
         let allowed = reason.is_none()
             || reason == Some(FullCompareReason::SessionMismatch) && self.cut_during_resync;
@@ -332,6 +371,7 @@ impl PowerCutPair {
     /// Cuts the power of `targets`. Then checks that the disks of `up_to_date`, which were in sync
     /// or primary, contain every flushed write.
     fn cut_power(&mut self, targets: &[usize], up_to_date: &[usize]) {
+        self.control_volume_workload("resume");
         // A cut directly after an acknowledgement would find nearly everything flushed. Stall one
         // disk after a random number of operations instead, so that the cut can fall between a
         // write and its flush.
@@ -339,14 +379,17 @@ impl PowerCutPair {
             self.rng.pick(targets),
             self.rng.random_below(MAX_WRITES_BEFORE_CUT),
         );
-        self.machines[first].disk.stall_after(count);
+        self.machines[first].disk().stall_after(count);
         let stopped = poll_until_some(IDLE_TIMEOUT, || {
-            self.machines[first].disk.has_stalled().then_some(())
+            self.machines[first].disk().has_stalled().then_some(())
         });
         if stopped.is_none() {
             self.log("the disk was idle; cutting the power anyway");
         }
         targets.iter().for_each(|&n| self.machines[n].cut_power());
+        if !targets.contains(&self.primary) {
+            self.control_volume_workload("pause");
+        }
         for &n in targets {
             let loss = self.rng.pick(&[
                 CacheLoss::KeepNone,
@@ -357,12 +400,15 @@ impl PowerCutPair {
             self.log(&format!(
                 "power cut on {}: {loss:?}, {lost} sectors lost; {}",
                 self.machines[n].name,
-                self.machines[n].disk.format_stats()
+                self.machines[n].disk().format_stats()
             ));
         }
         for &n in up_to_date {
-            let missing = self.with_mounted_disk(n, |record, root| {
-                record.find_missing_writes(root, Durability::Flushed)
+            let missing = self.with_mounted_disk(n, |disk| {
+                self.with_workload_dir(n, disk, |root| {
+                    self.lock_recorded_writes()
+                        .find_missing_writes(root, Durability::Flushed)
+                })
             });
             assert!(
                 missing.is_empty(),
@@ -380,40 +426,14 @@ impl PowerCutPair {
             .for_each(|&n| drop(self.machines[n].wait_for_line(0, "up")));
     }
 
-    fn start_secondary(&mut self, n: usize) {
-        let listen = self.machines[n].address.clone();
-        let args = format!("receive {DATA_DIR} --listen {listen}:{PORT}");
-        self.start_engine(n, &args);
-    }
-
     fn start_primary(&mut self, n: usize, extra_args: &str) {
-        let to = self.machines[1 - n].address.clone();
-        let args = format!("mount {DATA_DIR} --to {to}:{PORT}{extra_args}");
-        self.start_engine(n, &args);
-    }
-
-    fn start_engine(&mut self, n: usize, args: &str) {
-        self.machines[n].start_engine(&format!(
-            "{args} --key {KEY_PATH} --name pair --json --peer-timeout {PEER_TIMEOUT}"
-        ));
-    }
-
-    fn assert_ready(&self, n: usize) {
-        assert_eq!(
-            self.wait_until_ready_or_exited(n),
-            None,
-            "{} failed to start: {:#?}",
-            self.machines[n].name,
-            self.machines[n].engine_output()
-        );
-    }
-
-    /// Waits until an engine is ready. Returns its exit code if it exited instead.
-    fn wait_until_ready_or_exited(&self, n: usize) -> Option<i32> {
-        self.machines[n].wait_for_engine_output("`ready`", |lines| {
-            let exited = find_exit_code(lines).map(Some);
-            exited.or_else(|| is_ready(lines).then_some(None))
-        })
+        let volume = self
+            .setup
+            .volume
+            .as_ref()
+            .map(Volume::mount_options)
+            .unwrap_or_default();
+        self.machines[n].start_primary(&format!("--ack {} {volume} {extra_args}", self.setup.ack));
     }
 
     /// Recovers when both machines are up and neither is primary. `primary` takes the role, unless
@@ -425,10 +445,10 @@ impl PowerCutPair {
         if find_exit_code(&self.machines[secondary].engine_output()).is_some()
             || !has_engine_output(&self.machines[secondary])
         {
-            self.start_secondary(secondary);
+            self.machines[secondary].start_secondary();
         }
         self.start_primary(primary, "");
-        if let Some(code) = self.wait_until_ready_or_exited(primary) {
+        if let Some(code) = self.machines[primary].wait_until_ready_or_exited() {
             let output = self.machines[primary].engine_output();
             let reason = output
                 .iter()
@@ -441,30 +461,19 @@ impl PowerCutPair {
             self.log("refused: the other machine has all writes and becomes primary");
             self.machines[secondary].kill_engine();
             self.primary = secondary;
-            self.start_secondary(primary);
+            self.machines[primary].start_secondary();
             self.start_primary(secondary, "");
-            self.assert_ready(secondary);
+            self.machines[secondary].wait_ready();
         }
     }
 
     fn wait_in_sync(&self) {
-        for (n, expected) in [(self.secondary_index(), "SECOND"), (self.primary, "PRIM")] {
-            let is_expected = |lines: &[String]| {
-                find_last_state(lines)
-                    .is_some_and(|(state, data)| state == expected && data == "uptodate")
-            };
-            self.machines[n]
-                .wait_for_engine_output(expected, |lines| is_expected(lines).then_some(()));
-        }
+        self.machines[self.secondary_index()].wait_state("SECOND");
+        self.machines[self.primary].wait_state("PRIM");
     }
 
     fn wait_until_degraded(&self) {
-        let alone = |lines: &[String]| {
-            find_last_state(lines)
-                .is_some_and(|(state, _)| state == "ALONE")
-                .then_some(())
-        };
-        self.machines[self.primary].wait_for_engine_output("ALONE", alone);
+        self.machines[self.primary].wait_state("ALONE");
     }
 
     /// Asserts, from the primary's status and log, that the last resync compared everything if and
@@ -493,7 +502,8 @@ impl PowerCutPair {
             record.begin_recording_workload_run(self.ledger);
             record.highest_preexisting_block_version()
         };
-        let line = format!("work {} {stamp} {}", self.ledger, self.rng.next_u64());
+        let dir = self.setup.volume.map_or(DATA_DIR, |_| VOLUME_MOUNT);
+        let line = format!("work {dir} {} {stamp} {}", self.ledger, self.rng.next_u64());
         self.machines[self.primary].send_command(&line);
     }
 
@@ -502,23 +512,35 @@ impl PowerCutPair {
         self.wait_for_acks(more);
     }
 
+    /// Sends `pause` or `resume` to the workload in a volume. That workload saturates its guest and
+    /// makes every other step several times slower, so it runs only up to a power cut and while
+    /// acknowledgements are awaited.
+    fn control_volume_workload(&self, command: &str) {
+        if self.setup.volume.is_some() {
+            self.machines[self.primary].send_command(command);
+        }
+    }
+
     /// Waits for `more` further acknowledgements.
     fn wait_for_acks(&self, more: u64) {
+        self.control_volume_workload("resume");
         let expected = self.lock_recorded_writes().acknowledged_count() + more;
         let done = || self.lock_recorded_writes().acknowledged_count() >= expected;
         self.machines[self.primary].wait_until(&format!("{more} acknowledgements"), done);
+        self.control_volume_workload("pause");
     }
 
     /// Flushes everything to both disks.
     fn flush_both_disks(&self) {
-        let primary = &self.machines[self.primary];
-        let mark = primary.line_count();
-        primary.send_command("run sync pair --json --timeout 170s");
-        let ran = primary.wait_for_line(mark, "ran");
-        assert!(
-            ran.starts_with("0 ") && ran.contains("\"synced\":true"),
-            "sync: {ran}"
-        );
+        self.machines[self.primary].flush_both_disks("pair");
+    }
+
+    /// Runs `fsfreeze` on the volume, if there is one. A file system that is not frozen writes to
+    /// its device even when it is idle.
+    fn run_fsfreeze(&self, option: &str) {
+        if self.setup.volume.is_some() {
+            self.machines[self.primary].run_script(&format!("fsfreeze {option} {VOLUME_MOUNT}"));
+        }
     }
 
     /// Stops the workload, flushes everything and inspects the disks. Returns the required writes
@@ -526,10 +548,13 @@ impl PowerCutPair {
     fn quiesce_and_find_missing_writes(&mut self, required: Durability) -> Vec<String> {
         let primary = &self.machines[self.primary];
         let mark = primary.line_count();
+        self.control_volume_workload("resume");
         primary.send_command("rest");
         primary.wait_for_line(mark, "rested");
+        self.run_fsfreeze("--freeze");
         self.flush_both_disks();
         let missing = self.compare_disks_and_find_missing_writes(required);
+        self.run_fsfreeze("--unfreeze");
         let acknowledged = self.lock_recorded_writes().acknowledged_count();
         self.log(&format!(
             "disks are equal; {acknowledged} writes acknowledged so far"
@@ -547,23 +572,34 @@ impl PowerCutPair {
         };
         let found = list_tree_differences(&self.data_dir(0, &a), &self.data_dir(1, &b), &ignore);
         assert!(found.is_empty(), "the disks differ:\n{}", found.join("\n"));
-        let root = self.data_dir(0, &a);
-        let missing = self
-            .lock_recorded_writes()
-            .find_missing_writes(&root, required);
-        self.lock_recorded_writes().set_baseline(&root);
+        let missing = self.with_workload_dir(0, &a, |root| {
+            let mut record = self.lock_recorded_writes();
+            let missing = record.find_missing_writes(root, required);
+            record.set_baseline(root);
+            missing
+        });
         [(0, a), (1, b)]
             .into_iter()
             .for_each(|(n, mount_point)| self.unmount(n, &mount_point));
         missing
     }
 
-    fn with_mounted_disk<T>(&self, n: usize, inspect: impl FnOnce(&WriteRecord, &Path) -> T) -> T {
+    /// Calls `inspect` with the workload's directory on the copy of a disk that is mounted at `disk`.
+    /// A volume must also pass fsck.
+    fn with_workload_dir<T>(&self, n: usize, disk: &Path, inspect: impl FnOnce(&Path) -> T) -> T {
+        match self.setup.volume {
+            Some(volume) => volume.filesystem.inspect_image(
+                &self.machines[n].host,
+                &disk.join("data/image"),
+                inspect,
+            ),
+            None => inspect(&self.data_dir(n, disk)),
+        }
+    }
+
+    fn with_mounted_disk<T>(&self, n: usize, inspect: impl FnOnce(&Path) -> T) -> T {
         let mount_point = self.mount_disk_image(n);
-        let result = inspect(
-            &self.lock_recorded_writes(),
-            &self.data_dir(n, &mount_point),
-        );
+        let result = inspect(&mount_point);
         self.unmount(n, &mount_point);
         result
     }
@@ -574,7 +610,7 @@ impl PowerCutPair {
         fs::create_dir_all(&mount_point).expect("create a mount point");
         let image = mount_point.with_extension("img");
         self.machines[n]
-            .disk
+            .disk()
             .save_image(&image)
             .expect("write the image");
         self.machines[n].host.run([
@@ -599,9 +635,10 @@ impl PowerCutPair {
     }
 
     fn unmount(&self, n: usize, mount_point: &Path) {
+        // The kernel may not have released the loop device of a volume yet.
         self.machines[n]
             .host
-            .run([Path::new("umount"), mount_point]);
+            .run([Path::new("umount"), Path::new("--lazy"), mount_point]);
         fs::remove_file(mount_point.with_extension("img")).expect("remove the image");
     }
 }
@@ -615,7 +652,7 @@ fn has_engine_output(machine: &Machine) -> bool {
 
 /// Creates a disk with an ext4 file system and, if `with_data` is set, the initial data of the
 /// first primary.
-fn new_disk(dir: &Path, with_data: bool, seed: u64) -> Disk {
+fn new_disk(dir: &Path, volume: Option<Volume>, with_data: bool, seed: u64) -> Disk {
     let (tree, image) = (dir.join("tree"), dir.join("new.img"));
     let data = tree.join(
         Path::new(DATA_DIR)
@@ -624,12 +661,15 @@ fn new_disk(dir: &Path, with_data: bool, seed: u64) -> Disk {
     );
     fs::create_dir_all(&data).expect("create a directory");
     if with_data {
+        let data = volume.map_or(data, |_| tree.join(INITIAL_DATA));
         create_preexisting_files(&data).expect("create the cold files");
         fs::create_dir(data.join("storm")).expect("create a directory");
         generate_tree(&data.join("storm"), SHAPE, seed);
     }
+    // The pre-resync snapshot may need as much space as the volume.
+    let size_mib = DISK_MIB + volume.map_or(0, |volume| 2 * volume.size_mib);
     fs::File::create(&image)
-        .and_then(|file| file.set_len(DISK_MIB << 20))
+        .and_then(|file| file.set_len(size_mib << 20))
         .expect("size the image");
     let mut mkfs = std::process::Command::new("mkfs.ext4");
     // Disable lazy initialisation, so that the kernel does no background writes later.

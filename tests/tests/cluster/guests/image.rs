@@ -57,7 +57,6 @@ pub fn build_kernel_and_initrd(dir: &Path) -> [PathBuf; 2] {
         kernel: Kernel::Linux6_1,
         modules: &["base", "button"],
         programs: &programs,
-        key: None,
     };
     [
         content.kernel.image_path(),
