@@ -1,6 +1,7 @@
 //! Benchmarks understudy against a plain directory, a computed lower bound and comparable products;
 //! see README.md.
 
+mod charts;
 mod echo;
 mod hosts;
 mod loads;
@@ -39,7 +40,7 @@ fn dispatch_subcommand() -> Result<u8> {
         Some(echo::ECHO) => echo::run_echo_server(&args[2..]).map(|()| 0),
         // Subcommands for the simulated hosts of cluster benchmarks, implemented by the `tests`
         // library.
-        Some("init" | "till") => {
+        Some("init" | "till" | "machine") => {
             tests::hand::run_helper_subcommand(
                 &args[1..].iter().map(String::as_str).collect::<Vec<_>>(),
             );
@@ -59,6 +60,9 @@ fn dispatch_subcommand() -> Result<u8> {
 fn launch_sandbox(options: Options) -> Result<u8> {
     if options.names.iter().any(|name| name == "list") {
         return list_benchmarks().map(|()| 0);
+    }
+    if options.names == ["charts"] {
+        return charts::write_charts().map(|()| 0);
     }
     let loads = select_benchmarks(&options.names)?;
     let needs_engine = loads

@@ -117,7 +117,8 @@ pub enum FailureCase {
 #[derive(Clone, Debug, Parser)]
 #[command(name = "benches")]
 pub struct Options {
-    /// Benchmarks to run; `all` runs every one, and `list` prints their names.
+    /// Benchmarks to run; `all` runs every one, and `list` prints their names. `charts` draws the
+    /// manual's charts from the files in benches/results.
     #[arg(required = true)]
     pub names: Vec<String>,
     /// Number of rounds. Each round measures every configuration once, in rotating order. Default:

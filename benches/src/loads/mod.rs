@@ -1,6 +1,7 @@
 //! The benchmark workloads, grouped into files by kind.
 
 mod cpu_cost;
+mod drbd;
 mod failover;
 mod farm;
 mod files;
@@ -94,6 +95,7 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("tracking", Box::new(resources::Tracking)),
         ("verify", Box::new(verify::Verify)),
         ("volume-memory", Box::new(volume_memory::VolumeMemory)),
+        ("drbd", Box::new(drbd::Drbd::default())),
         ("farm", Box::new(farm::FarmLoad::default())),
         ("failover", Box::new(failover::Failover::default())),
         (

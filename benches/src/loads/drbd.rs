@@ -1,0 +1,336 @@
+//! A replicated directory and a volume, compared with DRBD in two emulated guests.
+//!
+//! Each configuration has a disk of its own in both guests. Times are taken on the host.
+
+use super::Load;
+use crate::hosts::run_and_capture_stdout;
+use crate::options::BenchConfig;
+use crate::rig::{Needs, Rig};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
+use anyhow::{Context, Result, ensure};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Instant;
+use tests::lab::Lab;
+use tests::machines::guest_agent::GLOBAL_OPTIONS;
+use tests::machines::initrd::{build_boot_image, locate_guest_file};
+use tests::machines::{
+    Clock, Filesystem, GUESTS, Hardware, Kernel, Machine, Storage, VOLUME_MOUNT, Volume,
+};
+
+const UNTAR: &str = "untar";
+const REMOVE: &str = "rm -rf";
+const SMALL_WRITES: &str = "buffered 4 KiB writes";
+const LARGE_WRITES: &str = "1 MiB writes";
+const SYNC_WRITES: &str = "4 KiB O_DSYNC";
+
+const TARGETS: [Target; 6] = [
+    target_against_drbd(UNTAR, BenchConfig::Volume, 1.0),
+    target_against_drbd(REMOVE, BenchConfig::Volume, 1.0),
+    target_against_drbd(SMALL_WRITES, BenchConfig::Volume, 0.9),
+    target_against_drbd(LARGE_WRITES, BenchConfig::Volume, 0.9),
+    target_against_drbd(SYNC_WRITES, BenchConfig::Volume, 0.7),
+    target_against_drbd(SYNC_WRITES, BenchConfig::Fsync, 1.0),
+];
+
+const KERNEL: Kernel = Kernel::Linux6_12;
+const VOLUME: Volume = Volume {
+    filesystem: Filesystem::Ext4,
+    size_mib: 1024,
+    is_thin: false,
+};
+const BLOCK_BYTES: u64 = 4096;
+const FILES_PER_DIRECTORY: u64 = 100;
+
+const fn target_against_drbd(
+    metric: &'static str,
+    configuration: BenchConfig,
+    ratio: f64,
+) -> Target {
+    Target {
+        configuration,
+        ..Target::for_default_ack_mode(
+            metric,
+            Reference::To(BenchConfig::Peer),
+            Bound::AtLeast(ratio),
+        )
+    }
+}
+
+/// The `drbd` benchmark.
+#[derive(Default)]
+pub struct Drbd(Option<Guests>);
+
+impl Load for Drbd {
+    fn description(&self) -> &'static str {
+        "file operations in two emulated guests, unencrypted; peer: DRBD 8.4 with protocol C"
+    }
+
+    fn metrics(&self) -> &'static [Metric] {
+        &[
+            Metric {
+                name: UNTAR,
+                unit: "files/s",
+            },
+            Metric {
+                name: REMOVE,
+                unit: "files/s",
+            },
+            Metric {
+                name: SMALL_WRITES,
+                unit: "MB/s",
+            },
+            Metric {
+                name: LARGE_WRITES,
+                unit: "MB/s",
+            },
+            Metric {
+                name: SYNC_WRITES,
+                unit: "writes/s",
+            },
+        ]
+    }
+
+    fn performance_targets(&self) -> &'static [Target] {
+        &TARGETS
+    }
+
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[
+            BenchConfig::Plain,
+            BenchConfig::Peer,
+            BenchConfig::Volume,
+            BenchConfig::Fsync,
+        ]
+    }
+
+    fn required_resources(&self) -> Needs {
+        Needs::CLUSTER
+    }
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let guests = match &mut self.0 {
+            Some(guests) => guests,
+            empty => empty.insert(Guests::boot(
+                rig.choose_value_for_full_or_quick_run(500, 100),
+            )?),
+        };
+        match config {
+            BenchConfig::Peer => guests.start_drbd(),
+            BenchConfig::Fsync => guests.start_engines(config, 7400, ""),
+            BenchConfig::Volume => guests.start_engines(config, 7401, &VOLUME.mount_options()),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let guests = self.0.as_ref().context("the guests are not running")?;
+        let divisor = rig.choose_value_for_full_or_quick_run(1, 4);
+        let files = guests.file_count;
+        let untar =
+            guests.measure_with_sync(config, "/bin/tar xf /tmp/tree.tar", files * BLOCK_BYTES)?;
+        let remove = guests.measure_with_sync(config, "/bin/rm -rf tree", 0)?;
+        // Returns the number of writes per second.
+        let write = |size: u64, count: u64, flags: &str| -> Result<f64> {
+            let count = count / divisor;
+            let script = format!("/bin/dd if=/tmp/random of=file bs={size} count={count} {flags}");
+            let seconds = guests.measure(config, &script, size * count)?;
+            guests.measure_with_sync(config, "rm file", 0)?;
+            Ok(count as f64 / seconds)
+        };
+        let throughput =
+            |size, count| write(size, count, "conv=fsync").map(|rate| rate * size as f64 / 1e6);
+        let readings = Readings::from([
+            (UNTAR, files as f64 / untar),
+            (REMOVE, files as f64 / remove),
+            (SMALL_WRITES, throughput(BLOCK_BYTES, 2048)?),
+            (LARGE_WRITES, throughput(1 << 20, 16)?),
+            (SYNC_WRITES, write(BLOCK_BYTES, 80, "oflag=dsync")?),
+        ]);
+        guests.check_in_sync(config)?;
+        Ok(readings)
+    }
+
+    fn tear_down(&mut self) {
+        self.0 = None;
+    }
+}
+
+/// Returns the disk of a configuration and the directory in which its workload runs.
+fn disk_and_directory(config: BenchConfig) -> (&'static str, &'static str) {
+    match config {
+        BenchConfig::Peer => ("vdb", "/drbd"),
+        BenchConfig::Fsync => ("vdc", "/vdc/data"),
+        BenchConfig::Volume => ("vdd", VOLUME_MOUNT),
+        _ => ("vda", "/disk"),
+    }
+}
+
+struct Guests {
+    primary: Machine,
+    secondary: Machine,
+    /// The number of files in the archive.
+    file_count: u64,
+}
+
+impl Guests {
+    fn boot(file_count: u64) -> Result<Guests> {
+        ensure!(
+            GUESTS.should_run(),
+            "cannot start the guests; run tests/setup --full"
+        );
+        let lab = Lab::new("drbd");
+        let mut tools = VOLUME.filesystem.required_tools();
+        tools.extend(["drbdmeta", "drbdsetup-84"].map(locate_guest_file));
+        tools.extend(["/bin/dd", "/bin/rm", "/bin/tar"].map(PathBuf::from));
+        let boot_image = build_boot_image(&lab.dir, KERNEL, &["loop", "drbd"], &tools);
+        let mut machines = Machine::create_pair(&lab, |name| Hardware {
+            boot_image: boot_image.clone(),
+            memory_mib: 1024,
+            storage: Storage::create_files(&lab.dir.join(name), 4, 4096),
+            clock: Clock::Tsc,
+        });
+        copy_archive_to_disk(&lab.dir, file_count, "a.0")?;
+        machines.iter_mut().for_each(Machine::power_on);
+        for machine in &machines {
+            machine.wait_for_line(0, "up");
+        }
+        let [primary, secondary] = machines;
+        primary.run_script(
+            "mv /disk/tree.tar /tmp
+             dd if=/dev/urandom of=/tmp/chunk bs=1M count=1
+             cat $(yes /tmp/chunk | head -n 16) > /tmp/random",
+        );
+        Ok(Guests {
+            primary,
+            secondary,
+            file_count,
+        })
+    }
+
+    /// Connects DRBD with its default settings, skips the initial sync, and mounts a new ext4.
+    fn start_drbd(&self) {
+        let (disk, directory) = disk_and_directory(BenchConfig::Peer);
+        for machine in [&self.secondary, &self.primary] {
+            machine.run_script(&format!(
+                "mkdir -p /var/lock /var/lib/drbd /var/run/drbd
+                 dd if=/dev/zero of=/dev/{disk} bs=1M count=1
+                 drbdmeta --force 0 v08 /dev/{disk} internal create-md
+                 drbdsetup-84 new-resource bench
+                 drbdsetup-84 new-minor bench 0 0
+                 drbdsetup-84 attach 0 /dev/{disk} /dev/{disk} internal
+                 drbdsetup-84 connect bench ipv4:{}:7789 ipv4:{}:7789 --protocol=C",
+                machine.address, machine.peer_address
+            ));
+        }
+        self.primary.run_script(&format!(
+            "until grep -q cs:Connected /proc/drbd; do sleep 0.2; done
+             drbdsetup-84 new-current-uuid 0 --clear-bitmap
+             drbdsetup-84 primary 0
+             mkfs.ext4 -q -E nodiscard,lazy_itable_init=0 /dev/drbd0 {}M
+             mkdir {directory}
+             mount -t ext4 /dev/drbd0 {directory}",
+            VOLUME.size_mib
+        ));
+    }
+
+    fn start_engines(&self, config: BenchConfig, port: u16, mount_options: &str) {
+        let (name, (disk, _)) = (config.name(), disk_and_directory(config));
+        let address = format!("{}:{port}", self.secondary.address);
+        for (machine, command) in [
+            (&self.secondary, format!("receive --listen {address}")),
+            (
+                &self.primary,
+                format!("mount --to {address} --ack fsync {mount_options}"),
+            ),
+        ] {
+            machine.run_script(&format!(
+                "mkdir /{disk}
+                 mount -t ext4 /dev/{disk} /{disk}
+                 mkdir /{disk}/data
+                 understudy {GLOBAL_OPTIONS} {command} /{disk}/data --name {name} --insecure \
+                     --json --peer-timeout 20s > /tmp/{name}.events 2> /dev/console & \
+                 until grep -qsw ready /tmp/{name}.events; do kill -0 $!; sleep 0.2; done"
+            ));
+        }
+        self.primary.run_script(&format!(
+            "until grep -q PRIM /tmp/{name}.events; do sleep 0.2; done"
+        ));
+        self.primary.flush_both_disks(name);
+        self.primary
+            .run_script(&format!("cp /tmp/{name}.events /tmp/{name}.start"));
+    }
+
+    /// Like [`Guests::measure`], with a final flush of the whole file system.
+    fn measure_with_sync(&self, config: BenchConfig, script: &str, bytes: u64) -> Result<f64> {
+        let flush = match config {
+            // `syncfs` does not reach a FUSE server.
+            BenchConfig::Fsync => format!("understudy {GLOBAL_OPTIONS} sync {}", config.name()),
+            _ => "sync -f .".to_owned(),
+        };
+        self.measure(config, &format!("{script}; {flush}"), bytes)
+    }
+
+    /// Returns the seconds that `script` takes. Fails unless the secondary has written at least
+    /// `bytes` to its disk by then.
+    fn measure(&self, config: BenchConfig, script: &str, bytes: u64) -> Result<f64> {
+        let (disk, directory) = disk_and_directory(config);
+        let before = self.read_bytes_written_by_secondary(disk)?;
+        let start = Instant::now();
+        self.primary
+            .run_script(&format!("cd {directory}; {script}"));
+        let seconds = start.elapsed().as_secs_f64();
+        let written = self.read_bytes_written_by_secondary(disk)? - before;
+        ensure!(
+            config == BenchConfig::Plain || written >= bytes.max(1),
+            "`{script}` was not replicated: the secondary wrote {written} of {bytes} bytes"
+        );
+        Ok(seconds)
+    }
+
+    fn read_bytes_written_by_secondary(&self, disk: &str) -> Result<u64> {
+        let sectors = self
+            .secondary
+            .run_script(&format!("awk '{{ print $7 }}' /sys/block/{disk}/stat"));
+        Ok(sectors.parse::<u64>()? * 512)
+    }
+
+    /// Fails if DRBD is not in sync and flushing, or if an engine has been degraded since its start.
+    fn check_in_sync(&self, config: BenchConfig) -> Result<()> {
+        if config == BenchConfig::Peer {
+            let status = self.primary.run_script("cat /proc/drbd");
+            ensure!(
+                status.contains("ds:UpToDate/UpToDate C") && status.contains("wo:f oos:0"),
+                "DRBD is not in sync: {status}"
+            );
+        } else if config.needs_engine() {
+            let name = config.name();
+            let events = self.primary.run_script(&format!(
+                "diff -U 0 /tmp/{name}.start /tmp/{name}.events || :"
+            ));
+            ensure!(
+                !events.contains("ALONE"),
+                "the pair did not stay in sync: {events}"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Creates `tree.tar` with `file_count` files of 4 KiB in the disk `image`, which is in `dir`.
+fn copy_archive_to_disk(dir: &Path, file_count: u64, image: &str) -> Result<()> {
+    for n in 0..file_count {
+        let parent = dir.join(format!("tree/{}", n / FILES_PER_DIRECTORY));
+        fs::create_dir_all(&parent)?;
+        fs::write(parent.join(n.to_string()), [b'x'; BLOCK_BYTES as usize])?;
+    }
+    for (program, args) in [
+        ("tar", ["--numeric-owner", "-cf", "tree.tar", "tree"]),
+        ("debugfs", ["-w", "-R", "write tree.tar tree.tar", image]),
+    ] {
+        run_and_capture_stdout(Command::new(program).args(args).current_dir(dir))?;
+    }
+    Ok(())
+}
