@@ -558,6 +558,12 @@ pub fn poll_until_some<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>
         if Instant::now() >= deadline {
             return None;
         }
-        std::thread::sleep(Duration::from_millis(5));
+        pause_between_polls(Duration::from_millis(5));
     }
+}
+
+/// Sleeps for `interval`, or longer in a guest, where frequent polls would use most of the CPU time.
+pub fn pause_between_polls(interval: Duration) {
+    let is_guest = std::env::var_os("UNDERSTUDY_IN_GUEST").is_some();
+    std::thread::sleep(if is_guest { interval * 25 } else { interval });
 }

@@ -341,7 +341,7 @@ impl Node {
                 "{}: timed out after {timeout:?} waiting for {description}: {status:#}",
                 self.name
             );
-            std::thread::sleep(Duration::from_millis(20));
+            crate::engine::pause_between_polls(Duration::from_millis(20));
         }
     }
 

@@ -15,7 +15,7 @@ const LIMIT: Duration = Duration::from_secs(1400);
 const MEMORY_MIB: u32 = 1024;
 const RECORD_BYTES: usize = 5000;
 /// The pause between records, which leaves CPU time to the rest of the emulated machine.
-const RECORD_INTERVAL: Duration = Duration::from_millis(100);
+const RECORD_INTERVAL: Duration = Duration::from_millis(200);
 
 fn build_record(number: u64) -> Vec<u8> {
     (number + 1).to_le_bytes().repeat(RECORD_BYTES / 8)
@@ -195,9 +195,11 @@ fn survive_faults(lab: &Arc<Lab>, filesystem: &str, options: &str) {
         inject(&mut site, failed, fault);
         heal(&mut site, failed, fault);
         let flushed = load.wait_until_released();
-        site.wait_in_sync_with_primary(1 - failed);
-        assert!(!device_path(&site.nodes[failed], "data").exists());
-        let content = fs::read(site.nodes[1 - failed].mounted_dir().join("records")).unwrap();
+        // An engine that reports its own failure may be restarted on the same node.
+        let primary = site.wait_for_primary();
+        site.wait_in_sync_with_primary(primary);
+        assert!(!device_path(&site.nodes[1 - primary], "data").exists());
+        let content = fs::read(site.nodes[primary].mounted_dir().join("records")).unwrap();
         assert!(count_valid_records(&content) >= flushed);
     }
     stop_and_check_images(&site, "data", filesystem);

@@ -112,7 +112,8 @@ fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
         let (file, empty) = (a.mounted_dir().join("file"), allocated_bytes(b, "data"));
         fs::write(&file, vec![1; 16 << 20]).unwrap();
         run(b, &format!("sync {MODULE}"));
-        assert!(allocated_bytes(b, "data") >= empty + 16 * MIB);
+        // The file may reuse a few blocks that mkfs has written.
+        assert!(allocated_bytes(b, "data") >= empty + 15 * MIB);
         let before = [a, b].map(|node| allocated_bytes(node, "data"));
         fs::remove_file(file).unwrap();
         let is_freed = || {
