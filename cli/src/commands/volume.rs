@@ -19,9 +19,7 @@ use fsrepl::engine::options::EngineResult;
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::engine::volume::ensure_space;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
-use fsrepl_types::volume::{
-    Filesystem, IMAGE_FILE, VolumeOptions, align_size, check_size, device_path,
-};
+use fsrepl_types::volume::{Filesystem, VolumeOptions, align_size, check_size, device_path};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -115,6 +113,15 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
         return Err(failure(FailureKind::Refused, reason, &hint));
     }
     addition.module.resolve_volume_directories(&global.state);
+    let image = addition.image_path();
+    if args.from.is_some() && image.exists() {
+        let reason = format!(
+            "the image {} already exists, and is never overwritten",
+            image.display()
+        );
+        let hint = "choose another name, or omit --from to use that image";
+        return Err(failure(FailureKind::Refused, reason, hint));
+    }
     let registry = Registry::new(&global.state);
     let is_replica = |path: &Path| {
         (path.canonicalize()).is_ok_and(|path| matches!(registry.lookup(&path), Ok(Some(_))))
@@ -130,15 +137,21 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
     if !args.dry_run {
         (addition.write()).map_err(|err| Failure::from_io(&operation, &err, ""))?;
     }
-    let start_command = match has_history {
+    let mut steps = vec!["config push".to_owned()];
+    match (has_history, &addition.replaced_directory) {
+        (false, _) => steps.push(format!("promote {module} --accept first")),
+        (true, None) => steps.push(format!("start {module}")),
         // To the replica, this looks like a replaced disk.
-        true if addition.replaced_directory.is_some() => {
-            format!("understudy promote {module} --accept inconsistent")
-        }
-        true => format!("understudy start {module}"),
-        false => format!("understudy promote {module} --accept first"),
-    };
-    print_addition(args, &addition, &start_command, global);
+        (true, Some(_)) => steps.extend([
+            format!("start {module} --no-wait"),
+            format!("promote {module} --accept inconsistent"),
+        ]),
+    }
+    let steps: Vec<_> = steps
+        .iter()
+        .map(|step| format!("understudy {step}"))
+        .collect();
+    print_addition(args, &addition, &steps, global);
     Ok(())
 }
 
@@ -181,12 +194,10 @@ fn has_current_data(module: Option<&ModuleStatus>) -> bool {
 fn print_addition(
     args: &VolumeCreateArgs,
     addition: &VolumeAddition,
-    start_command: &str,
+    next_steps: &[String],
     global: &Global,
 ) {
-    let added = (addition.module.replicate.iter()).find(|one| one.name == args.name);
-    let image = added.map_or_else(PathBuf::new, |one| one.directory.join(IMAGE_FILE));
-    let next_steps = ["understudy config push", start_command];
+    let image = addition.image_path();
     if global.json {
         return output::print_json(&json!({
             "module": args.module, "name": args.name, "dry_run": args.dry_run,
@@ -248,7 +259,7 @@ fn list_volumes(args: &VolumeListArgs, global: &Global) -> EngineResult {
     if global.json {
         output::print_json(&json!({ "volumes": entries }));
     } else if entries.is_empty() {
-        output::print_line("there are no volumes; `understudy volume create` adds one");
+        output::print_line("no volume is configured or active on this node");
     } else {
         (render_table(&entries).iter()).for_each(|line| output::print_line(line));
     }
@@ -396,6 +407,12 @@ fn grow_volume(args: &VolumeGrowArgs, global: &Global) -> EngineResult {
             global,
         )
     };
+    let volumes = collect_volumes(&args.module, status, global)?;
+    if volumes.iter().all(|entry| entry.volume.name != args.name) {
+        let reason = format!("{} has no such volume", args.module);
+        let hint = "see `understudy volume list`";
+        return Err(Failure::new(FailureKind::Usage, operation, reason, hint));
+    }
     let plan = grow(true, args.pace.timeout)?;
     let nodes = status.into_iter().flat_map(|status| &status.nodes);
     for other in nodes.filter(|other| Some(other.node.as_str()) != route.node) {

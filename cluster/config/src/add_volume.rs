@@ -3,7 +3,7 @@
 use super::edit::EditError;
 use super::load::{self, MODULE_FILE, MODULES_DIR};
 use super::{Module, Problem};
-use fsrepl_types::volume::VolumeOptions;
+use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions};
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -69,6 +69,12 @@ impl VolumeAddition {
             file,
             text,
         })
+    }
+
+    /// Returns the path of the new volume's image.
+    pub fn image_path(&self) -> PathBuf {
+        let added = self.module.replicate.last();
+        added.map_or_else(PathBuf::new, |one| one.directory.join(IMAGE_FILE))
     }
 
     /// Atomically writes the file, which keeps its mode.

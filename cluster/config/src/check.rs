@@ -374,6 +374,19 @@ fn check_volume(module: &Module, replicate: &ReplicateConfig, findings: &mut Con
             "install it on this node",
         );
     }
+    // On a primary, accessing the mount point could block.
+    if let Some(mount) = &volume.mount
+        && !fsrepl::engine::mount::has_engine_mount(&replicate.directory)
+    {
+        let shown = mount.display();
+        if mount.exists() && !mount.is_dir() {
+            findings.add_error(format!("{shown} is not a directory"), "specify a directory");
+        } else if volume.copy_from != volume.mount && fsrepl::engine::volume::has_user_files(mount)
+        {
+            let text = format!("volume {name} would hide the files in {shown}");
+            findings.add(Severity::Warning, text, "move them away");
+        }
+    }
     if let Some(size) = replicate
         .read_image_size()
         .filter(|size| *size < volume.size)

@@ -55,7 +55,7 @@ pub(super) fn list_missing_evidence(module: &ModuleStatus) -> Vec<Finding> {
         let text = match code.known() {
             Some(FindingCode::DiskFull) => format!(
                 "writes of {name} fail on {node} for lack of space, inodes or quota; free some on \
-                 both nodes (`df -h`, `df -i`). This causes no failover"
+                 both nodes (`df -h`, `df -i`), or grow a full volume. This causes no failover"
             ),
             Some(FindingCode::RequestsBlocked) => format!(
                 "a file system request of {name} has been pending on {node} for several seconds; \

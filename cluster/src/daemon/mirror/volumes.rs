@@ -65,7 +65,7 @@ impl VolumeLeftovers {
         let (mut nodes, mut users) = (Vec::new(), Vec::new());
         for directory in directories.iter().filter(|one| one.volume.is_some()) {
             let node = device_path(module, &directory.name);
-            let mounted = (directory.volume_mount_point()).and_then(volume::find_mounted_device);
+            let mounted = volume::find_mounted_device(directory);
             if mounted.is_some() || mount::has_engine_mount(&directory.path) {
                 users.extend(volume::find_users(&mounted.unwrap_or_default(), &node));
             }

@@ -10,7 +10,7 @@
 use super::holders::{Holder, find_processes_using_dir};
 
 use super::mountinfo::{self, Mount};
-use super::private::{clone_mount, clone_mount_at};
+use super::private::clone_mount_at;
 use super::writable;
 use crate::limits::{
     LOG_RATE_LIMIT_INTERVAL, LOST_MOUNTS, MAX_RELOCATED_MOUNTS, MOUNT_CHECK_INTERVAL,
@@ -22,12 +22,12 @@ use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, CWD, StatVfsMountFlags, StatxFlags, statvfs, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, statvfs, statx};
 use rustix::io::retry_on_intr;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, unmount};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -311,8 +311,7 @@ impl MountGuard {
                     found.cover_restored |= !is_exposed;
                     found.was_exposed |= is_exposed && is_backing_dir;
                     found.other_dir_exposed |= is_exposed && !is_backing_dir;
-                    ReadOnlyCover::attach(&self.dir)
-                        .map_err(|failure| io::Error::other(failure.reason))?;
+                    ReadOnlyCover::attach_to_canonical_path(self.dir.clone())?;
                 }
                 MountStep::Replica => {
                     found.replica_remounted = true;
@@ -571,31 +570,38 @@ impl ReadOnlyCover {
     /// Fails if `dir` is missing, the kernel is older than 5.12, or the process lacks
     /// `CAP_SYS_ADMIN`.
     pub fn attach(dir: &Path) -> Result<ReadOnlyCover, Failure> {
-        let attempt = || -> io::Result<ReadOnlyCover> {
-            let dir = std::fs::canonicalize(dir)?;
-            let cover = clone_mount(&dir)?;
-            set_mount_attributes(
-                cover.as_fd(),
-                MountAttributes {
-                    read_only: true,
-                    private: true,
-                },
-            )?;
-            move_mount(
-                &cover,
-                "",
-                CWD,
-                &dir,
-                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
-            )?;
-            let id = mountinfo::mount_id_of(&dir)?;
-            Ok(ReadOnlyCover { dir, id })
+        let attempt = || {
+            mountinfo::reject_untrusted_symlink(dir)?;
+            ReadOnlyCover::attach_to_canonical_path(fs::canonicalize(dir)?)
         };
         attempt().map_err(|error| {
             let operation = format!("cannot protect {} with a read-only mount", dir.display());
             let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
             Failure::new(FailureKind::Failed, operation, error.to_string(), hint)
         })
+    }
+
+    /// Fails if `dir` now leads through a symbolic link. The owner of a parent directory could
+    /// otherwise redirect the mount to any other directory.
+    fn attach_to_canonical_path(dir: PathBuf) -> io::Result<ReadOnlyCover> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let target = rustix::fs::open(&dir, flags, Mode::empty())?;
+        if fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd()))? != dir {
+            return Err(io::Error::other(
+                "a part of the path has become a symbolic link",
+            ));
+        }
+        let cover = clone_mount_at(&target, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH)?;
+        let attributes = MountAttributes {
+            read_only: true,
+            private: true,
+        };
+        set_mount_attributes(cover.as_fd(), attributes)?;
+        let flags =
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        move_mount(&cover, "", &target, "", flags)?;
+        let id = mountinfo::mount_id_of(&dir)?;
+        Ok(ReadOnlyCover { dir, id })
     }
 
     /// Removes all read-only covers (bind mounts of `dir` over itself) from `dir`, and no other
@@ -687,6 +693,23 @@ mod tests {
 
     /// Regression test: the removal of the read-only mount went unnoticed, which left the secondary
     /// writable.
+    /// Regression test: every attempt to repair the mounts covered the link's target once more.
+    #[test]
+    fn symlink_in_place_of_a_parent_does_not_redirect_the_cover() {
+        let temp = tempfile::tempdir().unwrap();
+        crate::sys::run_in_private_mount_namespace(|| {
+            let path = |name: &str| temp.path().join(name);
+            for name in ["app/data", "victim/data"] {
+                fs::create_dir_all(path(name)).unwrap();
+            }
+            let guard = MountGuard::install(&path("app/data"), path("aside")).unwrap();
+            fs::rename(path("app"), path("old")).unwrap();
+            std::os::unix::fs::symlink("victim", path("app")).unwrap();
+            assert!(guard.check_and_repair().unwrap().is_err());
+            fs::write(path("victim/data/file"), "").unwrap();
+        });
+    }
+
     #[test]
     fn write_protection_survives_external_unmount() {
         with_write_protected_dir(|dir, guard| {

@@ -6,7 +6,7 @@ pub mod holders;
 pub mod mountinfo;
 pub mod private;
 pub mod volume;
-mod writable;
+pub(super) mod writable;
 pub mod writeback;
 
 use super::options::{DirectoryOptions, EngineResult};

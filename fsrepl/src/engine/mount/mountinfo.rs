@@ -315,6 +315,17 @@ pub fn find_untrusted_symlink(dir: &Path) -> Option<PathBuf> {
     None
 }
 
+/// Fails if [`find_untrusted_symlink`] finds a link in `path`.
+pub fn reject_untrusted_symlink(path: &Path) -> io::Result<()> {
+    find_untrusted_symlink(path).map_or(Ok(()), |link| {
+        let reason = format!(
+            "{} is a symbolic link that root does not own",
+            link.display()
+        );
+        Err(io::Error::other(reason))
+    })
+}
+
 /// The kernel's limit on symbolic links in one path.
 const MAX_SYMLINKS: u32 = 40;
 

@@ -7,6 +7,7 @@ use super::mountinfo;
 use crate::engine::options::DirectoryOptions;
 use crate::sys;
 use fsrepl_types::report::Failure;
+use fsrepl_types::volume::IMAGE_FILE;
 use rustix::fd::AsFd;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -16,26 +17,27 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The start of the `major:minor` number of every loop device.
-const LOOP_MAJOR_PREFIX: &str = "7:";
-
-/// Returns the `major:minor` number of the volume that is mounted on `mount_point`, if one is.
+/// Returns the `major:minor` number of the volume in `directory` if it is on its mount point.
 ///
-/// A volume is recognised as a loop device directly above a read-only cover, so that a disk of the
-/// operator is never mistaken for one. No request is sent to the file system.
-pub fn find_mounted_device(mount_point: &Path) -> Option<String> {
+/// The volume is recognised by the file of its loop device, so that no other disk or volume is
+/// mistaken for it. No request is sent to the file system.
+pub fn find_mounted_device(directory: &DirectoryOptions) -> Option<String> {
+    let mount_point = directory.volume_mount_point()?;
+    mountinfo::reject_untrusted_symlink(mount_point).ok()?;
     let mount_point = mountinfo::canonicalize_mount_point(mount_point).ok()?;
     let table = mountinfo::list_mounts().ok()?;
-    let stack = mountinfo::mounts_stacked_on(&table, &mount_point).ok()?;
-    let [.., cover, top] = stack.as_slice() else {
-        return None;
-    };
-    let below = table.iter().find(|mount| mount.id == cover.parent)?;
-    let is_volume = top.device.starts_with(LOOP_MAJOR_PREFIX)
-        && top.device != cover.device
-        && cover.read_only
-        && mountinfo::is_bind_mount_onto_itself(cover, below, &mount_point);
-    is_volume.then(|| top.device.clone())
+    let device = &mountinfo::mounts_stacked_on(&table, &mount_point)
+        .ok()?
+        .pop()?
+        .device;
+    let file = fs::read_to_string(format!("/sys/dev/block/{device}/loop/backing_file")).ok()?;
+    let file = Path::new(file.trim_end().trim_end_matches(" (deleted)"));
+    // Once the engine's mount has been detached, the kernel shows the path within that mount.
+    let parents = [
+        mountinfo::canonicalize_mount_point(&directory.path).ok()?,
+        "/".into(),
+    ];
+    (parents.iter().any(|parent| file == parent.join(IMAGE_FILE))).then(|| device.clone())
 }
 
 /// Returns the `major:minor` number of the device `node`, or `None` if it does not exist.
@@ -113,7 +115,7 @@ fn unmount_in_namespace_of(process: &Path, device: &str, paths: &[PathBuf]) -> i
 /// Unmounts the volume that a killed engine left mounted, if `directory` holds one. The caller must
 /// have established that the engine is dead. The mount point stays write-protected.
 pub fn remove_stale_mount(directory: &DirectoryOptions) {
-    if let Some(device) = directory.volume_mount_point().and_then(find_mounted_device) {
+    if let Some(device) = find_mounted_device(directory) {
         unmount_everywhere(&device);
     }
 }
@@ -133,7 +135,9 @@ pub fn protect_mount_point(directory: &DirectoryOptions) -> Result<(), Failure> 
     let Some(path) = directory.volume_mount_point() else {
         return Ok(());
     };
-    if super::has_protective_read_only_mount(path) || find_mounted_device(path).is_some() {
+    let is_covered = mountinfo::find_untrusted_symlink(path).is_none()
+        && super::has_protective_read_only_mount(path);
+    if is_covered || find_mounted_device(directory).is_some() {
         return Ok(());
     }
     ReadOnlyCover::attach(&create_mount_point(path)?).map(drop)
@@ -145,11 +149,7 @@ pub fn protect_mount_point(directory: &DirectoryOptions) -> Result<(), Failure> 
 /// It cannot be created, or a user other than root could redirect it with a symbolic link.
 pub fn create_mount_point(path: &Path) -> Result<PathBuf, Failure> {
     let create = || {
-        if let Some(link) = mountinfo::find_untrusted_symlink(path) {
-            let link = link.display();
-            let reason = format!("{link} is a symbolic link that root does not own");
-            return Err(io::Error::other(reason));
-        }
+        mountinfo::reject_untrusted_symlink(path)?;
         fs::create_dir_all(path)?;
         path.canonicalize()
     };

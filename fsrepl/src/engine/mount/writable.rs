@@ -37,11 +37,17 @@ pub(super) fn make_writable_if_topmost(dir: &Path, replica: &Mount) -> io::Resul
         return Ok(());
     }
     if replica.superblock_read_only {
-        let flags = FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC;
-        let superblock = fspick(&root, "", flags)?;
-        fsconfig_set_flag(&superblock, "rw")?;
-        fsconfig_reconfigure(&superblock)?;
+        set_superblock_flag(&root, "rw")?;
     }
     sys::clear_mount_read_only_flag(root.as_fd())?;
     Ok(())
+}
+
+/// Sets the mount option `flag` of the file system whose root directory is `root`, which affects
+/// all its mounts.
+pub(crate) fn set_superblock_flag(root: impl AsFd, flag: &str) -> sys::Sys<()> {
+    let flags = FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC;
+    let superblock = fspick(root, "", flags)?;
+    fsconfig_set_flag(&superblock, flag)?;
+    fsconfig_reconfigure(&superblock)
 }

@@ -645,7 +645,7 @@ fn wait_for_stop(
                 return Some(failure);
             }
             Some(StopReason::Fatal(failure)) => {
-                fatal = Some(failure);
+                fatal.get_or_insert(failure);
                 // Without the mounts, a running application would reach the backing directories and
                 // its writes would succeed. The mounts therefore stay, and fail all requests, until
                 // the daemon has stopped the application.

@@ -408,7 +408,9 @@ impl PrimaryShared {
     /// Handles a fatal error. Suspended requests fail, and the engine stops.
     pub(crate) fn fail_fatally(&self, failure: Failure, stop: &Sender<StopReason>) {
         self.primary.fail_suspended_ops(rustix::io::Errno::IO);
-        if self.serving.load(SeqCst) {
+        // The fence that follows a fatal error causes further ones, which must not hide the first.
+        let has_failed = self.status.get().0.reason_code == EngineReason::Failed;
+        if self.serving.load(SeqCst) && !has_failed {
             // `status` reports this state until all open files have been closed.
             let (reason, reason_code, cause) = (
                 failure.to_string(),

@@ -8,6 +8,7 @@ use crate::engine::control::api::{GrowRequest, GrowResponse, SCHEMA, VolumeStatu
 use crate::engine::mount::guard::{MountGuard, ReadOnlyCover};
 use crate::engine::mount::private::clone_mount;
 use crate::engine::mount::volume as mounts;
+use crate::engine::mount::writable::set_superblock_flag;
 use crate::free_space::is_file_system_full;
 use crate::limits::VOLUME_PENDING_NOTICES;
 use crate::sys;
@@ -106,6 +107,11 @@ impl ActiveVolume {
         }
         let path = mounts::create_mount_point(path)?;
         ReadOnlyCover::remove_all(&path)?;
+        if spec.options.copy_from != spec.options.mount && image::has_user_files(&path) {
+            let (name, path) = (&spec.name, path.display());
+            let text = format!("volume {name} hides the files that this node has in {path}");
+            self.events.lock().add_notice(text);
+        }
         let guard = Arc::new(MountGuard::install(&path, spec.relocation_path.clone())?);
         let options: Vec<&str> = (spec.options.thin.then_some("discard").into_iter())
             .chain(spec.options.mount_options.iter().map(String::as_str))
@@ -156,7 +162,7 @@ impl ActiveVolume {
         let mut report = self.measure().map_err(|err| {
             Failure::new(
                 FailureKind::Failed,
-                format!("the file system in volume {} has failed", self.spec.name),
+                format!("volume {} has failed", self.spec.name),
                 err.to_string(),
                 "see `dmesg`, and check the free space of the disk that holds the image",
             )
@@ -180,6 +186,9 @@ impl ActiveVolume {
             // The next probe tries again.
             let _ = self.device.create_node(&self.spec.device);
         }
+        if self.device.is_read_only() {
+            return Err(io::Error::other("its device was made read-only"));
+        }
         let Some(mount) = &self.mount else {
             return Ok(report);
         };
@@ -187,10 +196,18 @@ impl ActiveVolume {
         // name is too long to exist.
         let _ = unlinkat(&mount.root, "x".repeat(256), AtFlags::empty());
         if fgetxattr(&mount.root, "user.understudy", &mut [0_u8; 1]) == Err(Errno::IO) {
-            return Err(io::Error::other("the kernel has shut it down"));
+            return Err(io::Error::other("the kernel has shut its file system down"));
         }
         if filesystem::count_errors(&self.device) > mount.errors_at_mount {
-            return Err(io::Error::other("the kernel has found an error in it"));
+            return Err(io::Error::other(
+                "the kernel has found an error in its file system",
+            ));
+        }
+        if filesystem::are_flushes_disabled(&self.device) {
+            set_superblock_flag(&mount.root, "barrier")?;
+            let name = &self.spec.name;
+            let text = format!("volume {name} was remounted with nobarrier, which was reverted");
+            self.events.lock().add_notice(text);
         }
         let usage = fstatvfs(&mount.root)?;
         report.status.free_bytes = Some(usage.f_bavail * usage.f_frsize);
@@ -200,7 +217,12 @@ impl ActiveVolume {
 
     /// Writes the cached data of the file system and the device to the image, and flushes it.
     pub fn flush(&self) -> Result<(), Failure> {
-        let synced = self.open_any_root().map_or(Ok(()), sys::syncfs);
+        let root = self.open_any_root();
+        if root.is_none() && self.device.is_claimed() {
+            // No path leads to the file system, because it is hidden or on a stacked device.
+            rustix::fs::sync();
+        }
+        let synced = root.map_or(Ok(()), sys::syncfs);
         let flushed = self.device.file().sync_all();
         (synced.map_err(io::Error::from).and(flushed))
             .map_err(|err| Failure::from_io(self.spec.describe_operation("flush"), &err, ""))
@@ -260,11 +282,26 @@ impl ActiveVolume {
         }
     }
 
+    /// Makes the file system reject writes through all its mounts. It can outlive the unmount, for
+    /// example below an overlay, and would then accept writes that are never stored.
+    pub fn stop_writes(&self) {
+        if let Some(mount) = &self.mount {
+            mount.guard.stop_guarding();
+        }
+        // Only a read-only remount leaves the journal clean, but it fails while files are open for
+        // writing.
+        if (self.open_any_root()).is_some_and(|root| set_superblock_flag(root, "ro").is_err()) {
+            self.shut_down();
+        }
+    }
+
     /// Makes all further I/O on the file system fail, including I/O that its cache could serve.
     pub fn shut_down(&self) {
         if let Some(mount) = &self.mount {
             mount.guard.stop_guarding();
-            let _ = sys::shut_down_file_system(mount.root.as_fd());
+        }
+        if let Some(root) = self.open_any_root() {
+            let _ = sys::shut_down_file_system(root.as_fd());
         }
     }
 

@@ -139,3 +139,9 @@ pub(super) fn count_errors(device: &LoopDevice) -> u64 {
     let text = fs::read_to_string(format!("/sys/fs/ext4/{}/errors_count", device.name()));
     (text.ok().and_then(|text| text.trim().parse().ok())).unwrap_or(0)
 }
+
+/// Returns true if the mounted file system sends no flushes. Only ext4 has such an option.
+pub(super) fn are_flushes_disabled(device: &LoopDevice) -> bool {
+    fs::read_to_string(format!("/proc/fs/ext4/{}/options", device.name()))
+        .is_ok_and(|options| options.lines().any(|option| option == "nobarrier"))
+}

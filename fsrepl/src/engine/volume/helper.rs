@@ -111,9 +111,7 @@ impl VolumeServer {
             return Ok(());
         };
         let flushed = volume.flush();
-        if volume.is_in_use() {
-            volume.shut_down();
-        }
+        volume.stop_writes();
         volume.detach();
         flushed
     }

@@ -7,17 +7,47 @@ use super::filesystem;
 use super::loop_device::LoopDevice;
 use super::protocol::VolumeSpec;
 use crate::engine::mount::holders::{describe_processes, find_processes_using_dir};
+use crate::engine::mount::mountinfo::reject_untrusted_symlink;
 use crate::identity::META_DIR;
 use crate::limits::VOLUME_SPACE_MARGIN;
 use crate::sys;
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use fsrepl_types::volume::{Filesystem, IMAGE_FILE};
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, XattrFlags, fsetxattr, linkat};
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
+
+/// The extended attribute that records the image's size, in decimal, after each change of it.
+const SIZE_ATTRIBUTE: &str = "user.understudy.size";
+/// A file system with fewer free bytes after a failed copy is considered too small.
+const FULL_VOLUME_BYTES: u64 = 4 << 20;
+
+/// Fails if the image at `path`, which has `size` bytes, was truncated while no engine was running.
+/// Serving it would truncate the peer's copy too.
+pub(super) fn ensure_not_truncated(path: &Path, size: u64) -> io::Result<()> {
+    let mut value = [0_u8; 20];
+    let recorded = (rustix::fs::getxattr(path, SIZE_ATTRIBUTE, &mut value).ok())
+        .and_then(|length| str::from_utf8(&value[..length]).ok()?.parse::<u64>().ok());
+    match recorded.filter(|recorded| size < *recorded) {
+        Some(recorded) => Err(io::Error::other(format!(
+            "it was truncated from {recorded} to {size} bytes"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Flushes `image` and then records its size, so that the record never exceeds the durable size.
+fn flush_and_record_size(image: &File) -> io::Result<()> {
+    image.sync_all()?;
+    let size = image.metadata()?.len().to_string();
+    // Without extended attributes, a truncation merely goes undetected.
+    let _ = fsetxattr(image, SIZE_ATTRIBUTE, size.as_bytes(), XattrFlags::empty());
+    Ok(())
+}
 
 /// Creates the image in the backing directory, before the engine mounts it.
 pub(super) fn create(spec: &VolumeSpec) -> Result<(), Failure> {
@@ -32,6 +62,17 @@ pub(super) fn create(spec: &VolumeSpec) -> Result<(), Failure> {
     }
     match (&options.copy_from, &options.mount) {
         (Some(source), _) => {
+            // The source of a renamed volume holds the data from before it was first copied.
+            if let Some(orphan) = &spec.orphaned_image {
+                return Err(refuse(
+                    format!(
+                        "{} belongs to no volume, and may be newer than `copy_from`",
+                        orphan.display()
+                    ),
+                    "if the volume was renamed, set `directory` to the directory of that image; \
+                     otherwise move the image away",
+                ));
+            }
             let users = find_processes_using_dir(source);
             if !users.is_empty() {
                 let (source, users) = (source.display(), describe_processes(&users));
@@ -58,7 +99,8 @@ pub(super) fn create(spec: &VolumeSpec) -> Result<(), Failure> {
     })
 }
 
-fn has_user_files(directory: &Path) -> bool {
+/// Returns true if `directory` contains anything but the metadata of a replica or file system.
+pub fn has_user_files(directory: &Path) -> bool {
     let mut entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.any(|entry| entry.file_name() != META_DIR && entry.file_name() != "lost+found")
 }
@@ -82,7 +124,7 @@ fn write_image(spec: &VolumeSpec) -> io::Result<()> {
     if !options.thin {
         sys::fallocate(image.as_fd(), 0, 0, options.size)?;
     }
-    image.sync_all()?;
+    flush_and_record_size(&image)?;
     let path = spec.directory.join(IMAGE_FILE);
     linkat(&image, "", CWD, path, AtFlags::EMPTY_PATH)?;
     image.sync_all()?;
@@ -98,19 +140,48 @@ fn copy_files(
     spec: &VolumeSpec,
 ) -> io::Result<()> {
     sys::enter_new_mount_namespace()?;
+    // The working directory pins the source, so that it cannot be redirected after the check.
+    let canonical = source
+        .canonicalize()
+        .map_err(|err| io::Error::other(format!("{}: {err}", source.display())))?;
+    rustix::process::chdir(&canonical)?;
+    reject_untrusted_symlink(source)?;
+    if std::env::current_dir()? != source.canonicalize()? {
+        return Err(io::Error::other("the source directory was moved"));
+    }
     let target = &spec.directory;
     filesystem::mount(kind, device, target, &[])?;
     let root = File::open(target)?;
     // A directory that used to be replicated has metadata, which must not be copied.
-    let has_metadata = source.join(META_DIR).is_dir();
+    let has_metadata = fs::symlink_metadata(META_DIR).is_ok_and(|found| found.is_dir());
     if has_metadata {
-        let hidden = source.join(META_DIR);
-        rustix::mount::mount("none", hidden, "tmpfs", MountFlags::empty(), None)?;
+        rustix::mount::mount("none", META_DIR, "tmpfs", MountFlags::empty(), None)?;
     }
     let mut copy = filesystem::build_command("cp")?;
     // `--archive` alone ignores extended attributes that cannot be copied.
     copy.args(["--archive", "--preserve=xattr", "--"]);
-    filesystem::run_command(copy.arg(source.join(".")).arg(target))?;
+    if let Err(err) = filesystem::run_command(copy.arg(".").arg(target)) {
+        let usage = rustix::fs::fstatvfs(&root)?;
+        let is_full = usage.f_bavail * usage.f_frsize < FULL_VOLUME_BYTES || usage.f_favail == 0;
+        let reason = format!(
+            "its `size` is too small for the files in {}",
+            source.display()
+        );
+        return Err(if is_full {
+            io::Error::other(reason)
+        } else {
+            err
+        });
+    }
+    // The application's own tools, such as pg_basebackup, must be able to read the whole tree.
+    if kind == Filesystem::Ext4 {
+        let owner = root.metadata()?;
+        lchown(
+            target.join("lost+found"),
+            Some(owner.uid()),
+            Some(owner.gid()),
+        )?;
+    }
     if has_metadata {
         fs::remove_dir(target.join(META_DIR))?;
     }
@@ -132,7 +203,7 @@ pub(super) fn extend(spec: &VolumeSpec, size: u64) -> io::Result<()> {
             sys::fallocate(image.as_fd(), 0, current, size - current)?;
         }
     }
-    image.sync_all()
+    flush_and_record_size(&image)
 }
 
 /// Like [`ensure_space`], for the file system of `directory`.

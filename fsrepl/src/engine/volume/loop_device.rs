@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -89,6 +89,16 @@ impl LoopDevice {
     /// Returns the size in bytes.
     pub fn size(&self) -> io::Result<u64> {
         Ok(rustix::fs::seek(&self.file, rustix::fs::SeekFrom::End(0))?)
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        fs::read(format!("/sys/block/{}/ro", self.name())).is_ok_and(|flag| flag == b"1\n")
+    }
+
+    /// Returns true if a file system or a stacked device has opened the device exclusively.
+    pub fn is_claimed(&self) -> bool {
+        let opened = (File::options().read(true).custom_flags(libc::O_EXCL)).open(self.path());
+        opened.is_err_and(|err| err.kind() == io::ErrorKind::ResourceBusy)
     }
 
     /// Writes the device's sysfs attribute `name`.

@@ -13,7 +13,7 @@ mod image;
 mod loop_device;
 mod protocol;
 
-pub use image::ensure_space;
+pub use image::{ensure_space, has_user_files};
 
 use super::control::api::{GrowRequest, GrowResponse, VolumeStatus};
 use super::mount::holders::describe_processes;
@@ -33,12 +33,13 @@ use protocol::{HelperRequest, ProbeReport, VolumeSpec};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Names a package or driver that this node lacks in order to serve `volume`, if there is one.
 pub fn find_missing_prerequisite(volume: &VolumeOptions) -> Option<String> {
-    if !std::path::Path::new(loop_device::CONTROL_DEVICE).exists() {
+    if !Path::new(loop_device::CONTROL_DEVICE).exists() {
         return Some("the kernel's loop driver (`modprobe loop`)".into());
     }
     let package = filesystem::find_missing_package(volume.filesystem?)?;
@@ -81,23 +82,23 @@ impl Volume {
         };
         let helper = HelperClient::start(build_spec(options, index, tree, volume)?)?;
         let image = tree.path().join(IMAGE_FILE);
-        match fs::symlink_metadata(&image) {
-            Ok(found) if found.is_file() => {}
-            Err(err) if err.kind() != io::ErrorKind::NotFound => {
-                return Err(helper.build_failure(format!("{}: {err}", image.display())));
-            }
-            Err(_) if is_new => {
+        let checked = match fs::symlink_metadata(&image) {
+            Ok(found) if found.is_file() => image::ensure_not_truncated(&image, found.len()),
+            Ok(_) => Err(io::Error::other("it is not a regular file")),
+            Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
+            Err(_) if !is_new => Err(io::Error::other("it is missing")),
+            Err(_) => {
                 tracing::info!(volume = helper.spec.name, "creating the image");
                 let request = HelperRequest::Create {};
                 helper.call_while::<()>(request, || fail_if_stopped(&helper, stop))?;
+                Ok(())
             }
-            _ => {
-                return Err(Failure {
-                    hint: "restore the file, or make the other node the primary".into(),
-                    ..helper.build_failure(format!("its image {} is missing", image.display()))
-                });
-            }
-        }
+        };
+        checked.map_err(|err| {
+            let operation = format!("cannot use the image {}", image.display());
+            let hint = "restore the file, or make the other node the primary";
+            Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
+        })?;
         let namespace = File::open("/proc/self/ns/mnt").map_err(|err| helper.build_failure(err))?;
         Ok(Some(Arc::new(Volume {
             helper,
@@ -245,6 +246,19 @@ fn fail_if_stopped(helper: &HelperClient, stop: &StopSignal) -> EngineResult {
     }
 }
 
+/// Returns an unused image beside `directory`, if that is a default directory. Their parent is named
+/// after the module.
+fn find_orphaned_image(options: &MountOptions, directory: &Path) -> Option<PathBuf> {
+    let parent = (directory.parent()).filter(|parent| parent.ends_with(&options.name))?;
+    (fs::read_dir(parent)
+        .ok()?
+        .flatten()
+        .map(|entry| entry.path()))
+    .filter(|path| options.directories.iter().all(|one| one.path != *path))
+    .map(|path| path.join(IMAGE_FILE))
+    .find(|image| image.exists())
+}
+
 fn build_spec(
     options: &MountOptions,
     index: usize,
@@ -263,6 +277,7 @@ fn build_spec(
         socket_directory: run.join("volumes"),
         relocation_path: run.join(format!("{socket_name}.volume.aside")),
         socket_name,
+        orphaned_image: find_orphaned_image(options, &options.directories[index].path),
     };
     // The engine would wait for itself if one of its files were inside the volume.
     let engine_paths = (options.directories.iter().map(|directory| &directory.path))

@@ -24,6 +24,8 @@ pub(super) struct VolumeSpec {
     pub socket_name: String,
     /// The path to which a file system is moved if it gets mounted over the volume.
     pub relocation_path: PathBuf,
+    /// An image in one of the module's default directories that no volume uses.
+    pub orphaned_image: Option<PathBuf>,
 }
 
 impl VolumeSpec {

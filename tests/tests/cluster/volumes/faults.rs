@@ -202,6 +202,15 @@ fn survive_faults(lab: &Arc<Lab>, filesystem: &str, options: &str) {
         let content = fs::read(site.nodes[primary].mounted_dir().join("records")).unwrap();
         assert!(count_valid_records(&content) >= flushed);
     }
+    // Regression test: the fence that follows a failure replaced its cause in the log.
+    let logs = site
+        .nodes
+        .each_ref()
+        .map(|node| run(node, &format!("log {MODULE} --lines 500")));
+    assert!(
+        logs.concat().contains("helper process has exited"),
+        "{logs:?}"
+    );
     stop_and_check_images(&site, "data", filesystem);
 }
 

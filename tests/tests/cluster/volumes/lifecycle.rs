@@ -67,6 +67,12 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
         let differences = list_tree_differences(&original, &copy, &Ignore::default());
         assert!(differences.is_empty(), "{differences:?}");
         assert_eq!(fs::metadata(b.mounted_dir()).unwrap().uid(), 5);
+        assert_eq!(
+            fs::metadata(b.mounted_dir().join("lost+found"))
+                .unwrap()
+                .uid(),
+            5
+        );
         assert!(!b.mounted_dir().join(".understudy").exists());
         run(a, &format!("verify {MODULE}"));
         stop_and_check_images(&site, "data", "ext4");
@@ -205,6 +211,13 @@ fn image_is_not_created_over_existing_files_or_in_place_of_a_lost_one() {
         site.wait_in_sync_with_primary(1);
         assert_eq!(fs::read_to_string(file(b)).unwrap(), "precious");
         stop_and_check_images(&site, "disk", "ext4");
+
+        let image = fs::File::options().write(true).open(image_path(a, "disk"));
+        image.unwrap().set_len(8 * MIB).unwrap();
+        run(a, &format!("start {MODULE} --no-wait"));
+        wait_for_text_in_log(a, "was truncated");
+        site.wait_in_sync_with_primary(1);
+        stop_and_check_images(&site, "disk", "ext4");
     });
 }
 
@@ -243,5 +256,112 @@ fn damaged_file_system_is_refused_until_it_is_repaired() {
         let recovered = format!("cat {}/lost+found/*", primary.data[0].display());
         assert_eq!(run_shell(primary, &recovered), "precious");
         stop_and_check_images(&site, "data", "ext4");
+    });
+}
+
+/// Regression test: a hidden mount of a raw volume was not flushed, and an overlay kept accepting
+/// writes on the former primary.
+#[test]
+fn swap_flushes_and_stops_file_systems_that_cannot_be_unmounted() {
+    run_scenario("v-hidden", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run(
+            a,
+            &format!("volume create {MODULE} raw --size 16MiB --filesystem ext4"),
+        );
+        move_directory_into_volume(&site, "--size 16MiB");
+        let shell =
+            |node, script: &str| run_shell(node, &format!("cd {}; {script}", lab.dir.display()));
+        let mount_raw = format!("mkdir -p raw; mount /dev/understudy/{MODULE}/raw raw");
+        shell(a, "mount -o remount,nobarrier data");
+        wait_for_text_in_log(a, "nobarrier, which was reverted");
+        shell(a, "mkdir lower overlay data/upper data/work");
+        shell(
+            a,
+            "mount -t overlay -o lowerdir=lower,upperdir=data/upper,workdir=data/work x overlay",
+        );
+        shell(a, &mount_raw);
+        shell(
+            a,
+            "echo one > overlay/file; echo two > raw/file; mount -t tmpfs none raw",
+        );
+        swap(&site, 1);
+        shell(a, "! touch overlay/late");
+        shell(b, &mount_raw);
+        assert_eq!(shell(b, "cat data/upper/file raw/file"), "one\ntwo\n");
+        stop_and_check_images(&site, "raw", "ext4");
+    });
+}
+
+/// Regression test: the printed steps failed, and an old image or source replaced current data.
+#[test]
+fn one_of_two_directories_moves_into_a_volume_only_once() {
+    run_scenario("v-second", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(
+            lab,
+            Setup {
+                directories: 2,
+                ..Setup::DEFAULT
+            },
+        );
+        let [a, b] = &site.nodes;
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        fs::write(a.mounted_dir().join("file"), "text").unwrap();
+        run(a, &format!("stop {MODULE}"));
+        let original = fs::read_to_string(module_file(a)).unwrap();
+        let create = format!(
+            "volume create {MODULE} disk --size 16MiB --from {}",
+            a.data[0].display()
+        );
+        let output = run(a, &create);
+        let steps: Vec<_> = (output
+            .lines()
+            .filter_map(|line| line.strip_prefix("  understudy ")))
+        .collect();
+        steps.iter().for_each(|step| drop(run(a, step)));
+        site.wait_in_sync_with_primary(0);
+        swap(&site, 1);
+        assert_eq!(fs::read(b.mounted_dir().join("file")).unwrap(), b"text");
+
+        run(a, &format!("stop {MODULE}"));
+        let renamed = fs::read_to_string(module_file(b))
+            .unwrap()
+            .replace("\"disk\"", "\"new\"");
+        fs::write(module_file(b), original).unwrap();
+        assert_fails(b, &create, 3, "already exists");
+        fs::write(module_file(b), renamed).unwrap();
+        run(b, steps[0]);
+        run(b, steps[1]);
+        run(b, &format!("{} --no-wait", steps[2]));
+        wait_for_text_in_log(b, "belongs to no volume");
+        site.stop_module_on_both_nodes();
+    });
+}
+
+/// Regression test: the owner of a parent directory could have any directory copied into a volume.
+#[test]
+fn untrusted_or_oversized_source_is_refused() {
+    run_scenario("v-source", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let (a, dir) = (&site.nodes[0], lab.dir.display());
+        run_shell(
+            a,
+            &format!("cd {dir}; mkdir secret; ln -s secret link; chown -h 5 link"),
+        );
+        run(
+            a,
+            &format!(
+                "volume create {MODULE} disk --size 16MiB --from {dir}/link --mount {dir}/mnt"
+            ),
+        );
+        run(a, "config push");
+        let promote = format!("promote {MODULE} --accept first");
+        assert_fails(a, &promote, 3, "root does not own");
+        run_shell(a, &format!("chown -h 0 {dir}/link"));
+        fs::write(lab.dir.join("secret/large"), vec![1; 17 << 20]).unwrap();
+        assert_fails(a, &promote, 3, "`size` is too small");
+        assert!(!image_path(a, "disk").exists());
     });
 }
