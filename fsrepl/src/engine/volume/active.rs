@@ -251,7 +251,8 @@ impl ActiveVolume {
             ));
         };
         let reserved_bytes = if spec.options.thin { 0 } else { added };
-        image::ensure_local_space(&spec.directory, reserved_bytes, &operation)?;
+        let local_bytes = image::measure_reservation(spec, size).map_err(failure)?;
+        image::ensure_local_space(&spec.directory, local_bytes, &operation)?;
         if !request.dry_run {
             image::extend(spec, size).map_err(failure)?;
             sys::update_loop_device_size(self.device.file().as_fd())

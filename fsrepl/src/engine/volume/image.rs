@@ -195,15 +195,25 @@ fn copy_files(
 pub(super) fn extend(spec: &VolumeSpec, size: u64) -> io::Result<()> {
     let path = spec.directory.join(IMAGE_FILE);
     let image = File::options().write(true).open(path)?;
-    let current = image.metadata()?.len();
-    if size > current {
-        if spec.options.thin {
-            image.set_len(size)?;
-        } else {
-            sys::fallocate(image.as_fd(), 0, current, size - current)?;
-        }
+    let found = image.metadata()?;
+    // An image that used to be thin has holes, which are reserved too.
+    let has_holes = found.blocks() * 512 < found.len();
+    let start = if has_holes { 0 } else { found.len() };
+    if spec.options.thin {
+        image.set_len(size.max(found.len()))?;
+    } else if size > start {
+        sys::fallocate(image.as_fd(), 0, start, size - start)?;
     }
     flush_and_record_size(&image)
+}
+
+/// Returns the bytes that [`extend`] would allocate.
+pub(super) fn measure_reservation(spec: &VolumeSpec, size: u64) -> io::Result<u64> {
+    if spec.options.thin {
+        return Ok(0);
+    }
+    let allocated = fs::metadata(spec.directory.join(IMAGE_FILE))?.blocks() * 512;
+    Ok(size.saturating_sub(allocated))
 }
 
 /// Like [`ensure_space`], for the file system of `directory`.

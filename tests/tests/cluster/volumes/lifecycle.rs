@@ -128,6 +128,21 @@ fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
             nodes.all(|(node, before)| allocated_bytes(node, "data") < before - 15 * MIB)
         };
         poll_until_some(REACTION_TIMEOUT, || is_freed().then_some(())).expect("space is freed");
+
+        run(a, &format!("stop {MODULE}"));
+        let thick = fs::read_to_string(module_file(a))
+            .unwrap()
+            .replace("thin = true", "");
+        fs::write(module_file(a), thick).unwrap();
+        run(a, "config push");
+        run(a, &format!("start {MODULE}"));
+        site.wait_for_primary();
+        run(a, &format!("{grow} 400MiB"));
+        assert!(
+            [a, b]
+                .iter()
+                .all(|node| allocated_bytes(node, "data") >= 400 * MIB)
+        );
         stop_and_check_images(&site, "data", "xfs");
     });
 }
