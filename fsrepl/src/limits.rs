@@ -123,8 +123,6 @@ pub const XATTR_LIST: usize = 64 * 1024;
 pub const HELLO_DIRTY_REGIONS_EXACT: usize = 16 * 1024;
 /// Maximum dirty regions in a handshake hello if the secondary makes no conflict copy of them.
 pub const HELLO_DIRTY_REGIONS: usize = 800;
-/// The scheduler time slice of the engine's threads. It is the shortest that Linux allows.
-pub const ENGINE_TIME_SLICE: Duration = Duration::from_micros(100);
 /// FUSE request threads in addition to one per core.
 pub const FUSE_THREADS_EXTRA: usize = 2;
 /// Threads that run flushes when no request thread can be spared.

@@ -860,35 +860,6 @@ pub fn set_malloc_mmap_threshold() {
     }
 }
 
-/// Sets the time slice of this thread and of those that it starts, unless it has a scheduling
-/// policy other than the default. Linux before 6.12 ignores the value.
-pub fn set_time_slice(slice: std::time::Duration) -> Sys<()> {
-    let size = size_of::<libc::sched_attr>();
-    // SAFETY: the structure consists of integers, so all zeros are valid. It outlives both calls,
-    // and the kernel accesses at most `size` bytes of it.
-    unsafe {
-        let mut attr: libc::sched_attr = std::mem::zeroed();
-        long_result_or_errno(libc::syscall(
-            libc::SYS_sched_getattr,
-            0,
-            &raw mut attr,
-            size,
-            0,
-        ))?;
-        if attr.sched_policy != libc::SCHED_OTHER as u32 {
-            return Ok(());
-        }
-        attr.sched_runtime = slice.as_nanos() as u64;
-        long_result_or_errno(libc::syscall(
-            libc::SYS_sched_setattr,
-            0,
-            &raw const attr,
-            0,
-        ))
-        .map(drop)
-    }
-}
-
 /// Terminates the process immediately, without running cleanup code and regardless of any locks
 /// that other threads hold.
 pub fn exit_now(code: i32) -> ! {

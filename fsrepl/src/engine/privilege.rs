@@ -113,14 +113,6 @@ pub fn raise_fd_limit_and_protect_from_oom() {
     );
 }
 
-/// Lets this thread and the threads that it starts preempt busy processes when they wake up. Their
-/// share of the CPU does not change (ADR 82).
-pub fn request_short_time_slice() {
-    if let Err(error) = crate::sys::set_time_slice(crate::limits::ENGINE_TIME_SLICE) {
-        tracing::debug!(%error, "cannot set the scheduler's time slice");
-    }
-}
-
 fn warn_on_error(operation: &str, outcome: io::Result<()>) {
     if let Err(error) = outcome {
         tracing::warn!(%error, "cannot {operation}");

@@ -132,17 +132,14 @@ impl Sealer {
         let start = out.len();
         out.extend_from_slice(header.as_bytes());
         out.extend_from_slice(body);
+        out.extend_from_slice(payload);
         match sealing {
-            None => {
-                out.extend_from_slice(payload);
-                out.extend_from_slice(&[0; TAG_LEN]);
-            }
+            None => out.extend_from_slice(&[0; TAG_LEN]),
             Some((key, nonce)) => {
-                // The cipher reads the payload from the caller's buffer, which saves a copy.
-                out.resize(out.len() + payload.len() + TAG_LEN, 0);
-                let (head, tail) = out[start..].split_at_mut(HEADER_LEN + body.len());
-                key.seal_in_place_scatter(nonce, Aad::from(length), head, payload, tail)
+                let tag = key
+                    .seal_in_place_separate_tag(nonce, Aad::from(length), &mut out[start..])
                     .expect("a frame should be within the size limit of AES-GCM");
+                out.extend_from_slice(tag.as_ref());
             }
         }
         Ok(())
@@ -366,7 +363,7 @@ impl Header {
 
 // Reading frames from a socket.
 //
-// `fill_buffer` receives the available bytes, and `next_frame` then yields each complete frame, so
+// `fill_buffer` receives all available bytes, and `next_frame` then yields each complete frame, so
 // a burst costs one system call. Frames are decrypted in place. The buffer grows only for a frame
 // with a valid length field.
 
@@ -390,9 +387,6 @@ impl Recv for Arc<TcpStream> {
 
 /// A partial frame is moved to the front of the buffer if fewer bytes than this are free behind it.
 const MIN_FREE_SPACE: usize = 64 * 1024;
-/// The bytes that are received beyond the end of a large frame. They include the next frame's
-/// length, and are cheap to move to the front of the buffer.
-const LOOKAHEAD: usize = 4096;
 
 /// Receives bytes, splits them into frames and decrypts the frames.
 pub struct FrameReader<R> {
@@ -487,9 +481,9 @@ impl<R: Recv> FrameReader<R> {
         }
         let need = LENGTH_LEN + self.peek_length()?.map_or(0, |(_, length)| length);
         let have = self.end - self.start;
-        let lacks_space =
-            self.buffer.len() - self.end < need.saturating_sub(have).max(MIN_FREE_SPACE);
-        if self.start > 0 && (lacks_space || have <= LOOKAHEAD) {
+        if self.buffer.len() - self.end < need.saturating_sub(have).max(MIN_FREE_SPACE)
+            && self.start > 0
+        {
             self.buffer.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, have);
         }
@@ -501,13 +495,8 @@ impl<R: Recv> FrameReader<R> {
     }
 
     fn receive(&mut self) -> Result<usize, WireError> {
-        // Filling the whole buffer would leave most of a large frame at its end, from where it
-        // would have to be moved.
-        let frame_end = self.start + self.peek_length()?.map_or(0, |(_, length)| length);
-        let wanted = frame_end.max(self.end).max(limits::FRAME_PAYLOAD) + LOOKAHEAD;
-        let limit = wanted.min(self.buffer.len());
         loop {
-            match self.source.recv(&mut self.buffer[self.end..limit]) {
+            match self.source.recv(&mut self.buffer[self.end..]) {
                 Ok(0) if self.start == self.end => return Err(WireError::Closed),
                 Ok(0) => return Err(WireError::Truncated),
                 Ok(n) => {

@@ -63,7 +63,6 @@ pub(super) fn open_backing_dirs(
         .collect();
     ensure_no_overlap(&paths)?;
     privilege::raise_fd_limit_and_protect_from_oom();
-    privilege::request_short_time_slice();
     Ok(trees)
 }
 

@@ -334,6 +334,7 @@ fn create_replica(
             .unwrap();
     }
     Arc::new(ReplicatedDir {
+        image: None,
         writeback_error: Default::default(),
         peer_limits: Default::default(),
         objects,
@@ -584,6 +585,7 @@ impl Pair {
             .has_leftovers
             .store(!self.exclude.is_empty(), SeqCst);
         let secondary = Arc::new(ReplicatedDir {
+            image: None,
             writeback_error: Default::default(),
             peer_limits: Default::default(),
             objects,
