@@ -47,8 +47,10 @@ impl VolumeLoad {
     fn start(node: &Node) -> VolumeLoad {
         let dir = node.data[0].display();
         let script = format!("cd {dir}; head -c 300000 /dev/zero > unflushed; exec sleep 9999");
-        let holder = (node.host.command("sh").args(["-c", &script]).spawn()).unwrap();
-        let mut file = fs::File::create(node.mounted_dir().join("records")).unwrap();
+        let holder =
+            (node.host.command("sh").args(["-c", &script]).spawn()).expect("start a shell");
+        let mut file =
+            fs::File::create(node.mounted_dir().join("records")).expect("create the record file");
         let flushed = Arc::new(AtomicU64::new(0));
         let count = flushed.clone();
         let writer = std::thread::spawn(move || {
@@ -80,7 +82,7 @@ impl VolumeLoad {
     fn wait_until_released(mut self) -> u64 {
         wait_until("the writer fails", || self.writer.is_finished());
         wait_until("the holder exits", || {
-            self.holder.try_wait().unwrap().is_some()
+            self.holder.try_wait().expect("poll the holder").is_some()
         });
         self.attachment.wait_until_detached();
         self.flushed.load(SeqCst)
@@ -96,7 +98,7 @@ fn find_helper_pid(node: &Node) -> i32 {
     let mut processes = node.host.processes().into_iter();
     (processes
         .find(|(_, command)| command.contains("volume-helper"))
-        .unwrap())
+        .expect("the helper is running"))
     .0
 }
 
@@ -117,7 +119,10 @@ fn inject(site: &mut Site, index: usize, fault: Fault) {
     let dir = node.data[0].display();
     match fault {
         Fault::EngineKilled => node.kill_named_process("engine"),
-        Fault::EngineStopped => send_signal(node.engine_pid().unwrap(), Signal::STOP),
+        Fault::EngineStopped => send_signal(
+            node.engine_pid().expect("the engine is running"),
+            Signal::STOP,
+        ),
         Fault::HelperKilled => send_signal(find_helper_pid(node), Signal::KILL),
         Fault::FileSystemShutDown => drop(run_shell(node, &format!("xfs_io -xc shutdown {dir}"))),
         Fault::EngineKilledWhileFrozen => {
@@ -145,7 +150,7 @@ fn heal(site: &mut Site, index: usize, fault: Fault) {
                 module_file(&site.nodes[1 - index]),
                 module_file(&site.nodes[index]),
             )
-            .unwrap();
+            .expect("restore module.toml");
             isolate_device_nodes(&site.nodes[index]);
             site.nodes[index].start_daemon();
         }
@@ -163,12 +168,12 @@ fn survive_faults(lab: &Arc<Lab>, filesystem: &str, options: &str) {
     move_directory_into_volume(&site, &format!("--filesystem {filesystem} {options}"));
     let read_blocks = || {
         rustix::fs::statvfs(site.nodes[0].mounted_dir())
-            .unwrap()
+            .expect("measure the volume")
             .f_blocks
     };
     let blocks = read_blocks();
     let size = fs::metadata(image_path(&site.nodes[0], "data"))
-        .unwrap()
+        .expect("the image exists")
         .len()
         + (16 << 20);
     run(
@@ -199,7 +204,8 @@ fn survive_faults(lab: &Arc<Lab>, filesystem: &str, options: &str) {
         let primary = site.wait_for_primary();
         site.wait_in_sync_with_primary(primary);
         assert!(!device_path(&site.nodes[1 - primary], "data").exists());
-        let content = fs::read(site.nodes[primary].mounted_dir().join("records")).unwrap();
+        let content =
+            fs::read(site.nodes[primary].mounted_dir().join("records")).expect("read the records");
         assert!(count_valid_records(&content) >= flushed);
     }
     // Regression test: the fence that follows a failure replaced its cause in the log.

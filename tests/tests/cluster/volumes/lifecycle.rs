@@ -11,7 +11,10 @@ use tests::tree::{Ignore, list_tree_differences};
 const MIB: u64 = 1 << 20;
 
 fn allocated_bytes(node: &Node, volume: &str) -> u64 {
-    fs::metadata(image_path(node, volume)).unwrap().blocks() * 512
+    fs::metadata(image_path(node, volume))
+        .expect("the image exists")
+        .blocks()
+        * 512
 }
 
 fn swap(site: &Site, new_primary: usize) {

@@ -81,10 +81,12 @@ struct Attachment {
 
 impl Attachment {
     fn find(node: &Node, volume: &str) -> Attachment {
-        let number = fs::metadata(device_path(node, volume)).unwrap().rdev();
+        let number = fs::metadata(device_path(node, volume))
+            .expect("the device node exists")
+            .rdev();
         let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
         let sysfs = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
-        let sequence = fs::read_to_string(sysfs.join("diskseq")).unwrap();
+        let sequence = fs::read_to_string(sysfs.join("diskseq")).expect("the device exists");
         Attachment { sysfs, sequence }
     }
 
