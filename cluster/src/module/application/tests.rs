@@ -78,6 +78,7 @@ impl Fixture {
         let spared = self.spared.clone();
         let spec = ApplicationSpec {
             environment: Environment {
+                volumes: Vec::new(),
                 module: "db".into(),
                 node: "node1".into(),
                 peer: "node2".into(),
