@@ -232,6 +232,7 @@ fn image_is_not_created_over_existing_files_or_in_place_of_a_lost_one() {
 
         let image = fs::File::options().write(true).open(image_path(a, "disk"));
         image.unwrap().set_len(8 * MIB).unwrap();
+        run(a, &format!("reset {MODULE}"));
         run(a, &format!("start {MODULE} --no-wait"));
         wait_for_text_in_log(a, "was truncated");
         site.wait_in_sync_with_primary(1);
