@@ -204,10 +204,10 @@ fn raw_volume_is_added_beside_a_directory_and_is_never_formatted() {
 }
 
 #[test]
-fn image_is_not_created_over_existing_files_or_in_place_of_a_lost_one() {
+fn image_is_not_created_over_existing_files() {
     run_scenario("v-refuse", SCENARIO_TIMEOUT, |lab| {
         let site = create_site(lab, Setup::DEFAULT);
-        let [a, b] = &site.nodes;
+        let a = &site.nodes[0];
         let mount = lab.dir.join("mnt");
         fs::create_dir_all(mount.join("existing")).unwrap();
         let options = format!("--size 16MiB --mount {}", mount.display());
@@ -219,24 +219,41 @@ fn image_is_not_created_over_existing_files_or_in_place_of_a_lost_one() {
         fs::remove_dir(mount.join("existing")).unwrap();
         run(a, &promote);
         site.wait_in_sync_with_primary(0);
+        stop_and_check_images(&site, "disk", "ext4");
+    });
+}
 
-        let file = |node: &Node| node.host.path_from_test_process(&mount.join("file"));
-        fs::write(file(a), "precious").unwrap();
+/// Damages the last primary's image while the module is stopped. That node must refuse to serve
+/// with `message`, and receive the peer's image.
+fn assert_damaged_image_is_replaced(name: &str, message: &'static str, damage: fn(&Path)) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        move_directory_into_volume(&site, "--size 16MiB");
+        fs::write(a.mounted_dir().join("file"), "precious").expect("write a file");
         run(a, &format!("stop {MODULE}"));
-        fs::remove_file(image_path(a, "disk")).unwrap();
+        damage(&image_path(a, "data"));
         run(a, &format!("start {MODULE} --no-wait"));
-        wait_for_text_in_log(a, "is missing");
-        site.wait_in_sync_with_primary(1);
-        assert_eq!(fs::read_to_string(file(b)).unwrap(), "precious");
-        stop_and_check_images(&site, "disk", "ext4");
+        wait_for_text_in_log(a, message);
+        b.wait_phase("Prim", REACTION_TIMEOUT);
+        let content = fs::read(b.mounted_dir().join("file")).expect("read the file");
+        assert_eq!(content, b"precious");
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}
 
-        let image = fs::File::options().write(true).open(image_path(a, "disk"));
-        image.unwrap().set_len(8 * MIB).unwrap();
-        run(a, &format!("reset {MODULE}"));
-        run(a, &format!("start {MODULE} --no-wait"));
-        wait_for_text_in_log(a, "was truncated");
-        site.wait_in_sync_with_primary(1);
-        stop_and_check_images(&site, "disk", "ext4");
+#[test]
+fn lost_image_is_not_replaced_by_an_empty_one() {
+    assert_damaged_image_is_replaced("v-lost", "it is missing", |image| {
+        fs::remove_file(image).unwrap()
+    });
+}
+
+#[test]
+fn truncated_image_is_not_served() {
+    assert_damaged_image_is_replaced("v-short", "was truncated", |image| {
+        let image = fs::File::options().write(true).open(image).unwrap();
+        image.set_len(8 * MIB).unwrap();
     });
 }
 
