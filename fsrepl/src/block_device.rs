@@ -28,7 +28,7 @@ enum Devices {
 
 struct DeviceSample {
     path: PathBuf,
-    completed_writes: u64,
+    written_sectors: u64,
     has_writes_in_flight: bool,
 }
 
@@ -67,7 +67,7 @@ impl WriteProgress {
                 .collect::<Option<_>>()?,
         };
         // A device whose I/O statistics are disabled would always appear to hang.
-        if current.iter().all(|device| device.completed_writes == 0) {
+        if current.iter().all(|device| device.written_sectors == 0) {
             return None;
         }
         self.counter += u64::from(has_progressed(&self.previous, &current));
@@ -84,7 +84,7 @@ fn has_progressed(previous: &[DeviceSample], current: &[DeviceSample]) -> bool {
         let Some(before) = previous.iter().find(|before| before.path == device.path) else {
             continue;
         };
-        if before.completed_writes != device.completed_writes {
+        if before.written_sectors != device.written_sectors {
             has_completed_write = true;
         } else if before.has_writes_in_flight && device.has_writes_in_flight {
             return false;
@@ -98,11 +98,12 @@ fn sample_device(path: PathBuf) -> Option<DeviceSample> {
         let text = fs::read_to_string(path.join(file)).ok()?;
         text.split_whitespace().nth(index)?.parse().ok()
     };
-    let completed_writes = read_field("stat", 4)?;
+    // The number of writes includes empty flushes, which sync(2) issues even on a frozen file system.
+    let written_sectors = read_field("stat", 6)?;
     let has_writes_in_flight = read_field("inflight", 1).is_some_and(|writes| writes > 0);
     Some(DeviceSample {
         path,
-        completed_writes,
+        written_sectors,
         has_writes_in_flight,
     })
 }
@@ -124,24 +125,36 @@ mod tests {
     const BTRFS_ID: Uuid = Uuid::from_u128(0xab);
     const BTRFS_DEVICES: &str = "fs/btrfs/00000000-0000-0000-0000-0000000000ab/devices";
 
-    fn write_device(path: &Path, completed_writes: u64, writes_in_flight: u64) {
+    fn write_device(path: &Path, written_sectors: u64, writes_in_flight: u64) {
         fs::create_dir_all(path).unwrap();
-        let stat = format!("  10 0 80 3   {completed_writes} 1 336 9\n");
+        let stat = format!("  10 0 80 3   7 1 {written_sectors} 9\n");
         fs::write(path.join("stat"), stat).unwrap();
         fs::write(path.join("inflight"), format!("  3   {writes_in_flight}\n")).unwrap();
     }
 
     #[test]
-    fn single_device_progresses_with_its_completed_writes() {
+    fn single_device_progresses_with_its_written_sectors() {
         let sysfs = tempfile::tempdir().unwrap();
         let mut progress = WriteProgress::new(sysfs.path(), (8, 1), None);
         assert_eq!(progress.read_counter(), None, "no such device, as with ZFS");
-        let mut read = |completed_writes| {
-            write_device(&sysfs.path().join("dev/block/8:1"), completed_writes, 1);
+        let mut read = |written_sectors| {
+            write_device(&sysfs.path().join("dev/block/8:1"), written_sectors, 1);
             progress.read_counter()
         };
         assert_eq!(read(0), None, "statistics are disabled");
         assert_eq!([read(42), read(42), read(50)], [Some(0), Some(0), Some(1)]);
+    }
+
+    /// Regression test: each sync(2) on the host made a frozen file system appear to work again.
+    #[test]
+    fn flush_without_data_is_not_progress() {
+        let sysfs = tempfile::tempdir().unwrap();
+        let device = sysfs.path().join("dev/block/8:1");
+        let mut progress = WriteProgress::new(sysfs.path(), (8, 1), None);
+        write_device(&device, 336, 0);
+        assert_eq!(progress.read_counter(), Some(0));
+        fs::write(device.join("stat"), "10 0 80 3 8 1 336 9\n").unwrap();
+        assert_eq!(progress.read_counter(), Some(0));
     }
 
     /// Regression test: Btrfs had no progress counter, so a saturated disk counted as failed.
