@@ -1,7 +1,8 @@
 //! The request and response types of the console's HTTP API. The routes and their required roles
 //! are declared in `routes/mod.rs`.
 
-use crate::login::{AuthenticatedUser, Role};
+use crate::login::AuthenticatedUser;
+use crate::users::Role;
 use cluster::api::{SupportBundle, status};
 use cluster::module::events::Entry;
 use schemars::JsonSchema;
@@ -199,7 +200,7 @@ pub struct NewUser {
     pub password: Option<String>,
 }
 
-/// The result of changing the users.
+/// The result of changing the users, or of a logout.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct UsersChanged {
     pub schema: u32,

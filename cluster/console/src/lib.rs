@@ -12,7 +12,9 @@
 //! tasks.rs        virtual addresses, certificate renewal, distribution of users
 //! routes/         the routes and their handlers; their types are in api.rs
 //! router.rs       the declaration of a route, from which openapi.rs generates the description
-//! session.rs      authorisation; users, passwords and tokens are in login.rs
+//! session.rs      authorisation; passwords and tokens are in login.rs
+//! users.rs        users and revoked sessions; user_store.rs holds this node's copy
+//! shared.rs       the distribution of state to the other nodes
 //! feed.rs         the status for long polls
 //! certificate.rs  self-managed TLS certificates
 //! assets.rs       the static page in ../web/
@@ -33,8 +35,11 @@ mod routes;
 mod service;
 mod session;
 pub mod setup;
+mod shared;
 mod state;
 mod tasks;
+mod user_store;
+pub mod users;
 
 pub use service::WebConsole;
 

@@ -1,52 +1,22 @@
-//! Authentication for the console: users and passwords, single-use login links, and sessions that
-//! are valid on every node. The only I/O is on the users file and its distribution to other nodes.
+//! Authentication for the console: passwords, single-use login links, and sessions that are valid
+//! on every node. It performs no I/O.
 //!
 //! A session token is a text with a MAC derived from the cluster key, so every node can verify it
 //! without storing it. The MAC also covers the user's password hash, so changing the password or
-//! removing the user ends the user's sessions on all nodes.
+//! removing the user ends the user's sessions on all nodes. Logouts are recorded in [`Users`].
 
+use crate::users::{LINK_USER, Role, SessionId, User, Users};
 use argon2::Argon2;
-use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
-use cluster::api::Request;
-use cluster::daemon::console::DaemonHandle;
+use argon2::password_hash::{PasswordVerifier, phc::PasswordHash};
 use cluster::net::SharedKeys;
-use cluster_config::is_valid_name;
 use cluster_core::Moment;
-use fsrepl::durable;
 use fsrepl_net::connection_limiter::source_prefix;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::BTreeMap;
-use std::io;
 use std::net::IpAddr;
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// A user's permissions. Each role includes those listed before it.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// Has read-only access.
-    Viewer,
-    /// May also run commands that cannot lose data.
-    Operator,
-    /// Has full access, including user management.
-    Admin,
-}
-
-impl std::fmt::Display for Role {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Role::Viewer => "viewer",
-            Role::Operator => "operator",
-            Role::Admin => "admin",
-        })
-    }
-}
 
 /// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -55,24 +25,11 @@ pub struct AuthenticatedUser {
     pub role: Role,
 }
 
-/// A user, as stored in `users.toml`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct User {
-    pub name: String,
-    pub role: Role,
-    /// The Argon2 hash of the password, in PHC format.
-    pub password: String,
-}
-
-/// The content of `users.toml`, which is stored next to `cluster.toml` and readable only by root.
-/// The nodes exchange it, and the version with the highest number wins.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Users {
-    /// The version, incremented by each change.
-    #[serde(default)]
-    pub number: u64,
-    #[serde(default)]
-    pub user: Vec<User>,
+/// A verified session token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Session {
+    pub user: AuthenticatedUser,
+    pub id: SessionId,
 }
 
 /// How long a login link is valid.
@@ -85,196 +42,13 @@ const ATTEMPTS_BEFORE_BACKOFF: u32 = 5;
 const FAILURE_EXPIRY: Duration = Duration::from_secs(900);
 /// The maximum number of addresses whose failed attempts are tracked.
 const MAX_TRACKED_ADDRESSES: usize = 4096;
-/// The maximum number of users.
-const MAX_USERS: usize = 200;
-/// The minimum length of a password, in characters.
-const MIN_PASSWORD_CHARS: usize = 8;
-/// The name of the users file, next to `cluster.toml`.
-const USERS_FILE: &str = "users.toml";
-/// The user name for sessions opened with a login link, which root creates on a node.
-const LINK_USER: &str = "root";
 /// The key derivation context of session MACs.
 const MAC_CONTEXT: &str = "understudy console session 1";
-
-/// The reason why the users cannot be changed.
-#[derive(Debug, thiserror::Error)]
-pub enum UserError {
-    #[error("`{0}` is not a valid user name: use letters, digits, `.`, `_` and `-`")]
-    InvalidName(String),
-    #[error("the password is too short: it needs at least {MIN_PASSWORD_CHARS} characters")]
-    PasswordTooShort,
-    #[error("a new user needs a password")]
-    PasswordMissing,
-    #[error("the limit of {MAX_USERS} users is reached")]
-    TooManyUsers,
-    /// The password cannot be hashed.
-    #[error(transparent)]
-    Hash(#[from] argon2::password_hash::Error),
-    /// The users file cannot be written.
-    #[error(transparent)]
-    Store(#[from] io::Error),
-}
-
-impl Users {
-    /// Loads the users from a configuration directory. A missing file means no users.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or parsed.
-    pub fn load(config: &Path) -> io::Result<Users> {
-        match std::fs::read_to_string(config.join(USERS_FILE)) {
-            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Users::default()),
-            text => toml::from_str(&text?).map_err(io::Error::other),
-        }
-    }
-
-    /// Writes the users file durably.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
-    pub fn store(&self, config: &Path) -> io::Result<()> {
-        let users = toml::to_string(self).map_err(io::Error::other)?;
-        let text = format!(
-            "# Console users, managed in the console. Passwords are Argon2 hashes.\n{users}"
-        );
-        durable::replace_file(&config.join(USERS_FILE), text.as_bytes())
-    }
-
-    fn find_user(&self, name: &str) -> Option<&User> {
-        self.user.iter().find(|user| user.name == name)
-    }
-
-    /// Adds or updates a user. An existing user keeps the current `role` and `password` where they
-    /// are `None`.
-    ///
-    /// # Errors
-    /// Fails if the name or password is invalid or the user limit is reached.
-    pub fn add_or_update(
-        &mut self,
-        name: &str,
-        role: Option<Role>,
-        password: Option<&str>,
-    ) -> Result<(), UserError> {
-        if !is_valid_name(name) || name == LINK_USER {
-            return Err(UserError::InvalidName(name.to_owned()));
-        }
-        let password = match (password, self.find_user(name)) {
-            (Some(text), _) if text.chars().count() < MIN_PASSWORD_CHARS => {
-                return Err(UserError::PasswordTooShort);
-            }
-            (Some(text), _) => hash_password(text)?,
-            (None, Some(user)) => user.password.clone(),
-            (None, None) => return Err(UserError::PasswordMissing),
-        };
-        let role = role
-            .or_else(|| Some(self.find_user(name)?.role))
-            .unwrap_or(Role::Viewer);
-        if self.user.len() >= MAX_USERS && self.find_user(name).is_none() {
-            return Err(UserError::TooManyUsers);
-        }
-        self.user.retain(|user| user.name != name);
-        self.user.push(User {
-            name: name.to_owned(),
-            role,
-            password,
-        });
-        self.user.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(())
-    }
-}
-
-fn hash_password(password: &str) -> Result<String, UserError> {
-    Ok(Argon2::default()
-        .hash_password(password.as_bytes())?
-        .to_string())
-}
 
 fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs()
-}
-
-/// This node's copy of the users, and the state of their distribution to the other nodes.
-#[derive(Default)]
-pub(crate) struct UserStore {
-    /// Cached in memory, so that no request waits for the disk.
-    users: RwLock<Users>,
-    /// True if another node may have an older version of the user accounts.
-    pub needs_push: AtomicBool,
-    /// Triggers an immediate attempt to send the user accounts to the other nodes. Until they
-    /// arrive, nobody can log in with a password on a new node, and a node that was offline still
-    /// accepts removed users.
-    pub push_now: tokio::sync::Notify,
-}
-
-impl UserStore {
-    /// Returns the current users.
-    pub fn current(&self) -> Users {
-        self.users.read().clone()
-    }
-
-    /// Loads the users from the configuration directory. If that fails, the current users are kept.
-    pub fn reload(&self, config: &Path) {
-        self.needs_push.store(true, SeqCst);
-        match Users::load(config) {
-            Ok(users) => *self.users.write() = users,
-            Err(err) => {
-                tracing::error!(
-                    %err,
-                    file = USERS_FILE,
-                    "failed to load the console's users: keeping the current ones"
-                )
-            }
-        }
-    }
-
-    /// Applies `change` and stores the result durably. Changes are serialised.
-    ///
-    /// # Errors
-    /// Returns the error of `change`, or the cause if the file cannot be written.
-    pub fn update(
-        &self,
-        config: &Path,
-        change: impl FnOnce(&mut Users) -> Result<(), UserError>,
-    ) -> Result<Users, UserError> {
-        let mut users = self.users.write();
-        let mut next = users.clone();
-        change(&mut next)?;
-        next.number += 1;
-        next.store(config)?;
-        self.needs_push.store(true, SeqCst);
-        users.clone_from(&next);
-        Ok(next)
-    }
-
-    /// Merges the users received from another node. The higher version wins, and ties are broken
-    /// identically on both nodes.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
-    pub fn merge(&self, config: &Path, received: Users) -> io::Result<()> {
-        let mut users = self.users.write();
-        if received > *users {
-            received.store(config)?;
-            *users = received;
-        } else if received < *users {
-            self.needs_push.store(true, SeqCst);
-            self.push_now.notify_one();
-        }
-        Ok(())
-    }
-
-    /// Sends the users to the other nodes. Returns the names of those that could not be updated,
-    /// which are retried later.
-    pub fn send_to_peers(&self, daemon: &DaemonHandle) -> Vec<String> {
-        let request = Request::Users {
-            text: serde_json::json!(self.current()).to_string(),
-        };
-        self.needs_push.store(false, SeqCst);
-        let missing = daemon.send_to_peers(&request);
-        self.needs_push.fetch_or(!missing.is_empty(), SeqCst);
-        missing
-    }
 }
 
 /// Verifies credentials and limits the rate of failed attempts. There is one for each daemon.
@@ -360,7 +134,7 @@ impl Authenticator {
 }
 
 /// The lifetime of a console session. Sessions opened with a single-use login link are shorter,
-/// because only a change of the cluster key can end them early.
+/// because they have no password whose change would end them.
 const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const LINK_SESSION_LIFETIME: Duration = Duration::from_secs(3600);
 
@@ -377,12 +151,13 @@ pub fn create_session(
         } else {
             SESSION_LIFETIME
         };
-    let role = serde_json::json!(principal.role);
     let text = format!(
-        "{}:{}:{}",
+        "{}:{}:{}:{}",
         principal.name,
-        role.as_str().unwrap_or_default(),
-        unix_seconds(until)
+        principal.role,
+        unix_seconds(until),
+        // The first field of a version 4 UUID is entirely random.
+        uuid::Uuid::new_v4().as_fields().0
     );
     let mac = compute_session_mac(
         &keys
@@ -400,21 +175,21 @@ fn compute_session_mac(key: &[u8; 32], text: &str, user: Option<&User>) -> blake
     blake3::keyed_hash(key, format!("{text}\n{password}").as_bytes())
 }
 
-/// Returns the user of a session token, or `None` if the token is expired or invalid.
+/// Returns the session of a token, or `None` if the token is invalid, expired or revoked.
 pub fn verify_session(
     keys: &SharedKeys,
     users: &Users,
     session: &str,
     now: SystemTime,
-) -> Option<AuthenticatedUser> {
+) -> Option<Session> {
     let (text, given) = session.rsplit_once(':')?;
     let given = blake3::Hash::from_hex(given).ok()?;
     let mut parts = text.split(':');
-    let (name, role, until) = (
-        parts.next()?,
-        parts.next()?,
-        parts.next()?.parse::<u64>().ok()?,
-    );
+    let (name, role) = (parts.next()?, parts.next()?);
+    let id = SessionId {
+        until: parts.next()?.parse().ok()?,
+        nonce: parts.next()?.parse().ok()?,
+    };
     let user = users.find_user(name);
     let known = name == LINK_USER || user.is_some();
     // Accept a MAC made with any key of the key ring, because the cluster key may be rotated while
@@ -423,14 +198,15 @@ pub fn verify_session(
         .key_ring()
         .iter()
         .any(|key| compute_session_mac(&key.derive_secret(MAC_CONTEXT), text, user) == given);
-    if !known || !is_valid || until <= unix_seconds(now) {
+    if !known || !is_valid || id.until <= unix_seconds(now) || users.is_revoked(name, id) {
         return None;
     }
     let role = serde_json::from_value(role.into()).ok()?;
-    Some(AuthenticatedUser {
+    let user = AuthenticatedUser {
         name: name.to_owned(),
         role: user.map_or(role, |user| user.role),
-    })
+    };
+    Some(Session { user, id })
 }
 
 #[cfg(test)]
@@ -478,7 +254,10 @@ mod tests {
             role: Role::Operator,
         };
         let text = create_session(&keys, &users, &anna, now);
-        assert_eq!(verify_session(&keys, &users, &text, now), Some(anna));
+        assert_eq!(
+            verify_session(&keys, &users, &text, now).unwrap().user,
+            anna
+        );
         assert_eq!(
             verify_session(&keys, &users, &text, now + SESSION_LIFETIME),
             None,
@@ -558,71 +337,13 @@ mod tests {
     }
 
     #[test]
-    fn users_file_round_trips_with_mode_0600() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Users::load(dir.path()).unwrap(), Users::default());
-        sample_users().store(dir.path()).unwrap();
-        assert_eq!(Users::load(dir.path()).unwrap().user[0].name, "anna");
-        let mode = std::os::unix::fs::PermissionsExt::mode(
-            &std::fs::metadata(dir.path().join(USERS_FILE))
-                .unwrap()
-                .permissions(),
-        );
-        assert_eq!(mode & 0o777, 0o600);
-        assert!(
-            Users::default()
-                .add_or_update("root", Some(Role::Viewer), Some("long enough"))
-                .is_err()
-        );
-        assert!(
-            Users::default()
-                .add_or_update("anna", Some(Role::Viewer), Some("short"))
-                .is_err()
-        );
-    }
-
-    #[test]
-    fn rejected_change_reports_its_cause_and_keeps_the_users() {
-        let (dir, store) = (tempfile::tempdir().unwrap(), UserStore::default());
-        let add = |name: &str, password| {
-            let change = |users: &mut Users| users.add_or_update(name, None, password);
-            store.update(dir.path(), change).unwrap_err()
-        };
-        assert!(matches!(add("a b", None), UserError::InvalidName(name) if name == "a b"));
-        assert!(matches!(add("anna", None), UserError::PasswordMissing));
-        assert_eq!(
-            add("anna", Some("short")).to_string(),
-            "the password is too short: it needs at least 8 characters"
-        );
-        let unwritable = store.update(&dir.path().join("missing"), |_| Ok(()));
-        assert!(matches!(unwritable, Err(UserError::Store(_))));
-        assert_eq!(store.current(), Users::default());
-    }
-
-    /// Regression test: a node that was offline when a user was removed restored that user.
-    #[test]
-    fn newest_user_list_wins_on_all_nodes() {
-        let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let (one, other) = (UserStore::default(), UserStore::default());
-        let created = one
-            .update(dirs[0].path(), |users| {
-                users.add_or_update("anna", Some(Role::Admin), Some("long enough"))
-            })
-            .unwrap();
-        other.merge(dirs[1].path(), created.clone()).unwrap();
-        one.update(dirs[0].path(), |users| {
-            users.user.clear();
-            Ok(())
-        })
-        .unwrap();
-        one.needs_push.store(false, SeqCst);
-        one.merge(dirs[0].path(), other.current()).unwrap();
-        assert!(
-            one.current().user.is_empty() && one.needs_push.load(SeqCst),
-            "receiving an older version must trigger sending the newer one"
-        );
-        other.merge(dirs[1].path(), one.current()).unwrap();
-        assert_eq!(other.current(), one.current());
-        assert_eq!(Users::load(dirs[1].path()).unwrap(), one.current());
+    fn revocation_ends_only_that_session() {
+        let (keys, mut users, now) = (generate_keys(), sample_users(), SystemTime::now());
+        let anna = Authenticator::verify_password(&users, "anna", "correct horse").unwrap();
+        let [one, other] = [(); 2].map(|()| create_session(&keys, &users, &anna, now));
+        let session = verify_session(&keys, &users, &one, now).unwrap();
+        users.revoke_session("anna", session.id);
+        assert_eq!(verify_session(&keys, &users, &one, now), None);
+        assert!(verify_session(&keys, &users, &other, now).is_some());
     }
 }

@@ -1,7 +1,7 @@
 //! Generates the OpenAPI description from the declarations of the routes.
 
 use crate::api::ErrorResponse;
-use crate::login::Role;
+use crate::users::Role;
 use axum::http::Method;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};

@@ -1,12 +1,13 @@
 //! Declares each console request once, with its method, path, required role, input and output. Both
 //! the routes and the OpenAPI description are generated from these declarations.
 
-use crate::login::{AuthenticatedUser, Role};
+use crate::login::AuthenticatedUser;
 use crate::openapi::OpenApi;
 use crate::response::{
     HttpFailure, HttpResult, build_http_failure, json_response, not_found_failure,
 };
 use crate::session::SessionAuth;
+use crate::users::{Role, SessionId};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::rejection::PathRejection;
@@ -27,6 +28,8 @@ pub struct Call<P, T, S> {
     pub console: Arc<S>,
     /// The authenticated user. The name is empty on routes that need no login.
     pub principal: AuthenticatedUser,
+    /// The session, or `None` on routes that need no login.
+    pub session: Option<SessionId>,
     pub from: IpAddr,
     /// The path parameters.
     pub path_params: P,
@@ -83,12 +86,15 @@ impl<S: SessionAuth> ApiRouter<S> {
             let from = from.ip();
             // Authenticate first, so that an unauthenticated client learns nothing and its input is
             // never parsed.
-            let principal = match role {
-                Some(role) => console.authorize(request.headers(), from, role)?,
-                None => AuthenticatedUser {
-                    name: String::new(),
-                    role: Role::Viewer,
-                },
+            let (principal, session) = match role {
+                Some(role) => {
+                    let session = console.authorize(request.headers(), from, role)?;
+                    (session.user, Some(session.id))
+                }
+                None => {
+                    let (name, role) = (String::new(), Role::Viewer);
+                    (AuthenticatedUser { name, role }, None)
+                }
             };
             let Path(path_params) = path_params.map_err(|_| not_found_failure())?;
             let input = parse_input(request, &known_fields).await?;
@@ -96,6 +102,7 @@ impl<S: SessionAuth> ApiRouter<S> {
                 &handle(Call {
                     console,
                     principal,
+                    session,
                     from,
                     path_params,
                     input,

@@ -1,7 +1,7 @@
 //! Connects the console to the daemon.
 
 use crate::assets::add_static_page_routes;
-use crate::login::Users;
+use crate::shared::SharedState;
 use crate::state::{Console, ConsoleAccess};
 use crate::{build_openapi_description, routes, tasks};
 use cluster::api::{ConsoleLink, SCHEMA};
@@ -45,12 +45,15 @@ impl ConsoleService for WebConsole {
 
 impl ConsoleHooks for WebConsole {
     fn load_users(&self, config: &Path) {
-        self.access.users.reload(config);
+        if let Err(err) = self.access.shared.users.reload(config) {
+            tracing::error!(%err, "failed to load the console's users: keeping the current ones");
+        }
+        self.access.shared.request_push();
     }
 
     fn merge_users(&self, config: &Path, text: &str) -> Result<(), Failure> {
         const OPERATION: &str = "cannot store the console's users";
-        let users: Users = serde_json::from_str(text).map_err(|cause| {
+        let received: SharedState = serde_json::from_str(text).map_err(|cause| {
             Failure::new(
                 FailureKind::Failed,
                 OPERATION,
@@ -58,14 +61,17 @@ impl ConsoleHooks for WebConsole {
                 "check with `understudy status` that all nodes run the same version",
             )
         })?;
-        self.access.users.merge(config, users).map_err(|cause| {
-            let hint = format!("make sure that {} is writable", config.display());
-            Failure::from_io(OPERATION, &cause, &hint)
-        })
+        self.access
+            .shared
+            .merge(config, &received)
+            .map_err(|cause| {
+                let hint = format!("make sure that {} is writable", config.display());
+                Failure::from_io(OPERATION, &cause, &hint)
+            })
     }
 
     fn handle_peer_reachable(&self) {
-        self.access.users.push_now.notify_one();
+        self.access.shared.push_now.notify_one();
     }
 
     fn handle_modules_reloaded(&self) {

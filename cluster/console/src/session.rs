@@ -1,8 +1,9 @@
 //! Starts sessions and authorises requests. The tokens are created and verified in `login`.
 
 use crate::api::LoginResponse;
-use crate::login::{self, AuthenticatedUser, Role, Users};
+use crate::login::{self, AuthenticatedUser, Session};
 use crate::response::{HttpFailure, build_http_failure};
+use crate::users::{Role, Users};
 use axum::http::{HeaderMap, StatusCode, header};
 use cluster::api::SCHEMA;
 use fsrepl_net::connection_limiter::PortSlots;
@@ -13,24 +14,24 @@ use std::time::SystemTime;
 
 /// The server state that authenticates requests.
 pub trait SessionAuth: Send + Sync + 'static {
-    /// Returns the user of a session token, or `None` if the token is invalid.
-    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser>;
+    /// Returns the session of a token, or `None` if the token is invalid.
+    fn authenticate(&self, session: &str) -> Option<Session>;
     fn connection_slots(&self) -> &Arc<PortSlots>;
 
-    /// Returns the request's user if that user has at least `role`. An unauthenticated client
+    /// Returns the request's session if its user has at least `role`. An unauthenticated client
     /// learns nothing else.
     fn authorize(
         &self,
         headers: &HeaderMap,
         from: IpAddr,
         role: Role,
-    ) -> Result<AuthenticatedUser, HttpFailure> {
-        let session = headers
+    ) -> Result<Session, HttpFailure> {
+        let token = headers
             .get(header::AUTHORIZATION)
             .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-        let principal = session.and_then(|session| self.authenticate(session));
+        let session = token.and_then(|token| self.authenticate(token));
         let hint = "log in; running `understudy console` as root creates a login link";
-        let principal = principal.ok_or_else(|| {
+        let session = session.ok_or_else(|| {
             build_http_failure(
                 StatusCode::UNAUTHORIZED,
                 "access denied",
@@ -39,8 +40,8 @@ pub trait SessionAuth: Send + Sync + 'static {
             )
         })?;
         self.connection_slots().trust_addresses([from]);
-        require_role(&principal, role)?;
-        Ok(principal)
+        require_role(&session.user, role)?;
+        Ok(session)
     }
 }
 

@@ -7,10 +7,11 @@
 use crate::api::{Credentials, CurrentUser, LoginResponse, NoParams, SetupComplete};
 use crate::assets::add_static_page_routes;
 use crate::blocking::run_with_permit;
-use crate::login::{self, AuthenticatedUser, Authenticator, Role, Users};
+use crate::login::{self, Authenticator, Session};
 use crate::response::HttpFailure;
 use crate::router::{ApiRouter, Call};
 use crate::session::{SessionAuth, start_session};
+use crate::users::{Role, Users};
 use crate::{build_openapi_description, certificate, limits};
 use axum::http::Method;
 use cluster::api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
@@ -262,7 +263,7 @@ impl State {
 }
 
 impl SessionAuth for SetupConsole {
-    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser> {
+    fn authenticate(&self, session: &str) -> Option<Session> {
         login::verify_session(&self.keys, &Users::default(), session, SystemTime::now())
     }
 

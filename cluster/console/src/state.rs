@@ -4,9 +4,10 @@ use crate::blocking::run_with_permit;
 use crate::certificate::{Certificate, CertificateError};
 use crate::feed::StatusFeed;
 use crate::limits;
-use crate::login::{self, AuthenticatedUser, Authenticator, UserStore};
+use crate::login::{self, Authenticator, Session};
 use crate::response::{HttpFailure, decode_response};
 use crate::session::SessionAuth;
+use crate::shared::SharedStore;
 use axum_server::tls_rustls::RustlsConfig;
 use cluster::api::Request;
 use cluster::daemon::console::DaemonHandle;
@@ -23,7 +24,7 @@ use tokio::sync::{Notify, Semaphore};
 /// users that it receives.
 pub struct ConsoleAccess {
     pub login: Authenticator,
-    pub users: UserStore,
+    pub shared: SharedStore,
     /// Signals that the virtual addresses to listen on, or their certificate, may have changed.
     pub addresses_changed: Notify,
     /// The SHA-256 fingerprint of the certificate presented to browsers. Empty if this node does
@@ -36,7 +37,7 @@ impl Default for ConsoleAccess {
     fn default() -> ConsoleAccess {
         ConsoleAccess {
             login: Authenticator::default(),
-            users: UserStore::default(),
+            shared: SharedStore::default(),
             addresses_changed: Notify::new(),
             fingerprint: Mutex::default(),
             created_at: Instant::now(),
@@ -114,10 +115,10 @@ impl Console {
 }
 
 impl SessionAuth for Console {
-    fn authenticate(&self, session: &str) -> Option<AuthenticatedUser> {
+    fn authenticate(&self, session: &str) -> Option<Session> {
         login::verify_session(
             self.daemon.keys(),
-            &self.access.users.current(),
+            &self.access.shared.users.current(),
             session,
             SystemTime::now(),
         )

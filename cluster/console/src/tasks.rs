@@ -11,7 +11,6 @@ use cluster::daemon::http;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::SystemTime;
 
 impl Console {
@@ -108,15 +107,15 @@ impl Console {
     /// Sends the console's user accounts to nodes that may have an older version of them.
     pub async fn push_user_accounts_to_peers(self: Arc<Console>) {
         loop {
-            if self.access.users.needs_push.load(SeqCst) {
+            if self.access.shared.needs_push() {
                 let access = self.access.clone();
                 let _ = self
-                    .run_blocking(move |daemon| access.users.send_to_peers(daemon))
+                    .run_blocking(move |daemon| access.shared.send_to_peers(daemon))
                     .await;
             }
             let _ = tokio::time::timeout(
                 http::limits::RELOAD_INTERVAL,
-                self.access.users.push_now.notified(),
+                self.access.shared.push_now.notified(),
             )
             .await;
         }

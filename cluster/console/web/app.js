@@ -35,7 +35,8 @@ async function api(path, method = "GET", body) {
   const text = await response.text();
   const reply = text ? JSON.parse(text) : null;
   if (response.ok) return reply;
-  if (response.status === 401 && path !== "/login") logOut();
+  // A late response to a revoked session must not end the next one.
+  if (response.status === 401 && path !== "/login" && token === sessionStorage.getItem("token")) logOut();
   throw Object.assign(new Error(reply?.why), { reply });
 }
 
@@ -562,7 +563,7 @@ function render() {
   fill(byId("head"), state.me ? [
     h("b", {}, `${state.me.name} @ ${state.me.node}`),
     !unconfigured() && h("nav", {}, link("", "overview"), link("events", "timeline"), hasRole("admin") && link("setup", "setup"), link("settings", "settings")),
-    !unconfigured() && h("button", { id: "logout", onclick: () => { history.replaceState(null, "", "/#/"); logOut(); } }, t("logout"))] : []);
+    !unconfigured() && h("button", { id: "logout", onclick: revokeSession }, t("logout"))] : []);
   const away = byId("away");
   away.hidden = !state.unreachable;
   if (state.unreachable) {
@@ -584,6 +585,14 @@ function render() {
   else if (screen === "settings") { fill(main, settings()); attempt(fillSettings); }
   else fill(main, overview());
   document.title = [state.me && main.querySelector("h1")?.textContent, "understudy"].filter(Boolean).join(" – ");
+}
+
+/** Logs out on all nodes. The page forgets the token even if the request fails. */
+function revokeSession() {
+  const revoked = api("/logout", "POST", {});
+  history.replaceState(null, "", "/#/");
+  logOut();
+  revoked.catch(({ reply }) => reply?.reason_code !== "unauthenticated" && showDialog(t("logout"), t("not_revoked")));
 }
 
 function logOut() {

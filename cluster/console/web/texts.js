@@ -3,6 +3,7 @@ const texts = {
   en: {
     overview: "Overview", timeline: "Timeline", settings: "Settings", attention: "Needs attention", no_modules: "No modules yet. An administrator can create one under Setup.",
     login: "Log in", name: "Name", password: "Password", logout: "Log out",
+    not_revoked: "This browser is logged out, but the node did not confirm it. A copy of the session token may stay valid until it expires.",
     first_login: "No password yet? Run `understudy console` as root on a node to get a one-time login link.",
     node_unreachable: "{node} is not responding. Continue on another node:", waiting: "Waiting for a response…", module_gone: "This module no longer exists.", role_unchanged: "unchanged",
     start: "Start", stop: "Stop", restart: "Restart", swap: "Switch over", promote: "Promote…", reset: "Reset failures",
@@ -50,6 +51,7 @@ const texts = {
     overview: "Übersicht", timeline: "Verlauf", settings: "Einstellungen", attention: "Zu beachten", no_modules: "Noch keine Module: Ein Administrator legt unter Einrichten eines an.",
     move: "Auf {node} umschalten", last_known: "letzter Stand, vielleicht veraltet", unreachable: "nicht erreichbar", since: "seit",
     login: "Anmelden", name: "Name", password: "Passwort", logout: "Abmelden",
+    not_revoked: "Dieser Browser ist abgemeldet, aber der Knoten hat das nicht bestätigt. Eine Kopie des Sitzungstokens kann bis zum Ablauf gültig bleiben.",
     first_login: "Noch kein Passwort? `understudy console`, als root auf einem Knoten, gibt einen Link aus, der einmal gilt.",
     node_unreachable: "{node} antwortet nicht. Weiter geht es auf einem anderen Knoten:", waiting: "Warte auf die Antwort …", module_gone: "Ein Modul dieses Namens gibt es nicht mehr.", role_unchanged: "unverändert",
     start: "Starten", stop: "Stoppen", restart: "Neu starten", swap: "Umschalten", promote: "Zum Primären machen …", reset: "Fehler zurücksetzen",

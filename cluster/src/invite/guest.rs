@@ -303,6 +303,19 @@ fn install_received_files(
                     };
                     failed(err.to_string(), hint)
                 })?;
+            // The users of a previous cluster would otherwise be merged into this one. The backup
+            // directory still has them, and the other nodes send the current ones.
+            let users = options
+                .config
+                .join(cluster_config::load::CONSOLE_USERS_FILE);
+            match fs::remove_file(&users) {
+                Err(err) if err.kind() != ErrorKind::NotFound => {
+                    let reason = format!("cannot remove {}: {err}", users.display());
+                    let hint = "remove that file, then start the daemon";
+                    return Err(build_join_failure(FailureKind::Failed, reason, hint));
+                }
+                _ => {}
+            }
             if was_empty {
                 // There was no previous configuration, so remove the backup directory if it is
                 // empty.

@@ -19,7 +19,8 @@ use cluster::net::secure::{MessageKind, SecureConnection};
 use cluster::net::{Message, NodeIdentity, SharedKeys};
 use cluster::witness::{self, EtcdSettings, WitnessClient, WitnessQuery};
 use cluster_console::api as console;
-use cluster_console::login::{self, AuthenticatedUser, Role, Users};
+use cluster_console::login::{self, AuthenticatedUser};
+use cluster_console::users::{Role, Users};
 use cluster_core::NodeId;
 use cluster_core::quorum::witness::{Witness, WitnessRequest};
 use fsrepl::engine::control::api as engine;
@@ -195,7 +196,9 @@ fn fuzz_console_session_cookie(input: &[u8]) -> bool {
         String::from_utf8_lossy(input),
     );
     login::verify_session(&keys, &Users::default(), &cookie, UNIX_EPOCH)
-        .inspect(|user| assert!(user.name == "root" && user.role == Role::Viewer))
+        .inspect(|login::Session { user, .. }| {
+            assert!(user.name == "root" && user.role == Role::Viewer)
+        })
         .is_some()
 }
 

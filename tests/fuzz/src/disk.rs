@@ -14,7 +14,7 @@ use cluster::engine::EngineSpec;
 use cluster::module::application::StartRecord;
 use cluster::module::events::{self, EventLog, LogEvent};
 use cluster::witness::WitnessedCluster;
-use cluster_console::login::Users;
+use cluster_console::users::Users;
 use cluster_core::failover::{ReasonCode, State};
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::witness::WitnessRequest;

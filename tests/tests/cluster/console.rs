@@ -12,7 +12,7 @@ use tests::hosts::Host;
 use tests::lab::{run_scenario, understudy_binary};
 
 /// Runs `curl` with the common options and `arguments`. Returns the HTTP status and the JSON body.
-fn run_curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
+pub fn run_curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
     let output = host
         .command("curl")
         .args(["-sk", "-m", "20", "-w", "\n%{http_code}"])
@@ -30,7 +30,7 @@ fn run_curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
 }
 
 /// Creates a login link as root. Returns the console's base URL and the one-time token.
-fn create_login_link(site: &Site, node_index: usize) -> (String, String) {
+pub fn create_login_link(site: &Site, node_index: usize) -> (String, String) {
     let response: Value =
         serde_json::from_str(&site.nodes[node_index].run_cli(["--json", "console"])).expect("JSON");
     let url = response["url"]

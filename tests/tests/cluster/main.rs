@@ -17,6 +17,7 @@ mod common;
 mod conflict_copy;
 mod connection_flood;
 mod console;
+mod console_access;
 mod containers;
 mod daemon_killed;
 mod databases;

@@ -26,6 +26,8 @@ pub const CLUSTER_FILE: &str = "cluster.toml";
 pub const MODULES_DIR: &str = "modules";
 /// The name of the module file in a module directory.
 pub const MODULE_FILE: &str = "module.toml";
+/// The name of the file with the web console's users, in a configuration directory.
+pub const CONSOLE_USERS_FILE: &str = "users.toml";
 
 /// Reads `DIR/cluster.toml`.
 ///

@@ -6,11 +6,12 @@ use crate::api::{
     UserParam, UsersChanged,
 };
 use crate::blocking::run_with_permit;
-use crate::login::{AuthenticatedUser, Authenticator, UserError, Users};
+use crate::login::{AuthenticatedUser, Authenticator};
 use crate::response::{HttpFailure, build_http_failure};
 use crate::router::Call;
 use crate::session::start_session;
 use crate::state::Console;
+use crate::users::{UserError, Users};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -28,7 +29,7 @@ pub async fn log_in(
     }: ConsoleCall<NoParams, Credentials>,
 ) -> Result<LoginResponse, HttpFailure> {
     let (from, access) = (from.to_canonical(), &console.access);
-    let users = access.users.current();
+    let users = access.shared.users.current();
     let found = match given.link {
         // Link tokens cannot be guessed, so they are not rate-limited.
         Some(secret) => access.login.redeem_login_link_token(&secret, access.now()),
@@ -37,12 +38,38 @@ pub async fn log_in(
     start_session(found, from, console.daemon.keys(), &users)
 }
 
+/// Revokes the request's session on this node and then on the others. An unreachable node is
+/// updated when it returns.
+pub async fn log_out(
+    Call {
+        console,
+        principal,
+        session,
+        ..
+    }: ConsoleCall<NoParams, NoParams>,
+) -> Result<UsersChanged, HttpFailure> {
+    let access = console.access.clone();
+    let session = session.expect("the route should require a login");
+    let revoked = console.run_blocking(move |daemon| {
+        let revoke = |users: &mut Users| users.revoke_session(&principal.name, session);
+        if let Err(err) = access.shared.users.enforce(daemon.config_dir(), revoke) {
+            tracing::error!(%err, "failed to record a logout; it is in effect until the daemon restarts");
+        }
+        tracing::info!(name = principal.name, "logged out of the console");
+        access.shared.send_to_peers(daemon)
+    });
+    Ok(UsersChanged {
+        schema: SCHEMA,
+        unreachable: revoked.await?,
+    })
+}
+
 /// Verifies a password. Checks are serialised and failures back off, so guessing cannot starve
 /// authenticated users.
 async fn check_password(
     console: &Arc<Console>,
     from: IpAddr,
-    users: Users,
+    users: Arc<Users>,
     name: String,
     password: String,
 ) -> Result<Option<AuthenticatedUser>, HttpFailure> {
@@ -112,14 +139,10 @@ pub async fn get_current_user(
 pub async fn list_users(
     Call { console, .. }: ConsoleCall<NoParams, NoParams>,
 ) -> Result<UserList, HttpFailure> {
-    let users = console
-        .access
-        .users
-        .current()
-        .user
-        .into_iter()
+    let current = console.access.shared.users.current();
+    let users = (current.user.iter())
         .map(|user| AuthenticatedUser {
-            name: user.name,
+            name: user.name.clone(),
             role: user.role,
         })
         .collect();
@@ -156,7 +179,7 @@ pub async fn remove_user(
     }: ConsoleCall<UserParam, NoParams>,
 ) -> Result<UsersChanged, HttpFailure> {
     update_users_on_all_nodes(&console, &principal, move |users| {
-        users.user.retain(|user| user.name != path_params.name);
+        users.remove(&path_params.name);
         Ok(())
     })
     .await
@@ -171,7 +194,7 @@ async fn update_users_on_all_nodes(
 ) -> Result<UsersChanged, HttpFailure> {
     let (by, access) = (principal.name.clone(), console.access.clone());
     let changed = console.run_blocking(move |daemon| {
-        let users = access.users.update(daemon.config_dir(), change)?;
+        let users = access.shared.users.update(daemon.config_dir(), change)?;
         let names: Vec<String> = users
             .user
             .iter()
@@ -183,7 +206,7 @@ async fn update_users_on_all_nodes(
             users = names.join(", "),
             "the console's users were changed"
         );
-        Ok(access.users.send_to_peers(daemon))
+        Ok(access.shared.send_to_peers(daemon))
     });
     let unreachable = changed.await?.map_err(build_user_failure)?;
     Ok(UsersChanged {
@@ -206,6 +229,12 @@ fn build_user_failure(err: UserError) -> Failure {
             OPERATION,
             err.to_string(),
             "remove a user first",
+        ),
+        UserError::TooManyNames => Failure::new(
+            FailureKind::Usage,
+            OPERATION,
+            err.to_string(),
+            "reuse the name of a removed user",
         ),
         _ => Failure::new(
             FailureKind::Usage,

@@ -4,9 +4,9 @@ mod access;
 mod diagnostics;
 mod modules;
 
-use crate::login::Role;
 use crate::router::{ApiRouter, Call};
 use crate::state::Console;
+use crate::users::Role;
 use axum::Router;
 use axum::http::Method;
 use axum::routing::get;
@@ -31,6 +31,13 @@ pub fn build_api_routes() -> ApiRouter<Console> {
             None,
             "Returns a session token for a name and password, or for a login link",
             access::log_in,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/logout",
+            viewer,
+            "Revokes the request's session token on all nodes",
+            access::log_out,
         )
         .add_route(
             &Method::GET,

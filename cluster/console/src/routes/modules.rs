@@ -6,10 +6,11 @@ use crate::api::{
     SourceParam, Verb,
 };
 use crate::blocking::run_with_permit;
-use crate::login::{AuthenticatedUser, Role};
+use crate::login::AuthenticatedUser;
 use crate::response::{HttpFailure, decode_response};
 use crate::router::Call;
 use crate::session::require_role;
+use crate::users::Role;
 use cluster::api::setup::{ModuleCheckResult, NewModule, Templates};
 use cluster::api::status::ClusterStatus;
 use cluster::api::{self, Request, SCHEMA};
@@ -211,6 +212,7 @@ pub async fn run_module_command(
         from,
         path_params,
         input,
+        ..
     }: ConsoleCall<ModuleCommandParams, api::ModuleCommand>,
 ) -> Result<api::CommandResponse, HttpFailure> {
     let ModuleCommandParams { module, verb } = path_params;

@@ -163,7 +163,7 @@ const FORMATS: &[(&str, RoundTrip)] = &[
         "disk-fence-attempt",
         reencode_json::<cluster_core::quorum::fence::Attempt>,
     ),
-    ("disk-users", reencode_json::<cluster_console::login::Users>),
+    ("disk-users", reencode_json::<cluster_console::users::Users>),
 ];
 
 /// The samples of old schemas of the replica's metadata file (`Identity`), which are still read but
