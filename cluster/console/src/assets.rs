@@ -2,9 +2,10 @@
 
 use crate::limits;
 use crate::response::{json_response, method_not_allowed_failure, not_found_failure};
+use crate::router::reject_input;
 use crate::session::SessionAuth;
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::header;
 use axum::response::Response;
 use axum::routing::get;
@@ -44,7 +45,10 @@ pub fn add_static_page_routes<S: SessionAuth>(
 ) -> Router {
     let mut routes = routes.route(
         "/api/v1/openapi.json",
-        get(async move || json_response(&description)),
+        get(async move |request: Request| {
+            reject_input(request).await?;
+            json_response(&description)
+        }),
     );
     for (path, kind, text) in STATIC_FILES {
         routes = routes.route(

@@ -1,6 +1,7 @@
 //! Declares each console request once, with its method, path, required role, input and output. Both
 //! the routes and the OpenAPI description are generated from these declarations.
 
+use crate::api::NoParams;
 use crate::login::AuthenticatedUser;
 use crate::openapi::OpenApi;
 use crate::response::{
@@ -12,7 +13,7 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{ConnectInfo, FromRequest, Path, Query, Request, State};
-use axum::http::Method;
+use axum::http::{Method, Uri};
 use axum::routing::{MethodFilter, on};
 use fsrepl_types::report::{Failure, FailureKind};
 use schemars::JsonSchema;
@@ -117,24 +118,50 @@ impl<S: SessionAuth> ApiRouter<S> {
     }
 }
 
-/// Parses the query or body of a request.
+/// Parses the body of a POST request, or the query of any other. Input that the route would ignore
+/// is rejected, so that a misspelt or misplaced `dry_run` does not execute a command.
 async fn parse_input<T: DeserializeOwned>(
     request: Request,
     known_fields: &BTreeSet<String>,
 ) -> Result<T, HttpFailure> {
-    if request.method() != Method::POST {
-        let Query(input) = Query::try_from_uri(request.uri()).map_err(|cause| {
-            Failure::new(
-                FailureKind::Usage,
-                "invalid request",
-                cause.body_text(),
-                "see docs/console.md",
-            )
-        })?;
-        return Ok(input);
+    let (has_body_input, uri) = (request.method() == Method::POST, request.uri().clone());
+    let none = BTreeSet::new();
+    let (in_query, in_body) = if has_body_input {
+        (&none, known_fields)
+    } else {
+        (known_fields, &none)
+    };
+    let query: Vec<(String, String)> = parse_query(&uri)?;
+    if let Some((name, _)) = query.iter().find(|(name, _)| !in_query.contains(name)) {
+        let advice = if in_body.contains(name) {
+            " (send it in the JSON body)"
+        } else {
+            ""
+        };
+        return Err(invalid_request(format!(
+            "unknown query parameter `{name}`{advice}"
+        )));
     }
-    let body = Bytes::from_request(request, &()).await;
-    let body = body.map_err(|cause| {
+    let body = read_body(request).await?;
+    let fields: Map<String, Value> = parse_body(&body)?;
+    if let Some(name) = fields.keys().find(|name| !in_body.contains(*name)) {
+        return Err(invalid_request(format!("unknown field `{name}`")));
+    }
+    if has_body_input {
+        parse_body(&body)
+    } else {
+        parse_query(&uri)
+    }
+}
+
+/// Rejects a request with any query parameter or body field.
+pub async fn reject_input(request: Request) -> Result<(), HttpFailure> {
+    let NoParams {} = parse_input(request, &BTreeSet::new()).await?;
+    Ok(())
+}
+
+async fn read_body(request: Request) -> Result<Bytes, HttpFailure> {
+    Bytes::from_request(request, &()).await.map_err(|cause| {
         let hint = if cause.status() == axum::http::StatusCode::PAYLOAD_TOO_LARGE {
             "send a smaller request"
         } else {
@@ -146,33 +173,20 @@ async fn parse_input<T: DeserializeOwned>(
             cause.body_text(),
             hint,
         )
-    })?;
-    // Reject unknown fields, so that a misspelt `dryrun` does not execute the command.
-    if let Some(unknown) = parse_body::<Map<String, Value>>(&body)?
-        .keys()
-        .find(|name| !known_fields.contains(*name))
-    {
-        let cause = format!("unknown field `{unknown}`");
-        return Err(Failure::new(
-            FailureKind::Usage,
-            "invalid request",
-            cause,
-            "see docs/console.md; nothing was done",
-        )
-        .into());
-    }
-    parse_body(&body)
+    })
+}
+
+fn parse_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpFailure> {
+    let Query(input) = Query::try_from_uri(uri).map_err(|err| invalid_request(err.body_text()))?;
+    Ok(input)
 }
 
 fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
     let body = if body.is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body).map_err(|err| {
-        Failure::new(
-            FailureKind::Usage,
-            "invalid request",
-            err.to_string(),
-            "see docs/console.md",
-        )
-        .into()
-    })
+    serde_json::from_slice(body).map_err(|err| invalid_request(err.to_string()))
+}
+
+fn invalid_request(reason: String) -> HttpFailure {
+    let hint = "see docs/console.md; nothing was done";
+    Failure::new(FailureKind::Usage, "invalid request", reason, hint).into()
 }

@@ -110,6 +110,7 @@ pub struct ModuleCheckResult {
 
 /// A systemd unit on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct NodeService {
     pub node: String,
     pub unit: String,

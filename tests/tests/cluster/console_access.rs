@@ -4,7 +4,7 @@
 use crate::console::{create_login_link, run_curl};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
-use tests::cluster::{Node, Setup, Site};
+use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
@@ -105,5 +105,45 @@ fn removals_and_logouts_survive_edits_on_a_node_that_missed_them() {
         save_user(&site, 0, "anna");
         Session::log_in(&site, 1, &credentials);
         assert_eq!(anna.call(&site, 1, "GET me").0, 401);
+    });
+}
+
+/// Regression test: `POST .../swap?dry_run=true` performed the switchover.
+#[test]
+fn every_route_rejects_unknown_input() {
+    run_scenario("c-console-strict", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let root = Session::log_in_as_root(&site, 0);
+        let description = root.call(&site, 0, "GET openapi.json").1;
+        let mut routes = vec!["GET openapi.json".to_owned()];
+        for (path, methods) in description["paths"].as_object().expect("paths") {
+            let path = (path.trim_start_matches("/api/v1/"))
+                .replace("{module}", MODULE)
+                .replace("{verb}", "swap")
+                .replace("{name}", "anna");
+            // A daemon does not serve the routes of the setup.
+            if !path.starts_with("setup") {
+                let methods = methods.as_object().expect("methods").keys();
+                routes.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
+            }
+        }
+        assert!(routes.contains(&format!("POST modules/{MODULE}/swap")));
+        for route in routes {
+            for (input, name) in [("?dry_run=true", "`dry_run`"), (r#" {"x":1}"#, "`x`")] {
+                let (status, response) = root.call(&site, 0, &format!("{route}{input}"));
+                let reason = response["why"].as_str().unwrap_or_default();
+                assert!(
+                    status == 400 && reason.contains(name),
+                    "{route}{input}: {response}"
+                );
+            }
+        }
+        assert_eq!(root.call(&site, 0, "GET events?count=5").0, 200);
+        assert!(
+            !site.nodes[0]
+                .logged_reason_codes()
+                .contains(&"ordered".into())
+        );
+        assert_eq!(site.nodes[0].module_state(), "PRIM");
     });
 }
