@@ -4,7 +4,8 @@
 use crate::args::{FenceArgs, FenceCommand, Global};
 use crate::{node, output};
 use cluster::fencer;
-use cluster_config::{Problem, load_cluster};
+use cluster_config::Problem;
+use cluster_config::load::load_cluster_for_startup;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use serde_json::json;
@@ -22,7 +23,8 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
             hint,
         )
     };
-    let cluster = load_cluster(&global.config).map_err(|problems| {
+    // A takeover may be waiting for this command, so an invalid auxiliary table must not block it.
+    let (cluster, _) = load_cluster_for_startup(&global.config).map_err(|problems| {
         let hint = "run `understudy config check`";
         fail(FailureKind::Usage, &Problem::summarize(&problems), hint)
     })?;

@@ -5,11 +5,12 @@ use crate::shared::SharedState;
 use crate::state::{Console, ConsoleAccess};
 use crate::{build_openapi_description, routes, tasks};
 use cluster::api::{ConsoleLink, SCHEMA};
+use cluster::daemon::auxiliary::Feature;
 use cluster::daemon::console::{ConsoleHooks, ConsoleService, DaemonHandle};
 use cluster::daemon::http;
+use cluster::daemon::http::supervise::{bind_listener, spawn_listener};
 use fsrepl_types::report::{Failure, FailureKind};
-use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,26 +21,28 @@ pub struct WebConsole {
 }
 
 impl ConsoleService for WebConsole {
-    fn start(&self, daemon: DaemonHandle, listeners: Vec<TcpListener>) -> io::Result<()> {
+    fn start(&self, daemon: DaemonHandle, addresses: &[SocketAddr]) {
+        let faults = daemon.faults().clone();
         let console = tasks::issue_certificate(&daemon)
-            .and_then(|certificate| Console::new(daemon, self.access.clone(), certificate))
-            .map_err(io::Error::other)?;
+            .and_then(|certificate| Console::new(daemon, self.access.clone(), certificate));
+        let console = match console {
+            Ok(console) => console,
+            Err(err) => return faults.report(Feature::ConsoleAuthority, "", err),
+        };
         let routes = add_static_page_routes(
             routes::build_router(),
             build_openapi_description(),
             console.clone(),
         );
-        for listener in listeners {
-            tokio::spawn(http::run_server_and_exit_on_panic(
-                listener.local_addr()?,
-                http::serve_tls(listener, &console.tls, &console.slots, &routes)?,
-            ));
+        for &address in addresses {
+            let (tls, slots, routes) = (console.tls.clone(), console.slots.clone(), routes.clone());
+            let serve = move |listener| http::serve_tls(listener, &tls, &slots, &routes);
+            spawn_listener(&faults, Feature::Console, address, bind_listener, serve);
         }
         tokio::spawn(console.clone().listen_on_virtual_addresses(routes));
         tokio::spawn(console.clone().renew_certificate());
         tokio::spawn(console.clone().push_user_accounts_to_peers());
         tokio::spawn(async move { console.feed.run(&console.daemon).await });
-        Ok(())
     }
 }
 

@@ -102,11 +102,14 @@ pub enum FindingCode {
     AddressUnassigned,
     AddressDuplicate,
     AddressStray,
+    CertificateUnusable,
     CheckFails,
     FailbackDelayed,
     CheckUnconfirmed,
     ChecksOff,
     ClusterFileDiffers,
+    ConfigInvalid,
+    ConsoleUnavailable,
     DiskFull,
     RequestsBlocked,
     WritesUnconfirmed,
@@ -121,9 +124,11 @@ pub enum FindingCode {
     FilesDiffer,
     #[strum(serialize = "kept")]
     ConflictCopies,
+    HttpUnavailable,
     NearlyFull,
     Network,
     NoQuorum,
+    NotifyFailed,
     #[strum(serialize = "node_silent")]
     NodeUnreachable,
     #[strum(serialize = "not_alike")]

@@ -5,6 +5,7 @@
 pub use super::node::ConsoleHooks;
 pub use super::operator::status::{StatusFingerprint, reset_heartbeat_age_of_healthy_links};
 
+use super::auxiliary::AuxiliaryFaults;
 use super::node::Node;
 use super::operator;
 use crate::api::Request;
@@ -16,23 +17,20 @@ use cluster_config::{Cluster, Module, NodeConfig};
 use fsrepl::engine::control::api::{Confirmed, Lag};
 use fsrepl_types::report::Failure;
 use serde_json::Value;
-use std::io;
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 /// A web console that the daemon starts.
 pub trait ConsoleService: ConsoleHooks {
-    /// Starts serving on `listeners`. The daemon calls this once, after the modules are loaded and
-    /// before it reports that it is ready, unless the console is disabled or its port is in use.
+    /// Starts serving on `addresses`. The daemon calls this once, after the modules are loaded and
+    /// before it reports that it is ready, unless the console is disabled. Failures are reported to
+    /// [`DaemonHandle::faults`] and retried.
     ///
     /// The call is made within the Tokio runtime of the daemon's HTTP servers. Tasks spawned on it
     /// end when the daemon stops. Only those tasks may keep `daemon`: the daemon owns the service,
     /// so a handle in the service would form a reference cycle.
-    ///
-    /// # Errors
-    /// The daemon logs an error and continues without the console.
-    fn start(&self, daemon: DaemonHandle, listeners: Vec<TcpListener>) -> io::Result<()>;
+    fn start(&self, daemon: DaemonHandle, addresses: &[SocketAddr]);
 }
 
 /// The console's access to a running daemon. Clones refer to the same daemon.
@@ -65,6 +63,11 @@ impl DaemonHandle {
     /// Returns the configuration directory.
     pub fn config_dir(&self) -> &Path {
         &self.node.config.dir
+    }
+
+    /// Returns the record of faults that the status reports as warnings.
+    pub fn faults(&self) -> &AuxiliaryFaults {
+        &self.node.faults
     }
 
     /// Returns the cluster's keys, which a reload may replace.

@@ -16,10 +16,12 @@
 //! - `parts`: a module's application and checks
 //! - `node`: the shared state, divided into configuration, peers, quorum and modules
 //! - `warnings`: warnings about free space and outdated programs
+//! - `auxiliary`: warnings about features that have failed without affecting failover
 //! - `quorum_poller`: monitoring of the quorum during normal operation
 //! - `client_network`: monitoring of the interfaces through which clients reach this node
 //! - `replaced`: handling of a server that has been replaced by another of the same name
 
+pub mod auxiliary;
 mod client_network;
 pub mod console;
 mod evidence_expiry;
@@ -50,6 +52,8 @@ use crate::module::output::OutputLine;
 use crate::module::process::RUNNING_COMMANDS;
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
+use auxiliary::{AuxiliaryFaults, Feature};
+use cluster_config::load::load_cluster_for_startup;
 use cluster_config::{Cluster, Problem};
 use cluster_core::NodeId;
 use console::{ConsoleHooks, ConsoleService};
@@ -120,8 +124,8 @@ fn build_listen_failure(err: std::io::Error) -> Failure {
 /// is called once commands are accepted. `console` is started just before that.
 ///
 /// # Errors
-/// The configuration, keys or certificate are unusable, a directory or port is unavailable, or
-/// another daemon is running.
+/// The configuration or keys are unusable, a directory or a port for other nodes is unavailable, or
+/// another daemon is running. The faults of [`auxiliary`] features are not errors.
 pub fn run(
     options: &Options,
     console: Arc<dyn ConsoleService>,
@@ -129,11 +133,10 @@ pub fn run(
 ) -> Result<AfterExit, Failure> {
     // The watchdog stays armed when the daemon re-executes itself, and starting can take long.
     crate::watchdog::start_notifier().map_err(build_startup_failure)?;
-    let cluster = load_config(&options.config)?;
+    let faults = AuxiliaryFaults::default();
+    let cluster = load_config(&options.config, &faults)?;
     let local_id = find_local_node(&cluster, options.node.as_deref())?;
     require_local_address(&cluster, local_id)?;
-    // Load the certificate first, so that an unusable one does not leave the daemon half started.
-    let http_security = http::TlsEndpoint::from_config(&cluster.http)?;
     // Override the caller's umask, so that files created by root are not writable by others and
     // applications get the same umask as under systemd.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
@@ -154,7 +157,14 @@ pub fn run(
     }
     let stop = SignalHandler::install().map_err(build_startup_failure)?;
     let keys: SharedKeys = crate::engine::load_key_ring(&cluster.key_file)?.into();
-    let node = build_node(options, cluster, local_id, keys.clone(), console.clone())?;
+    let node = build_node(
+        options,
+        cluster,
+        local_id,
+        keys.clone(),
+        console.clone(),
+        faults,
+    )?;
     // Bind the control socket first, so that a second daemon fails before it changes anything.
     let handler_node = node.clone();
     let control = ControlServer::start(&socket_directory(&options.run), SOCKET, move |request| {
@@ -185,9 +195,17 @@ pub fn run(
     let network_monitor = client_network::spawn_monitor(&node).map_err(build_startup_failure)?;
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
     evidence_expiry::spawn_monitor(&node).map_err(build_startup_failure)?;
-    operator::status::spawn_health_notifier(&node).map_err(build_startup_failure)?;
-    let http = http::start_http_server(&node, http_security, console.as_ref())
-        .map_err(build_listen_failure)?;
+    let report_start_failure = |feature, err| {
+        let cause = format!("cannot start a thread ({err}); restart the daemon");
+        node.faults.report(feature, "", cause);
+    };
+    if let Err(err) = (node.notify.configure_channels(&node.config.cluster.notify))
+        .and(operator::status::spawn_health_notifier(&node))
+    {
+        report_start_failure(Feature::Notifications, err);
+    }
+    let http = http::start_http_server(&node, console.as_ref())
+        .map_err(|err| report_start_failure(Feature::Http, err));
     tracing::info!(
         node = node.name(),
         cluster = node.config.cluster.name,
@@ -204,8 +222,9 @@ pub fn run(
     Ok(after_exit)
 }
 
-fn load_config(directory: &Path) -> Result<Cluster, Failure> {
-    cluster_config::load_cluster(directory).map_err(|problems| {
+/// Loads `cluster.toml`, without the tables of auxiliary features that are invalid.
+fn load_config(directory: &Path, faults: &AuxiliaryFaults) -> Result<Cluster, Failure> {
+    let (cluster, skipped) = load_cluster_for_startup(directory).map_err(|problems| {
         let hint = "correct the configuration; `understudy config check` lists all problems";
         Failure::new(
             FailureKind::Usage,
@@ -213,7 +232,11 @@ fn load_config(directory: &Path) -> Result<Cluster, Failure> {
             Problem::summarize(&problems),
             hint,
         )
-    })
+    })?;
+    for table in skipped {
+        faults.report_invalid_config(&format!("[{table}] of cluster.toml"));
+    }
+    Ok(cluster)
 }
 
 /// Determines the local node, by name or from the addresses of this machine.
@@ -276,6 +299,7 @@ fn build_node(
     local_id: NodeId,
     keys: SharedKeys,
     console: Arc<dyn ConsoleHooks>,
+    faults: AuxiliaryFaults,
 ) -> Result<Arc<Node>, Failure> {
     let paths = EnginePaths {
         program: options.program.clone(),
@@ -338,9 +362,6 @@ fn build_node(
     let outboxes = Outboxes::start(&clients, &status_store, &node_info, &digests)
         .map_err(build_startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
-    notify
-        .configure_channels(&cluster.notify)
-        .map_err(build_startup_failure)?;
     let node = Node {
         config: LocalConfig {
             cluster,
@@ -356,6 +377,7 @@ fn build_node(
         notify,
         modules: Modules::new(local_id),
         console,
+        faults,
         peers: Peers {
             keys,
             serials,

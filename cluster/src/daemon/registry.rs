@@ -29,13 +29,17 @@ pub fn find_local_primary_modules(home: &EnginePaths) -> BTreeSet<String> {
 pub fn start_all_modules(node: &Arc<Node>) {
     let names = match cluster_config::load::list_module_names(&node.config.dir) {
         Ok(names) => names,
-        Err(problem) => return tracing::error!(%problem, "failed to list the modules"),
+        Err(problem) => {
+            node.faults.report_invalid_config("the list of modules");
+            return tracing::error!(%problem, "failed to list the modules");
+        }
     };
     remove_systemd_drop_ins(&node.config, |module| {
         !names.iter().any(|name| name == module)
     });
     let not_loaded = |name: &str, reason: &str| {
-        tracing::error!(module = name, reason, "failed to load the module")
+        tracing::error!(module = name, reason, "failed to load the module");
+        node.faults.report_invalid_config(&format!("module {name}"));
     };
     let mut modules = Vec::new();
     for name in names {

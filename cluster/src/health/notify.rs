@@ -3,12 +3,14 @@
 //! Submitting a notification never blocks. Each channel has its own thread and queue, so a failing
 //! channel does not delay the others. A failed notification is retried for one hour.
 
-use crate::api::codes::HealthCode;
+use crate::api::codes::{FindingCode, HealthCode};
+use crate::api::status::Warning;
 use crate::health::HealthSummary;
 use crate::health::incidents::Incident;
 use crate::module::limits;
 use crate::module::output::{OutputSink, log_message};
 use crate::module::process::{CommandError, CommandSpec, summarize_output};
+use fsrepl::panics::catch_panic;
 use lettre::message::header::ContentType;
 use lettre::{Message, SmtpTransport, Transport};
 use parking_lot::{Condvar, Mutex};
@@ -92,6 +94,8 @@ pub enum DeliveryError {
     MailMessage(#[from] lettre::error::Error),
     #[error(transparent)]
     Smtp(#[from] lettre::transport::smtp::Error),
+    #[error("internal error; see the daemon's log")]
+    Panic,
 }
 
 /// A notification channel.
@@ -125,11 +129,13 @@ impl Channel {
     }
 
     fn deliver(&self, time: &str, notification: &Notification) -> Result<(), DeliveryError> {
-        match self {
+        // A response from a remote server must not be able to terminate the daemon.
+        catch_panic(|| match self {
             Channel::Command(command) => run_notify_command(command, time, notification),
             Channel::Webhook(url, body) => post_webhook(url, body.as_deref(), time, notification),
             Channel::Mail(mail) => send_mail(mail, notification),
-        }
+        })
+        .unwrap_or(Err(DeliveryError::Panic))
     }
 }
 
@@ -151,6 +157,8 @@ struct NotifyWorker {
 struct Queue {
     pending: VecDeque<(Instant, String, Notification)>,
     dropped: u64,
+    /// True while a notification is being retried.
+    is_failing: bool,
     is_stopped: bool,
 }
 
@@ -193,6 +201,24 @@ impl Notifier {
     /// Returns true if at least one channel is configured.
     pub fn is_configured(&self) -> bool {
         !self.workers.lock().is_empty()
+    }
+
+    /// Returns a status warning for each channel that is retrying a notification. The cause is
+    /// omitted, because it may contain the credentials in a URL.
+    pub fn collect_warnings(&self) -> Vec<Warning> {
+        let to_warning = |worker: &Arc<NotifyWorker>| Warning {
+            code: FindingCode::NotifyFailed.into(),
+            text: format!(
+                "a notification via {} has failed and is being retried; find the cause with \
+                 `understudy notify test`",
+                worker.channel.name()
+            ),
+            path: None,
+        };
+        (self.workers.lock().iter())
+            .filter(|worker| worker.queue.lock().is_failing)
+            .map(to_warning)
+            .collect()
     }
 
     /// Queues a notification on every channel. A full queue drops its oldest entry.
@@ -294,11 +320,13 @@ impl NotifyWorker {
                         ),
                     );
                 }
+                self.queue.lock().is_failing = true;
                 if self.wait_for_stop(backoff) {
                     return;
                 }
                 backoff = (backoff * 2).min(limits::NOTIFY_RETRY_MAX);
             }
+            self.queue.lock().is_failing = false;
         }
     }
 

@@ -22,7 +22,21 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default of `[fence] delay`: enough for a typical BMC to cut the power.
 const FENCE_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
+/// The tables of features that failover does not depend on.
+pub(super) const AUXILIARY_TABLES: [&str; 2] = ["http", "notify"];
+
+/// Reads the file, except for those of the [`AUXILIARY_TABLES`] that are `skipped`.
+pub(super) fn read_cluster(
+    root: &Section<'_>,
+    dir: &Path,
+    digest: String,
+    skipped: &[&str],
+) -> Option<Cluster> {
+    let read_auxiliary = |key: &'static str| {
+        root.get(key)
+            .filter(|_| !skipped.contains(&key))?
+            .read_section()
+    };
     load::check_schema_version(root);
     let name = root
         .require("name", "the name of the cluster")
@@ -40,19 +54,15 @@ pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Op
     let ports = root
         .read_section("ports")
         .map_or(Some(Ports::default()), |section| read_ports(&section));
-    let http = root
-        .read_section("http")
-        .map_or(Some(Http::default()), |section| {
-            read_http(&section, dir, ports)
-        });
+    let http = read_auxiliary("http").map_or(Some(Http::default()), |section| {
+        read_http(&section, dir, ports)
+    });
     let fence = root
         .read_section("fence")
         .map(|section| read_fence(&section, dir));
-    let notify = root
-        .read_section("notify")
-        .map_or(Some(Notify::default()), |section| {
-            read_notify(&section, dir)
-        });
+    let notify = read_auxiliary("notify").map_or(Some(Notify::default()), |section| {
+        read_notify(&section, dir)
+    });
     Some(Cluster {
         name: name?,
         key_file: key_file?,

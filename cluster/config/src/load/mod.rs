@@ -42,6 +42,31 @@ pub fn load_cluster(dir: &Path) -> Result<Cluster, Vec<Problem>> {
 /// # Errors
 /// Returns every error in the file with its line, or a single error if the file cannot be read.
 pub fn load_cluster_file(file: &Path) -> Result<Cluster, Vec<Problem>> {
+    load_cluster_file_without(file, &[])
+}
+
+/// Like [`load_cluster`], but omits invalid tables that failover does not depend on, and returns
+/// their names. A mistake in such a table must not keep a node out of the cluster after a reboot.
+///
+/// # Errors
+/// Returns every error in the file if any of them is outside those tables.
+pub fn load_cluster_for_startup(dir: &Path) -> Result<(Cluster, Vec<&'static str>), Vec<Problem>> {
+    let problems = match load_cluster(dir) {
+        Ok(cluster) => return Ok((cluster, Vec::new())),
+        Err(problems) => problems,
+    };
+    let has_problem = |table: &&str| {
+        (problems.iter()).any(|problem| problem.key.split('.').next() == Some(*table))
+    };
+    let skipped: Vec<_> = cluster::AUXILIARY_TABLES
+        .into_iter()
+        .filter(has_problem)
+        .collect();
+    let cluster = load_cluster_file_without(&dir.join(CLUSTER_FILE), &skipped);
+    Ok((cluster.map_err(|_| problems)?, skipped))
+}
+
+fn load_cluster_file_without(file: &Path, skipped: &[&str]) -> Result<Cluster, Vec<Problem>> {
     let file = make_absolute(file);
     let text = read::read_text(&file).map_err(|problem| vec![problem])?;
     let dir = file.parent().unwrap_or(Path::new("/"));
@@ -50,6 +75,7 @@ pub fn load_cluster_file(file: &Path) -> Result<Cluster, Vec<Problem>> {
             root,
             dir,
             blake3::hash(text.as_bytes()).to_hex().to_string(),
+            skipped,
         )
     })
 }

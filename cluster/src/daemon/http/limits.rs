@@ -33,6 +33,10 @@ pub const BLOCKING_THREADS: usize = CONCURRENT_QUERIES + CONSOLE_CONCURRENT_QUER
 pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the certificate, key and token are checked for changes.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which an unusable port or file is tried again.
+pub const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The time after which loading or creating certificates counts as blocked.
+pub const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a certificate, key or token file in bytes.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The minimum length of a token. A shorter one could be guessed.

@@ -6,6 +6,7 @@
 //! routes.rs   routing and access control    metrics.rs  metrics and their encoding
 //! tls.rs      certificate and token         limits.rs   all limits
 //! proxy_protocol.rs   the header that load balancers may send
+//! supervise.rs        retries after a port or a file was unusable
 //! ```
 //!
 //! The web console runs on the same runtime, on a separate port. See [`super::console`].
@@ -14,13 +15,15 @@ pub mod limits;
 pub mod metrics;
 mod proxy_protocol;
 mod routes;
+pub mod supervise;
 #[cfg(test)]
 mod tests;
 mod tls;
 
 pub use routes::ResponseSource;
-pub use tls::TlsEndpoint;
+pub use tls::{TlsEndpoint, build_server_config, load_certified_key};
 
+use super::auxiliary::{AuxiliaryFaults, Feature};
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use super::operator;
@@ -39,7 +42,6 @@ use hyper_util::rt::TokioTimer;
 use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
 use routes::{Access, HttpShared, build_health_only_router, build_router};
 use serde_json::Value;
-use socket2::{Domain, Socket, Type};
 use std::future::{Future, Ready, ready};
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -47,6 +49,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
+use supervise::{Serving, bind_listener, spawn_listener, spawn_refresher};
+use tls::SharedToken;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
@@ -55,21 +59,6 @@ use vip::manager::AddressStatus;
 /// A running HTTP server. It stops when dropped.
 pub struct HttpServer {
     runtime: Option<tokio::runtime::Runtime>,
-}
-
-impl HttpServer {
-    /// Additionally serves the health URLs, and nothing else, on `listeners`. Their connections
-    /// occupy the slots of the public port.
-    fn serve_health_only(
-        &self,
-        listeners: Vec<TcpListener>,
-        source: Arc<dyn ResponseSource>,
-        port_slots: &ConnectionSlots,
-    ) -> io::Result<()> {
-        let _entered = self.runtime.as_ref().map(|runtime| runtime.enter());
-        let routes = build_health_only_router(HttpShared::new(source));
-        spawn_plain_servers(listeners, &routes, &routes, port_slots)
-    }
 }
 
 impl Drop for HttpServer {
@@ -113,148 +102,158 @@ impl ConnectionSlots {
 /// Starts serving on all of the node's addresses and on loopback. The health port, if there is one,
 /// also accepts connections to any other address that the host treats as local.
 ///
+/// An unusable port or certificate causes a status warning, and is retried.
+///
 /// # Errors
-/// Fails if an address cannot be bound. The error names the address.
+/// Fails if the runtime cannot be started.
 pub(super) fn start_http_server(
     node: &Arc<Node>,
-    protected: Option<TlsEndpoint>,
     console: &dyn ConsoleService,
 ) -> io::Result<HttpServer> {
-    let node_addresses = node.config.cluster.nodes[usize::from(node.config.local_id.0)]
+    let (cluster, faults) = (&node.config.cluster, &node.faults);
+    let node_addresses = cluster.nodes[usize::from(node.config.local_id.0)]
         .networks
         .iter()
         .map(|network| network.bind);
-    let loopback = [
-        IpAddr::V4(Ipv4Addr::LOCALHOST),
-        IpAddr::V6(Ipv6Addr::LOCALHOST),
-    ];
-    let mut addresses: Vec<IpAddr> = node_addresses.chain(loopback).collect();
-    addresses.sort_unstable();
-    addresses.dedup();
-    let public = bind_listeners(&addresses, node.config.cluster.ports.http)?;
-    let protected = protected
-        .map(|protected| {
-            bind_listeners(&addresses, protected.port()).map(|listeners| (listeners, protected))
-        })
-        .transpose()?;
-    let port_slots = ConnectionSlots::default();
-    let source: Arc<dyn ResponseSource> = Arc::new(NodeSource {
+    let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let mut ips: Vec<IpAddr> = node_addresses.chain(loopback).collect();
+    ips.sort_unstable();
+    ips.dedup();
+    let addresses = |port| -> Vec<_> { ips.iter().map(|&ip| SocketAddr::new(ip, port)).collect() };
+    let slots = ConnectionSlots::default();
+    let source = NodeSource {
         node: node.clone(),
-        port_slots: port_slots.clone(),
-    });
-    let http = serve_plain_and_tls(public, protected, source.clone(), &port_slots)?;
-    let health_port = node.config.cluster.ports.health;
-    if health_port != 0 {
-        http.serve_health_only(bind_all_addresses(health_port)?, source, &port_slots)?;
+        port_slots: slots.clone(),
+    };
+    let endpoints = Endpoints::new(Arc::new(source), &slots);
+    let runtime = build_runtime()?;
+    let entered = runtime.enter();
+    for address in addresses(cluster.ports.http) {
+        let endpoints = endpoints.clone();
+        let serve = move |listener| endpoints.serve_public(listener);
+        spawn_listener(faults, Feature::Http, address, bind_listener, serve);
     }
-    // A failure of the console does not affect the other servers.
-    if let Err(err) = start_console(node, console, &addresses, http.runtime.as_ref()) {
-        tracing::error!(
-            %err,
-            port = node.config.cluster.ports.console,
-            "failed to start the web console; if its port is in use, change `console` in \
-             [ports] of cluster.toml and restart the daemon"
+    if cluster.ports.health != 0 {
+        for ip in [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()] {
+            let (address, endpoints) =
+                (SocketAddr::new(ip, cluster.ports.health), endpoints.clone());
+            let serve = move |listener| endpoints.serve_health_only(listener);
+            spawn_listener(faults, Feature::HealthPort, address, bind_listener, serve);
+        }
+    }
+    if let Some(settings) = &cluster.http.tls {
+        start_remote_metrics(
+            faults,
+            settings.clone(),
+            addresses(settings.port),
+            endpoints,
         );
     }
-    Ok(http)
+    if cluster.ports.console != 0 {
+        console.start(
+            DaemonHandle::new(node.clone()),
+            &addresses(cluster.ports.console),
+        );
+    }
+    drop(entered);
+    Ok(HttpServer {
+        runtime: Some(runtime),
+    })
 }
 
-fn start_console(
-    node: &Arc<Node>,
-    console: &dyn ConsoleService,
-    addresses: &[IpAddr],
-    runtime: Option<&tokio::runtime::Runtime>,
-) -> io::Result<()> {
-    let Some(runtime) = runtime.filter(|_| node.config.cluster.ports.console != 0) else {
-        return Ok(());
+/// Listens on `addresses` as soon as the files in `settings` are usable, and then keeps reloading
+/// them.
+fn start_remote_metrics(
+    faults: &AuxiliaryFaults,
+    settings: cluster_config::Tls,
+    addresses: Vec<SocketAddr>,
+    endpoints: Endpoints,
+) {
+    let listener_faults = faults.clone();
+    let mut loaded: Option<TlsEndpoint> = None;
+    let refresh = move || {
+        if let Some(tls) = &mut loaded {
+            return tls.reload_if_changed();
+        }
+        let tls = loaded.insert(TlsEndpoint::load(&settings)?);
+        for &address in &addresses {
+            let (endpoints, config, token) =
+                (endpoints.clone(), tls.config.clone(), tls.token.clone());
+            let serve = move |listener| endpoints.serve_protected(listener, &config, &token);
+            spawn_listener(
+                &listener_faults,
+                Feature::RemoteMetrics,
+                address,
+                bind_listener,
+                serve,
+            );
+        }
+        Ok(())
     };
-    let listeners = bind_listeners(addresses, node.config.cluster.ports.console)?;
-    let _entered = runtime.enter();
-    console.start(DaemonHandle::new(node.clone()), listeners)
+    spawn_refresher(faults, Feature::MetricsCredentials, Arc::default(), refresh);
 }
 
-fn bind_listeners(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
-    let mut listeners = Vec::new();
-    for &ip in addresses {
-        let address = SocketAddr::new(ip, port);
-        // One of the node's networks may be configured only after the daemon has started.
-        let bound = if ip.is_loopback() {
-            TcpListener::bind(address)
-        } else {
-            crate::net::listen(address)
-        };
-        match bound {
-            Ok(listener) => listeners.push(listener),
-            // A host without IPv6 is not an error.
-            Err(_) if ip == IpAddr::V6(Ipv6Addr::LOCALHOST) => {}
-            Err(err) => {
-                return Err(io::Error::new(
-                    err.kind(),
-                    format!("cannot listen for HTTP on {address}: {err}"),
-                ));
-            }
+/// Creates the servers of the daemon's ports. Its methods must be called within a Tokio runtime.
+#[derive(Clone)]
+struct Endpoints {
+    shared: HttpShared,
+    slots: ConnectionSlots,
+}
+
+impl Endpoints {
+    fn new(source: Arc<dyn ResponseSource>, slots: &ConnectionSlots) -> Endpoints {
+        Endpoints {
+            shared: HttpShared::new(source),
+            slots: slots.clone(),
         }
     }
-    Ok(listeners)
-}
 
-/// Binds `port` on the wildcard addresses of IPv4 and IPv6, in that order.
-fn bind_all_addresses(port: u16) -> io::Result<Vec<TcpListener>> {
-    let bind = |address: SocketAddr| -> io::Result<TcpListener> {
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-        if address.is_ipv6() {
-            // The socket would otherwise conflict with the one for IPv4.
-            socket.set_only_v6(true)?;
-        }
-        socket.set_reuse_address(true)?;
-        socket.bind(&address.into())?;
-        socket.listen(limits::PUBLIC_CONNECTIONS as i32)?;
-        Ok(socket.into())
-    };
-    let mut listeners = Vec::new();
-    for ip in [
-        IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-    ] {
-        let address = SocketAddr::new(ip, port);
-        match bind(address) {
-            Ok(listener) => listeners.push(listener),
-            // A host without IPv6 is not an error.
-            Err(err) if ip.is_ipv6() && err.kind() != io::ErrorKind::AddrInUse => {}
-            Err(err) => {
-                let text = format!("cannot listen for health checks on {address}: {err}");
-                return Err(io::Error::new(err.kind(), text));
-            }
-        }
+    fn serve_public(&self, listener: TcpListener) -> io::Result<Serving> {
+        self.serve_plain(
+            listener,
+            build_router(self.shared.clone(), Access::Loopback),
+        )
     }
-    Ok(listeners)
-}
 
-/// Serves `routes` in plain text, or `health_routes` on a connection that begins with a PROXY
-/// protocol header. Must be called within a Tokio runtime.
-fn spawn_plain_servers(
-    listeners: Vec<TcpListener>,
-    routes: &Router,
-    health_routes: &Router,
-    port_slots: &ConnectionSlots,
-) -> io::Result<()> {
-    for listener in listeners {
-        let address = listener.local_addr()?;
+    /// Serves the health URLs, and nothing else. The connections occupy the slots of the public
+    /// port.
+    fn serve_health_only(&self, listener: TcpListener) -> io::Result<Serving> {
+        self.serve_plain(listener, build_health_only_router(self.shared.clone()))
+    }
+
+    /// Serves `routes` in plain text, or only the health URLs on a connection that begins with a
+    /// PROXY protocol header.
+    fn serve_plain(&self, listener: TcpListener, routes: Router) -> io::Result<Serving> {
         let acceptor = ProxyAwareAcceptor {
             limiter: LimitingAcceptor {
-                slots: port_slots.public.clone(),
+                slots: self.slots.public.clone(),
                 trust_on_response: true,
             },
-            health_routes: health_routes.clone(),
+            health_routes: build_health_only_router(self.shared.clone()),
         };
         let server = build_server(listener, acceptor)?;
-        let serving = server.serve(routes.clone().into_make_service());
-        tokio::spawn(run_server_and_exit_on_panic(address, serving));
+        Ok(Box::pin(server.serve(routes.into_make_service())))
     }
-    Ok(())
+
+    fn serve_protected(
+        &self,
+        listener: TcpListener,
+        tls: &RustlsConfig,
+        token: &SharedToken,
+    ) -> io::Result<Serving> {
+        let slots = &self.slots.protected;
+        let access = Access::Token(token.clone(), slots.clone());
+        serve_tls(
+            listener,
+            tls,
+            slots,
+            &build_router(self.shared.clone(), access),
+        )
+    }
 }
 
-/// Serves `source` in plain text on `public`, and over TLS on the listeners of `protected`.
+/// Serves `source` without a daemon, on listeners that are already bound: in plain text on `public`,
+/// and over TLS on those of `protected`.
 ///
 /// # Errors
 /// Fails if the runtime cannot be started or a listener cannot be used.
@@ -266,37 +265,14 @@ pub fn serve_plain_and_tls(
 ) -> io::Result<HttpServer> {
     let runtime = build_runtime()?;
     let entered = runtime.enter();
-    let shared = HttpShared::new(source);
-    let service = |access| {
-        build_router(shared.clone(), access).into_make_service_with_connect_info::<SocketAddr>()
-    };
-    spawn_plain_servers(
-        public,
-        &build_router(shared.clone(), Access::Loopback),
-        &build_health_only_router(shared.clone()),
-        port_slots,
-    )?;
-    if let Some((listeners, protected)) = protected {
+    let endpoints = Endpoints::new(source, port_slots);
+    for listener in public {
+        runtime.spawn(endpoints.serve_public(listener)?);
+    }
+    if let Some((listeners, tls)) = protected {
         for listener in listeners {
-            let address = listener.local_addr()?;
-            let tls = RustlsAcceptor::new(protected.config.clone())
-                .handshake_timeout(limits::HANDSHAKE_TIMEOUT);
-            let server = build_server(
-                listener,
-                tls.acceptor(LimitingAcceptor {
-                    slots: port_slots.protected.clone(),
-                    trust_on_response: false,
-                }),
-            )?;
-            runtime.spawn(run_server_and_exit_on_panic(
-                address,
-                server.serve(service(Access::Token(
-                    protected.token.clone(),
-                    port_slots.protected.clone(),
-                ))),
-            ));
+            runtime.spawn(endpoints.serve_protected(listener, &tls.config, &tls.token)?);
         }
-        runtime.spawn(reload_tls_files_periodically(protected));
     }
     drop(entered);
     Ok(HttpServer {
@@ -315,7 +291,7 @@ pub fn serve_tls(
     tls: &RustlsConfig,
     slots: &Arc<PortSlots>,
     routes: &Router,
-) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
+) -> io::Result<Serving> {
     let tls = RustlsAcceptor::new(tls.clone()).handshake_timeout(limits::HANDSHAKE_TIMEOUT);
     let limiter = LimitingAcceptor {
         slots: slots.clone(),
@@ -324,7 +300,8 @@ pub fn serve_tls(
     let service = routes
         .clone()
         .into_make_service_with_connect_info::<SocketAddr>();
-    Ok(build_server(listener, tls.acceptor(limiter))?.serve(service))
+    let server = build_server(listener, tls.acceptor(limiter))?;
+    Ok(Box::pin(server.serve(service)))
 }
 
 /// Creates the runtime of the HTTP servers.
@@ -356,39 +333,6 @@ fn build_server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<Sock
         .header_read_timeout(limits::HEAD_TIMEOUT)
         .max_buf_size(limits::HEAD_BYTES);
     Ok(server)
-}
-
-/// Runs the server of the listener at `address`. Exits the process if the server panics.
-pub async fn run_server_and_exit_on_panic(
-    address: SocketAddr,
-    serving: impl Future<Output = io::Result<()>> + Send + 'static,
-) {
-    match tokio::spawn(serving).await {
-        Ok(Ok(())) => {}
-        Ok(Err(err)) => tracing::error!(%err, %address, "the HTTP server has stopped"),
-        // No connection would be accepted any more, and load balancers depend on the health URL, so
-        // exit.
-        Err(join_err) if join_err.is_panic() => fsrepl::sys::exit_now(1),
-        Err(_) => {}
-    }
-}
-
-async fn reload_tls_files_periodically(mut protected: TlsEndpoint) {
-    loop {
-        tokio::time::sleep(limits::RELOAD_INTERVAL).await;
-        // The reload checks the certificate, key and token files and occasionally reads them, so it
-        // may block.
-        let reloaded = tokio::task::spawn_blocking(move || {
-            protected.reload_if_changed();
-            protected
-        });
-        match reloaded.await {
-            Ok(updated) => protected = updated,
-            Err(err) => {
-                return tracing::error!(%err, "stopped reloading the certificate, key and token");
-            }
-        }
-    }
 }
 
 // Connection deadlines. Every connection is closed after a fixed time, however slowly the client

@@ -24,8 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn listener_is_bound_before_its_address_is_configured() {
     let absent = std::net::IpAddr::from([203, 0, 113, 2]);
-    let listeners = super::bind_listeners(&[absent], 0).unwrap();
-    assert_eq!(listeners[0].local_addr().unwrap().ip(), absent);
+    let listener = super::bind_listener((absent, 0).into()).unwrap().unwrap();
+    assert_eq!(listener.local_addr().unwrap().ip(), absent);
 }
 
 /// A fake data source that holds the set of serving modules.

@@ -10,9 +10,11 @@ use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::ResolvesServerCert;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use std::fs::File;
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -89,15 +91,11 @@ fn read_tls_file_metadata(settings: &Tls) -> Vec<FileStamp> {
 }
 
 impl TlsEndpoint {
-    /// Loads the TLS configuration. Returns `None` if TLS is not configured.
+    /// Loads the TLS configuration.
     ///
     /// # Errors
     /// One of the files is unusable. The error names it and includes a hint.
-    pub fn from_config(http: &cluster_config::Http) -> Result<Option<TlsEndpoint>, Failure> {
-        http.tls.as_ref().map(TlsEndpoint::load).transpose()
-    }
-
-    fn load(settings: &Tls) -> Result<TlsEndpoint, Failure> {
+    pub fn load(settings: &Tls) -> Result<TlsEndpoint, Failure> {
         let stamps = read_tls_file_metadata(settings);
         let (config, token) = (
             load_server_config(settings)?,
@@ -115,35 +113,19 @@ impl TlsEndpoint {
         })
     }
 
-    /// Returns the TCP port to listen on.
-    pub fn port(&self) -> u16 {
-        self.settings.port
-    }
-
-    /// Reloads the files if any of them has changed. If they are unusable, logs the error once and
-    /// keeps the previous configuration.
-    pub fn reload_if_changed(&mut self) {
-        let current = read_tls_file_metadata(&self.settings);
-        if current == self.stamps {
-            return;
+    /// Reloads the files if any of them has changed since they were last loaded.
+    ///
+    /// # Errors
+    /// As for [`TlsEndpoint::load`]. The previous configuration stays in use.
+    pub fn reload_if_changed(&mut self) -> Result<(), Failure> {
+        if read_tls_file_metadata(&self.settings) != self.stamps {
+            let new = TlsEndpoint::load(&self.settings)?;
+            self.config.reload_from_config(new.config.get_inner());
+            *self.token.write() = *new.token.read();
+            self.stamps = new.stamps;
+            tracing::info!("reloaded the certificate, key and token of the HTTP server");
         }
-        self.stamps = current;
-        match (
-            load_server_config(&self.settings),
-            load_token(&self.settings.token_file),
-        ) {
-            (Ok(config), Ok(token)) => {
-                self.config.reload_from_config(Arc::new(config));
-                *self.token.write() = token;
-                tracing::info!("reloaded the certificate, key and token of the HTTP server");
-            }
-            (Err(failure), _) | (_, Err(failure)) => {
-                tracing::error!(
-                    %failure,
-                    "failed to reload the certificate, key and token; keeping the previous ones"
-                )
-            }
-        }
+        Ok(())
     }
 }
 
@@ -158,8 +140,12 @@ fn build_file_error(path: &Path, err: impl std::fmt::Display, hint: &str) -> Fai
 
 fn read_file(path: &Path, hint: &str) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(limits::MAX_FILE_BYTES).read_to_end(&mut bytes));
+    // Open without blocking, so that a FIFO is reported instead of hanging.
+    let file = File::options()
+        .read(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(path);
+    let read = file.and_then(|file| file.take(limits::MAX_FILE_BYTES).read_to_end(&mut bytes));
     read.map_err(|err| build_file_error(path, err, hint))?;
     Ok(bytes)
 }
@@ -186,46 +172,55 @@ fn load_token(path: &Path) -> Result<Token, Failure> {
 }
 
 fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
+    let certified = load_certified_key(&settings.certificate, &settings.key)?;
+    Ok(build_server_config(Arc::new(SingleCertAndKey::from(
+        certified,
+    ))))
+}
+
+/// Loads a certificate chain and its private key from PEM files.
+///
+/// # Errors
+/// One of the files is unusable. The error names it and includes a hint.
+pub fn load_certified_key(certificate: &Path, key_file: &Path) -> Result<CertifiedKey, Failure> {
+    // The parser's errors can quote the file, which may contain a key, and reach the status.
+    const INVALID: &str = "the content is not valid";
     let hint = "specify a PEM file that contains the certificate and its chain";
-    let bytes = read_file(&settings.certificate, hint)?;
+    let bytes = read_file(certificate, hint)?;
     let chain: Result<Vec<CertificateDer<'static>>, _> =
         CertificateDer::pem_slice_iter(&bytes).collect();
-    let chain = chain.map_err(|err| build_file_error(&settings.certificate, err, hint))?;
+    let chain = chain.map_err(|_| build_file_error(certificate, INVALID, hint))?;
     if chain.is_empty() {
         return Err(build_file_error(
-            &settings.certificate,
+            certificate,
             "the file contains no certificate",
             hint,
         ));
     }
     let hint =
         "specify a PEM file that contains the certificate's private key, without a passphrase";
-    let key = PrivateKeyDer::from_pem_slice(&read_file(&settings.key, hint)?)
-        .map_err(|err| build_file_error(&settings.key, err, hint))?;
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder =
-        ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|err| {
+    let key = PrivateKeyDer::from_pem_slice(&read_file(key_file, hint)?)
+        .map_err(|_| build_file_error(key_file, INVALID, hint))?;
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    CertifiedKey::from_der(chain, key, &provider).map_err(|err| {
         build_file_error(
-            &settings.certificate,
-            err,
-            "this build of understudy cannot set up TLS; install a different build",
-        )
-    })?;
-    let hint = format!(
-        "use the key that belongs to {}",
-        settings.certificate.display()
-    );
-    let config = builder.with_no_client_auth().with_single_cert(chain, key);
-    let mut config = config.map_err(|err| {
-        build_file_error(
-            &settings.key,
+            key_file,
             format!("the key does not match the certificate: {err}"),
-            &hint,
+            &format!("use the key that belongs to {}", certificate.display()),
         )
-    })?;
+    })
+}
+
+/// Returns the configuration of an HTTPS server that presents the certificates of `resolver`.
+pub fn build_server_config(resolver: Arc<dyn ResolvesServerCert>) -> ServerConfig {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("the default provider should support the default protocol versions")
+        .with_no_client_auth()
+        .with_cert_resolver(resolver);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(config)
+    config
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
 pub use peers::Peers;
 pub use quorum::QuorumAccess;
 
+use super::auxiliary::AuxiliaryFaults;
 use super::mailbox::ModuleSnapshot;
 use super::status_store::StatusStore;
 use crate::arbiter::{ArbiterSettings, ClusterArbiter};
@@ -38,6 +39,8 @@ pub struct Node {
     pub modules: Modules,
     /// The web console.
     pub console: Arc<dyn ConsoleHooks>,
+    /// The faults of features that failover does not depend on.
+    pub faults: AuxiliaryFaults,
     /// The connections to the other nodes.
     pub peers: Peers,
     /// The connection to the quorum.

@@ -8,6 +8,7 @@ use crate::api::{
     ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
     SCHEMA, ShutdownResponse,
 };
+use crate::daemon::auxiliary::Feature;
 use crate::daemon::operator;
 use crate::health::preview::{describe_last_outage, describe_steps_for_command_preview};
 use crate::health::snapshot::build_snapshot_warning_before_promotion;
@@ -432,16 +433,22 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
 
 /// Implements `understudy console`: returns a login link for one browser.
 pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
+    const OPERATION: &str = "cannot open the web console";
     let local = &node.config.cluster.nodes[usize::from(node.config.local_id.0)];
     let address = SocketAddr::new(
         local.networks[0].advertise,
         node.config.cluster.ports.console,
     );
+    // The browser would present the link to whichever process has the port.
+    let bound = SocketAddr::new(local.networks[0].bind, address.port());
+    if let Some(fault) = node.faults.find(Feature::Console, &bound.to_string()) {
+        return Err(build_refusal_failure(OPERATION, fault, ""));
+    }
     node.console.create_login_link(address).ok_or_else(|| {
         let advice = "if `console` in [ports] of cluster.toml is 0, set it to a port and restart \
-             the daemon; otherwise see the daemon's log for the cause";
+             the daemon; otherwise see `understudy status` for the cause";
         build_refusal_failure(
-            "cannot open the web console",
+            OPERATION,
             "it is disabled or failed to start on this node",
             advice,
         )

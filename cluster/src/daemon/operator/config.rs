@@ -15,6 +15,7 @@ use crate::api::{
     ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
     NodeReplaceResult, Pong, PushOutcome, Request, SCHEMA, UnreachableNode,
 };
+use crate::daemon::auxiliary::Feature;
 use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::ModuleHandle;
 use crate::daemon::{operator, registry};
@@ -278,6 +279,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         )
     }));
     node.peers.outboxes.broadcast_module_digests();
+    node.faults.clear_all(Feature::Configuration);
     node.console.load_users(&node.config.dir);
     node.console.handle_modules_reloaded();
     node.notify

@@ -22,6 +22,7 @@ use fsrepl::conflict_copy::snapshot;
 use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request, Status};
 use fsrepl::engine::control::call_engine;
 use fsrepl::engine::options::Ack;
+use fsrepl::panics::catch_panic;
 use fsrepl_types::report::DataState;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -96,6 +97,8 @@ fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
         warnings::collect_outdated_daemon_warnings(&config.paths.program),
         warnings::collect_free_space_warnings(&config.paths.state, &config.paths.run),
         warnings::collect_read_only_warnings(&config.paths.state),
+        node.faults.collect_warnings(),
+        node.notify.collect_warnings(),
     ]
     .concat()
 }
@@ -693,7 +696,10 @@ pub fn spawn_health_notifier(node: &Arc<Node>) -> io::Result<()> {
         let mut debouncers = BTreeMap::new();
         while let Some(node) = node.upgrade() {
             if node.notify.is_configured() {
-                notify_health_changes(&node, &mut debouncers);
+                // The debouncers affect only notifications, and are reset after a panic.
+                if catch_panic(|| notify_health_changes(&node, &mut debouncers)).is_none() {
+                    debouncers.clear();
+                }
             }
             drop(node);
             thread::sleep(NOTIFY_POLL_INTERVAL);

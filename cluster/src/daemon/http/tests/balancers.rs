@@ -1,7 +1,7 @@
 //! Tests of PROXY protocol headers and of the health-only port.
 
 use super::{ConnectionSlots, connect, read_response, send_request, start_public_server};
-use crate::daemon::http::bind_all_addresses;
+use crate::daemon::http::{Endpoints, bind_listener};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 
@@ -60,9 +60,14 @@ fn health_port_serves_only_the_health_url_on_any_address() {
     let slots = ConnectionSlots::default();
     let (http, source, _) = start_public_server(&slots);
     source.set_serving("pg", true);
-    let listeners = bind_all_addresses(0).unwrap();
-    let port = listeners[0].local_addr().unwrap().port();
-    http.serve_health_only(listeners, source, &slots).unwrap();
+    let listener = bind_listener(([0, 0, 0, 0], 0).into()).unwrap().unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let _entered = http.runtime.as_ref().unwrap().enter();
+    tokio::spawn(
+        Endpoints::new(source, &slots)
+            .serve_health_only(listener)
+            .unwrap(),
+    );
     let address = SocketAddr::from(([127, 0, 0, 77], port));
     for (path, code) in [
         ("/health/pg", " 200 "),

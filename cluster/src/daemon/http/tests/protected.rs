@@ -2,7 +2,7 @@
 
 use super::super::tls::TlsEndpoint;
 use super::{ConnectionSlots, FakeSource, connect, read_response, serve_plain_and_tls};
-use cluster_config::{Http, Tls};
+use cluster_config::Tls;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use std::fs::{self, Permissions};
@@ -28,16 +28,14 @@ fn write_token(dir: &Path, text: &str, mode: u32) {
     fs::set_permissions(dir.join("token"), Permissions::from_mode(mode)).unwrap();
 }
 
-fn build_http_config(dir: &Path) -> Http {
+fn build_tls_settings(dir: &Path) -> Tls {
     let [certificate, key, token_file] =
         ["cert.pem", "key.pem", "token"].map(|name| dir.join(name));
-    Http {
-        tls: Some(Tls {
-            port: 0,
-            certificate,
-            key,
-            token_file,
-        }),
+    Tls {
+        port: 0,
+        certificate,
+        key,
+        token_file,
     }
 }
 
@@ -84,9 +82,7 @@ fn send_request(
 #[test]
 fn metrics_and_status_require_token() {
     let (dir, certificate) = create_valid_tls_files();
-    let protected = TlsEndpoint::from_config(&build_http_config(dir.path()))
-        .unwrap()
-        .unwrap();
+    let protected = TlsEndpoint::load(&build_tls_settings(dir.path())).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let source = Arc::new(FakeSource::default());
@@ -141,18 +137,16 @@ fn metrics_and_status_require_token() {
 #[test]
 fn tls_reload_accepts_renewed_files_and_ignores_invalid_ones() {
     let (dir, old) = create_valid_tls_files();
-    let mut protected = TlsEndpoint::from_config(&build_http_config(dir.path()))
-        .unwrap()
-        .unwrap();
+    let mut protected = TlsEndpoint::load(&build_tls_settings(dir.path())).unwrap();
     let before = protected.config.get_inner();
-    protected.reload_if_changed();
+    protected.reload_if_changed().unwrap();
     assert!(
         Arc::ptr_eq(&before, &protected.config.get_inner()),
         "unchanged files must not be reloaded"
     );
     let new = write_certificate(dir.path(), "node1.example");
     write_token(dir.path(), "another-token-of-some-length", 0o600);
-    protected.reload_if_changed();
+    protected.reload_if_changed().unwrap();
     assert!(!Arc::ptr_eq(&before, &protected.config.get_inner()));
     assert!(
         protected
@@ -162,7 +156,7 @@ fn tls_reload_accepts_renewed_files_and_ignores_invalid_ones() {
     );
     fs::write(dir.path().join("cert.pem"), "").unwrap();
     let good = protected.config.get_inner();
-    protected.reload_if_changed();
+    protected.reload_if_changed().unwrap_err();
     assert!(
         Arc::ptr_eq(&good, &protected.config.get_inner()),
         "the previous configuration must stay in use"
@@ -172,11 +166,6 @@ fn tls_reload_accepts_renewed_files_and_ignores_invalid_ones() {
 
 #[test]
 fn tls_error_message_names_the_unusable_file() {
-    assert!(
-        TlsEndpoint::from_config(&Http::default())
-            .unwrap()
-            .is_none()
-    );
     type Corruption = fn(&Path);
     let corrupt: [(&str, Corruption); 7] = [
         ("cert.pem", |dir| {
@@ -202,7 +191,7 @@ fn tls_error_message_names_the_unusable_file() {
     for (file, corrupt) in corrupt {
         let (dir, _) = create_valid_tls_files();
         corrupt(dir.path());
-        let failure = TlsEndpoint::from_config(&build_http_config(dir.path()))
+        let failure = TlsEndpoint::load(&build_tls_settings(dir.path()))
             .err()
             .unwrap();
         assert_eq!(failure.kind, fsrepl_types::report::FailureKind::Usage);

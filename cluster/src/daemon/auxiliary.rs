@@ -1,0 +1,131 @@
+//! Records the faults of auxiliary features, which failover does not depend on.
+//!
+//! Such a fault never stops the daemon or prevents its start. It is logged once, and shown as a
+//! status warning until it ends. See docs/adr/0091.
+
+use crate::api::codes::FindingCode;
+use crate::api::status::Warning;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+
+/// A part of the daemon that can fail on its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Feature {
+    /// The listeners of `[ports] http`.
+    Http,
+    /// The listeners of `[ports] health`.
+    HealthPort,
+    /// The listeners of `[http] tls_port`.
+    RemoteMetrics,
+    /// The certificate, key and token of `[http]`.
+    MetricsCredentials,
+    /// The listeners of `[ports] console`.
+    Console,
+    /// The certificates that the cluster issues for the console.
+    ConsoleAuthority,
+    /// The certificate and key of `[console]`.
+    ConsoleCertificate,
+    /// The threads that send notifications.
+    Notifications,
+    /// The parts of the configuration that were skipped at startup.
+    Configuration,
+}
+
+impl Feature {
+    /// Returns the code of the feature's warning, and the beginning of its text.
+    fn describe_fault(self) -> (FindingCode, &'static str) {
+        use FindingCode::{
+            CertificateUnusable, ConfigInvalid, ConsoleUnavailable, HttpUnavailable, NotifyFailed,
+        };
+        match self {
+            Feature::Http => (
+                HttpUnavailable,
+                "the health URL and local metrics are impaired",
+            ),
+            Feature::HealthPort => (HttpUnavailable, "the health port is impaired"),
+            Feature::RemoteMetrics => (HttpUnavailable, "remote metrics are impaired"),
+            Feature::MetricsCredentials => {
+                (CertificateUnusable, "the files of [http] are not in use")
+            }
+            Feature::Console => (ConsoleUnavailable, "the web console is impaired"),
+            Feature::ConsoleAuthority => (
+                CertificateUnusable,
+                "the console's certificate authority is impaired",
+            ),
+            Feature::ConsoleCertificate => {
+                (CertificateUnusable, "the files of [console] are not in use")
+            }
+            Feature::Notifications => (NotifyFailed, "notifications are not sent"),
+            Feature::Configuration => (ConfigInvalid, "part of the configuration is not in use"),
+        }
+    }
+}
+
+/// The current faults, by feature and instance. An instance is, for example, one of the addresses
+/// on which a feature listens. Clones share their state.
+#[derive(Clone, Default)]
+pub struct AuxiliaryFaults(Arc<Mutex<BTreeMap<(Feature, String), String>>>);
+
+impl AuxiliaryFaults {
+    /// Records a fault. Viewers and local users can read `cause`, so it must contain no secrets.
+    pub fn report(&self, feature: Feature, instance: &str, cause: impl Display) {
+        let (code, summary) = feature.describe_fault();
+        let text = format!("{summary}: {cause}");
+        let previous = (self.0.lock()).insert((feature, instance.to_owned()), text.clone());
+        if previous.as_ref() != Some(&text) {
+            tracing::warn!(%code, "{text}");
+        }
+    }
+
+    /// Records that `part` of the configuration was skipped. The problems are omitted, because they
+    /// quote values.
+    pub fn report_invalid_config(&self, part: &str) {
+        let cause = format!(
+            "{part} could not be loaded; see `understudy config check`, then reload the \
+             configuration"
+        );
+        self.report(Feature::Configuration, part, cause);
+    }
+
+    /// Records that an instance has no fault.
+    pub fn clear(&self, feature: Feature, instance: &str) {
+        let previous = self.0.lock().remove(&(feature, instance.to_owned()));
+        if let Some(fault) = previous {
+            tracing::info!(fault, "the fault has ended");
+        }
+    }
+
+    /// Records that no instance of `feature` has a fault.
+    pub fn clear_all(&self, feature: Feature) {
+        self.0.lock().retain(|(other, _), _| *other != feature);
+    }
+
+    /// Returns the description of an instance's fault, if it has one.
+    pub fn find(&self, feature: Feature, instance: &str) -> Option<String> {
+        self.0.lock().get(&(feature, instance.to_owned())).cloned()
+    }
+
+    /// Returns one status warning for each feature that has a fault.
+    pub fn collect_warnings(&self) -> Vec<Warning> {
+        let faults = self.0.lock();
+        let faults: Vec<_> = (faults.iter())
+            .map(|((feature, _), text)| (*feature, text))
+            .collect();
+        let to_warning = |group: &[(Feature, &String)]| {
+            let (feature, first) = group[0];
+            Warning {
+                code: feature.describe_fault().0.into(),
+                text: match group.len() - 1 {
+                    0 => first.clone(),
+                    more => format!("{first} ({more} more in the daemon's log)"),
+                },
+                path: None,
+            }
+        };
+        (faults.chunk_by(|one, other| one.0 == other.0))
+            .map(to_warning)
+            .collect()
+    }
+}

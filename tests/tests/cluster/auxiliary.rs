@@ -1,0 +1,122 @@
+//! Faults of auxiliary features affect neither failover nor the operator's commands.
+
+use crate::console::run_curl;
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::json;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+use tests::cluster::{MODULE, Node, Setup, Site};
+use tests::engine::poll_until_some;
+use tests::hosts::send_signal;
+use tests::lab::run_scenario;
+
+/// The codes of the warnings that these tests cause.
+const CODES: [&str; 5] = [
+    "certificate_unusable",
+    "config_invalid",
+    "console_unavailable",
+    "http_unavailable",
+    "notify_failed",
+];
+
+/// Waits until the node's auxiliary warnings are exactly `expected`, in alphabetical order.
+pub fn wait_for_warnings(node: &Node, expected: &[&str]) {
+    let mut status = json!(null);
+    let found = poll_until_some(WORK_TIMEOUT, || {
+        status = node.send_daemon_request("status", &json!({})).ok()?;
+        let findings = status["to_look_at"].as_array()?;
+        let is_shown = |code: &&str| findings.iter().any(|finding| finding["code"] == *code);
+        (CODES.into_iter().filter(is_shown).collect::<Vec<_>>() == expected).then_some(())
+    });
+    assert!(
+        found.is_some(),
+        "expected {expected:?}: {}",
+        status["to_look_at"]
+    );
+}
+
+/// Appends `text` to the `cluster.toml` of both nodes.
+pub fn append_to_cluster_file(site: &Site, text: &str) {
+    for node in &site.nodes {
+        let file = node.host.dir.join("config/cluster.toml");
+        let before = fs::read_to_string(&file).expect("read cluster.toml");
+        fs::write(file, format!("{before}\n{text}\n")).expect("write cluster.toml");
+    }
+}
+
+/// Creates `own.pem` and `own.key` in the node's configuration directory, for the name `own.test`.
+pub fn create_own_certificate(node: &Node) {
+    let script = "cd \"$0\" && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
+        -nodes -subj /CN=own.test -addext subjectAltName=DNS:own.test -keyout own.key -out own.pem";
+    let config = node.host.dir.join("config").display().to_string();
+    node.host.run(["sh", "-c", script, &config]);
+}
+
+/// Regression test: each of these faults made the daemon exit at startup.
+#[test]
+fn node_takes_over_despite_auxiliary_faults_and_recovers_from_them() {
+    run_scenario("c-auxiliary", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            witness: true,
+            ..Setup::default()
+        };
+        let mut site = Site::create_without_starting(lab, setup);
+        append_to_cluster_file(
+            &site,
+            "[http]\ntls_port = 7481\ncertificate = \"own.pem\"\nkey = \"own.key\"\n\
+             token_file = \"token\"\n[notify]\nwebhook = \"invalid\"",
+        );
+        let squatters = [7480, 7482].map(|port| {
+            let host = &site.nodes[1].host;
+            let listen = format!("TCP4-LISTEN:{port},reuseaddr,fork");
+            let mut socat = host.command("socat");
+            let child = socat
+                .args([&listen, "/dev/null"])
+                .stdin(Stdio::null())
+                .spawn();
+            let is_bound = || {
+                host.run(["ss", "-ltn"])
+                    .contains(&format!(":{port} "))
+                    .then_some(())
+            };
+            poll_until_some(WORK_TIMEOUT, is_bound).expect("the port is taken");
+            child.expect("start socat")
+        });
+        site.perform_first_start();
+        wait_for_warnings(&site.nodes[1], &CODES[..4]);
+        let (code, output) = site.nodes[1].try_run_cli(["console"]);
+        assert!(code == Some(3) && !output.contains("https://"), "{output}");
+
+        site.power_off(0);
+        let node = &site.nodes[1];
+        node.wait_state("ALONE", WORK_TIMEOUT);
+
+        for (pid, line) in node.host.processes() {
+            if line.starts_with("socat ") {
+                send_signal(pid, rustix::process::Signal::KILL);
+            }
+        }
+        for mut child in squatters {
+            child.wait().expect("wait for socat");
+        }
+        create_own_certificate(node);
+        let config = node.host.dir.join("config");
+        fs::write(config.join("token"), "0123456789abcdef").expect("write the token");
+        fs::set_permissions(config.join("token"), PermissionsExt::from_mode(0o600)).expect("chmod");
+        let text = fs::read_to_string(config.join("cluster.toml")).expect("read cluster.toml");
+        let text = text.replace("webhook = \"invalid\"", "");
+        fs::write(config.join("cluster.toml"), text).expect("write cluster.toml");
+        node.run_cli(["reload"]);
+        wait_for_warnings(node, &[]);
+        for url in [
+            format!("http://127.0.0.1:7480/health/{MODULE}"),
+            "https://127.0.0.1:7481/metrics".to_owned(),
+            "https://127.0.0.1:7482/".to_owned(),
+        ] {
+            let request = ["-H", "Authorization: Bearer 0123456789abcdef", &url];
+            let is_served = || (run_curl(&node.host, &request).0 == 200).then_some(());
+            poll_until_some(WORK_TIMEOUT, is_served).expect(&url);
+        }
+    });
+}
