@@ -70,6 +70,7 @@ fn create_cluster_files(text: &str, global: &Global) -> Result<(PathBuf, PathBuf
     if key_created {
         engine::generate_key_file(&key)?;
     }
+    cluster_console::create_authority_key(&global.config)?;
     Ok((file, key, key_created))
 }
 
@@ -380,6 +381,13 @@ fn print_console_link(link: &ConsoleLink, global: &Global) {
         return output::print_json(link);
     }
     output::print_line(&link.url);
+    if link.custom_certificate {
+        return output::print_line(&format!(
+            "\nThe link can be used once and expires in ten minutes. Replace its address with a \
+             name in the console's certificate, whose SHA-256 fingerprint is {}",
+            link.fingerprint
+        ));
+    }
     output::print_line(
         "\n\
          The link can be used once and expires in ten minutes. The browser shows a warning \
@@ -394,7 +402,11 @@ fn print_console_link(link: &ConsoleLink, global: &Global) {
              running: Ctrl-C stops the setup page."
             .to_owned(),
         authority => {
-            format!("Import {authority} into the browser to trust all nodes of the cluster.")
+            format!(
+                "Import {authority} into the browser to trust all nodes of the cluster.\n\
+                 Its SHA-256 fingerprint is {}",
+                link.authority_fingerprint
+            )
         }
     });
 }

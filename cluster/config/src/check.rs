@@ -198,6 +198,10 @@ fn check_keys_and_credentials(cluster: &Cluster, findings: &mut ConfigFindings<'
             );
         }
     }
+    if let Some(files) = &cluster.console {
+        let all = [&files.certificate, &files.key].into_iter();
+        check_credential_files(all, [&files.key].into_iter(), "[console]", findings);
+    }
     if let Some(tls) = &cluster.http.tls {
         check_credential_files(
             [&tls.certificate, &tls.key, &tls.token_file].into_iter(),

@@ -24,6 +24,8 @@ pub struct Cluster {
     pub ports: Ports,
     /// The HTTP settings.
     pub http: Http,
+    /// The operator's certificate for the web console. Without one, the cluster issues its own.
+    pub console: Option<ConsoleCertificate>,
     /// The fence agent, which ensures that another node is powered off.
     pub fence: Option<Fence>,
     /// The notification channels.
@@ -202,6 +204,15 @@ pub struct Tls {
     pub key: PathBuf,
     /// File with the token that clients send as `Authorization: Bearer`.
     pub token_file: PathBuf,
+}
+
+/// The operator's certificate for the web console.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsoleCertificate {
+    /// The file with the certificate and its chain (PEM).
+    pub certificate: PathBuf,
+    /// The private key file (PEM).
+    pub key: PathBuf,
 }
 
 /// A fence agent, which ensures that a node is powered off before another takes over.

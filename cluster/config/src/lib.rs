@@ -28,8 +28,8 @@ pub mod templates;
 mod tests;
 
 pub use cluster::{
-    Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, QuorumBackend, Smtp,
-    Tls,
+    Cluster, ConsoleCertificate, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum,
+    QuorumBackend, Smtp, Tls,
 };
 pub use load::{load_cluster, load_cluster_and_modules, load_module};
 pub use module::{

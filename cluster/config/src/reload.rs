@@ -443,6 +443,7 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     changes.compare_optional("quorum", &old.quorum, &new.quorum, AfterRestart);
     changes.compare_value("ports", &old.ports, &new.ports, AfterRestart);
     changes.compare_optional("http", &old.http.tls, &new.http.tls, AfterRestart);
+    changes.compare_optional("console", &old.console, &new.console, AfterRestart);
     changes.compare_optional("fence", &old.fence, &new.fence, AfterRestart);
     changes.compare_optional(
         "notify.command",

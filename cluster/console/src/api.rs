@@ -87,6 +87,8 @@ pub struct Fingerprint {
     pub schema: u32,
     /// The SHA-256 fingerprint, formatted as browsers show it.
     pub fingerprint: String,
+    /// The SHA-256 fingerprint of the cluster's certificate authority.
+    pub authority_fingerprint: String,
 }
 
 /// The URL of a node's console.

@@ -1,31 +1,26 @@
-//! Self-managed TLS certificates for the console. All nodes derive the same certificate authority
-//! from the cluster key, so a browser needs to import it only once. That authority signs each
-//! node's certificate, which lists the node's addresses.
+//! The console's TLS certificates. The cluster has one certificate authority, so a browser needs to
+//! import only that. It can sign only server certificates for the cluster's own names and addresses.
 
-use aws_lc_rs::{agreement, signature};
+use crate::authority::AuthorityKey;
 use axum_server::tls_rustls::RustlsConfig;
-use cluster::net::SharedKeys;
+use cluster::daemon::http;
+use parking_lot::RwLock;
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SerialNumber,
 };
-use rustls::ServerConfig;
-use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, DnsName, PrivatePkcs8KeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::ParseIntError;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// The cause of a failure to create a certificate or its TLS configuration.
+/// The cause of a failure to create a certificate. None is expected.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("failed to derive a key from the cluster key")]
-    KeyDerivation,
-    #[error(transparent)]
-    Cryptography(#[from] aws_lc_rs::error::Unspecified),
-    #[error(transparent)]
-    KeyRejected(#[from] aws_lc_rs::error::KeyRejected),
     #[error(transparent)]
     Date(#[from] ParseIntError),
     #[error(transparent)]
@@ -40,44 +35,12 @@ type CertResult<T> = Result<T, CertificateError>;
 const VALIDITY: Duration = Duration::from_secs(397 * 86_400);
 /// How far the certificate is backdated, because a browser's clock may be behind.
 const BACKDATE: Duration = Duration::from_secs(2 * 86_400);
-/// The key derivation context of the authority's key.
-const AUTHORITY_KEY_CONTEXT: &str = "understudy console authority 1";
-
-/// A node's certificate and key, and the authority's certificate.
-pub struct Certificate {
-    /// The authority's certificate in PEM format, for import into browsers.
-    pub authority: String,
-    certificate: CertificateDer<'static>,
-    /// The node's host name and a separate certificate for it, presented only to clients that
-    /// request that name (SNI). The main certificate omits the name because of clients that
-    /// imported the certificate authority before the name was in its name constraints: they reject
-    /// every certificate that contains the name, even when connecting by address.
-    named: Option<(String, CertificateDer<'static>)>,
-    key: Vec<u8>,
-}
-
-/// Derives the authority's key, which is the same on all nodes.
-fn derive_certificate_authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
-    let ring = keys.key_ring();
-    // About one value in four billion is not a valid P-256 key.
-    for round in 0..8 {
-        let secret = ring
-            .key_for_new_connections()
-            .derive_secret(&format!("{AUTHORITY_KEY_CONTEXT} {round}"));
-        let Ok(private) = agreement::PrivateKey::from_private_key(&agreement::ECDH_P256, &secret)
-        else {
-            continue;
-        };
-        let public = private.compute_public_key()?;
-        let pair = signature::EcdsaKeyPair::from_private_key_and_public_key(
-            &signature::ECDSA_P256_SHA256_ASN1_SIGNING,
-            &secret,
-            public.as_ref(),
-        )?;
-        return Ok(KeyPair::try_from(pair.to_pkcs8v1()?.as_ref())?);
-    }
-    Err(CertificateError::KeyDerivation)
-}
+/// The name and the addresses by which a browser reaches the console through a tunnel.
+const LOCALHOST: &str = "localhost";
+const LOOPBACK: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::LOCALHOST),
+    IpAddr::V6(Ipv6Addr::LOCALHOST),
+];
 
 /// Returns the year, month and day of `time`.
 fn to_year_month_day(time: SystemTime) -> CertResult<(i32, u8, u8)> {
@@ -96,242 +59,236 @@ fn to_valid_host_name(name: &str) -> Option<String> {
         .then(|| name.to_ascii_lowercase())
 }
 
-/// Issues a certificate for `node` that is valid for `addresses`. The authority is constrained to
-/// the names of `nodes`.
-///
-/// # Errors
-/// Fails only if a cryptographic operation fails, which is not expected.
-pub fn issue_node_certificate(
-    keys: &SharedKeys,
-    cluster: &str,
-    nodes: &[&str],
-    node: &str,
-    addresses: &[String],
-    now: SystemTime,
-) -> CertResult<Certificate> {
-    let authority_key = derive_certificate_authority_key(keys)?;
-    let mut authority = CertificateParams::default();
-    authority
-        .distinguished_name
-        .push(DnType::CommonName, format!("understudy {cluster}"));
-    authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Constrain the authority to IP addresses and the nodes' names. Subdomains are excluded,
-    // because a node may be called `shop`, like a top-level domain.
-    let names: Vec<String> = nodes
-        .iter()
-        .copied()
-        .filter_map(to_valid_host_name)
-        .collect();
-    let excluded_subtrees = names
-        .iter()
-        .map(|name| GeneralSubtree::DnsName(format!(".{name}")))
-        .collect();
-    let anywhere = [
-        CidrSubnet::V4([0; 4], [0; 4]),
-        CidrSubnet::V6([0; 16], [0; 16]),
-    ]
-    .map(GeneralSubtree::IpAddress);
-    let permitted_subtrees = names
-        .iter()
-        .cloned()
-        .chain(["localhost".to_owned()])
-        .map(GeneralSubtree::DnsName)
-        .chain(anywhere)
-        .collect();
-    authority.name_constraints = Some(NameConstraints {
-        permitted_subtrees,
-        excluded_subtrees,
-    });
-    // Use a random serial number: the signature differs each time the certificate is generated, and
-    // browsers reject two different certificates with the same serial number.
-    authority.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
-    // Use fixed dates, so that they are the same on all nodes and at every renewal.
-    authority.not_before = rcgen::date_time_ymd(2026, 1, 1);
-    authority.not_after = rcgen::date_time_ymd(2056, 1, 1);
-    let signed = authority.self_signed(&authority_key)?;
-    let issuer = Issuer::new(authority, authority_key);
-    let key = KeyPair::generate()?;
-    let mut leaf = CertificateParams::new(addresses.to_vec())?;
-    leaf.distinguished_name.push(DnType::CommonName, node);
-    leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    leaf.use_authority_key_identifier_extension = true;
-    let moment = |(year, month, day)| rcgen::date_time_ymd(year, month, day);
-    (leaf.not_before, leaf.not_after) = (
-        moment(to_year_month_day(now - BACKDATE)?),
-        moment(to_year_month_day(now + VALIDITY - BACKDATE)?),
-    );
-    let certificate = leaf.signed_by(&key, &issuer)?.into();
-    let mut named = None;
-    if let Some(name) = to_valid_host_name(node).filter(|name| names.contains(name)) {
-        leaf.subject_alt_names = vec![rcgen::SanType::DnsName(name.as_str().try_into()?)];
-        leaf.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
-        named = Some((name, leaf.signed_by(&key, &issuer)?.into()));
+/// Returns the SHA-256 fingerprint of a certificate, formatted as browsers show it.
+fn format_fingerprint(certificate: &CertificateDer<'_>) -> String {
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, certificate);
+    let bytes = digest.as_ref().iter().map(|byte| format!("{byte:02X}"));
+    bytes.collect::<Vec<_>>().join(":")
+}
+
+/// The names and addresses for which the authority may sign, apart from loopback.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Scope {
+    pub cluster: String,
+    pub nodes: BTreeSet<String>,
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+/// The certificate of the authority.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuthorityCertificate {
+    /// The certificate in PEM format, for import into browsers.
+    pub pem: String,
+    /// The SHA-256 fingerprint.
+    pub fingerprint: String,
+}
+
+/// The cluster's certificate authority.
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    pub certificate: AuthorityCertificate,
+}
+
+impl Authority {
+    /// Creates the authority. Its certificate depends only on the arguments, so it is the same on all
+    /// nodes.
+    pub fn new(key: &AuthorityKey, scope: &Scope) -> CertResult<Authority> {
+        let key = key.to_key_pair()?;
+        let mut params = CertificateParams::default();
+        let name = format!("understudy {}", scope.cluster);
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.name_constraints = Some(build_name_constraints(scope));
+        params.not_before = rcgen::date_time_ymd(2026, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2056, 1, 1);
+        // Browsers reject two different certificates with the same issuer and serial number, so
+        // derive the number from all other content.
+        let digest = blake3::hash(params.self_signed(&key)?.der());
+        params.serial_number = Some(SerialNumber::from_slice(&digest.as_bytes()[..16]));
+        let signed = params.self_signed(&key)?;
+        Ok(Authority {
+            issuer: Issuer::new(params, key),
+            certificate: AuthorityCertificate {
+                pem: signed.pem(),
+                fingerprint: format_fingerprint(signed.der()),
+            },
+        })
     }
-    Ok(Certificate {
-        authority: signed.pem(),
-        certificate,
-        named,
-        key: key.serialize_der(),
-    })
+
+    /// Issues a certificate for the node's own `addresses` and for loopback.
+    pub fn issue_for_node(
+        &self,
+        node: &str,
+        addresses: impl Iterator<Item = IpAddr>,
+    ) -> CertResult<Arc<CertifiedKey>> {
+        let names = addresses.chain(LOOPBACK).map(|ip| ip.to_string());
+        issue(Some(self), node, names.chain([LOCALHOST.into()]).collect())
+    }
+
+    /// Issues a certificate for the node's name. Returns `None` if that is not a valid host name.
+    pub fn issue_for_name(&self, node: &str) -> CertResult<Option<(String, Arc<CertifiedKey>)>> {
+        let Some(name) = to_valid_host_name(node) else {
+            return Ok(None);
+        };
+        Ok(Some((name.clone(), issue(Some(self), node, vec![name])?)))
+    }
+
+    /// Issues a certificate for one virtual IP.
+    pub fn issue_for_virtual_ip(&self, node: &str, ip: IpAddr) -> CertResult<Arc<CertifiedKey>> {
+        // Without any host name, some clients apply the name constraints to the common name.
+        issue(Some(self), node, vec![ip.to_string(), LOCALHOST.into()])
+    }
+}
+
+fn build_name_constraints(scope: &Scope) -> NameConstraints {
+    let nodes = scope
+        .nodes
+        .iter()
+        .filter_map(|node| to_valid_host_name(node));
+    let names: Vec<String> = nodes.chain([LOCALHOST.into()]).collect();
+    let to_host_subnet = |&ip: &IpAddr| {
+        let prefix = if ip.is_ipv4() { 32 } else { 128 };
+        GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(ip, prefix))
+    };
+    NameConstraints {
+        permitted_subtrees: (names.iter().cloned().map(GeneralSubtree::DnsName))
+            .chain(scope.addresses.iter().chain(&LOOPBACK).map(to_host_subnet))
+            // A type of name that is not listed is unconstrained. This domain is reserved.
+            .chain([GeneralSubtree::Rfc822Name("invalid".into())])
+            .collect(),
+        // A name includes its subdomains, and a node may be called `shop`, like a top-level domain.
+        excluded_subtrees: (names.iter())
+            .map(|name| GeneralSubtree::DnsName(format!(".{name}")))
+            .collect(),
+    }
+}
+
+/// Issues a server certificate with a new key. Without an authority, it is self-signed.
+pub fn issue(
+    authority: Option<&Authority>,
+    node: &str,
+    names: Vec<String>,
+) -> CertResult<Arc<CertifiedKey>> {
+    let key = KeyPair::generate()?;
+    let mut params = CertificateParams::new(names)?;
+    params.distinguished_name.push(DnType::CommonName, node);
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    params.use_authority_key_identifier_extension = true;
+    let to_date = |(year, month, day)| rcgen::date_time_ymd(year, month, day);
+    let begin = SystemTime::now() - BACKDATE;
+    params.not_before = to_date(to_year_month_day(begin)?);
+    params.not_after = to_date(to_year_month_day(begin + VALIDITY)?);
+    let certificate = match authority {
+        Some(authority) => params.signed_by(&key, &authority.issuer)?,
+        None => params.self_signed(&key)?,
+    };
+    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    let certified = CertifiedKey::from_der(vec![certificate.into()], key.into(), &provider)?;
+    Ok(Arc::new(certified))
+}
+
+/// The certificates that the cluster has issued for one node.
+///
+/// The node's name and each virtual IP have their own. A client that imported the authority before
+/// one of them was added rejects every certificate that contains it, however it connects.
+#[derive(Clone, Debug, Default)]
+pub struct IssuedCertificates {
+    pub authority: AuthorityCertificate,
+    /// For the node's own addresses.
+    pub node: Option<Arc<CertifiedKey>>,
+    /// For clients that request the node's host name (SNI).
+    pub named: Option<(String, Arc<CertifiedKey>)>,
+    pub virtual_ips: BTreeMap<IpAddr, Arc<CertifiedKey>>,
+}
+
+/// The current certificates of one node. A change applies to the next connection.
+#[derive(Debug, Default)]
+pub struct CertificateStore {
+    pub issued: RwLock<IssuedCertificates>,
+    /// The operator's certificate, which takes precedence.
+    pub custom: RwLock<Option<Arc<CertifiedKey>>>,
+}
+
+impl CertificateStore {
+    /// Returns the certificate for a client that requests the host `name`, and has connected to
+    /// `virtual_ip` or else to an address of the node.
+    fn select(&self, name: Option<&str>, virtual_ip: Option<IpAddr>) -> Option<Arc<CertifiedKey>> {
+        let (custom, issued) = (self.custom.read().clone(), self.issued.read());
+        match (&issued.named, virtual_ip) {
+            _ if custom.is_some() => custom,
+            (Some((host, named)), _) if name == Some(host.as_str()) => Some(named.clone()),
+            (_, Some(ip)) => issued.virtual_ips.get(&ip).cloned(),
+            (_, None) => issued.node.clone(),
+        }
+    }
+
+    /// Returns the SHA-256 fingerprint of the certificate on the node's own addresses, if there is
+    /// one yet.
+    pub fn fingerprint(&self) -> Option<String> {
+        self.select(None, None)?
+            .cert
+            .first()
+            .map(format_fingerprint)
+    }
+
+    /// Returns the TLS configuration of a listener on `virtual_ip`, or else on an address of the node.
+    pub fn build_tls_config(self: &Arc<Self>, virtual_ip: Option<IpAddr>) -> RustlsConfig {
+        let store = self.clone();
+        let resolver = Arc::new(Resolver { store, virtual_ip });
+        RustlsConfig::from_config(Arc::new(http::build_server_config(resolver)))
+    }
 }
 
 #[derive(Debug)]
-struct SniResolver {
-    named: Option<(String, Arc<CertifiedKey>)>,
-    fallback: Arc<CertifiedKey>,
+struct Resolver {
+    store: Arc<CertificateStore>,
+    virtual_ip: Option<IpAddr>,
 }
 
-impl ResolvesServerCert for SniResolver {
+impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let requested = self
-            .named
-            .as_ref()
-            .filter(|(name, _)| hello.server_name() == Some(name));
-        Some(requested.map_or(&self.fallback, |(_, named)| named).clone())
-    }
-}
-
-impl Certificate {
-    /// Returns the SHA-256 fingerprint of the node's certificate, formatted as browsers show it.
-    pub fn fingerprint(&self) -> String {
-        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &self.certificate);
-        digest
-            .as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02X}"))
-            .collect::<Vec<_>>()
-            .join(":")
-    }
-
-    /// Returns the TLS server configuration.
-    ///
-    /// # Errors
-    /// Fails only if rustls rejects the key, which is not expected.
-    pub fn build_server_config(&self) -> CertResult<ServerConfig> {
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
-        let key = provider.key_provider.load_private_key(key)?;
-        let with_key = |certificate: &CertificateDer<'static>| {
-            Arc::new(CertifiedKey::new(vec![certificate.clone()], key.clone()))
-        };
-        let named = self
-            .named
-            .as_ref()
-            .map(|(name, certificate)| (name.clone(), with_key(certificate)));
-        let builder =
-            ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let mut config = builder
-            .with_no_client_auth()
-            .with_cert_resolver(Arc::new(SniResolver {
-                named,
-                fallback: with_key(&self.certificate),
-            }));
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(config)
-    }
-
-    /// Returns a configuration that can be replaced while it is in use.
-    ///
-    /// # Errors
-    /// See [`Certificate::build_server_config`].
-    pub fn build_reloadable_config(&self) -> CertResult<RustlsConfig> {
-        Ok(RustlsConfig::from_config(Arc::new(
-            self.build_server_config()?,
-        )))
+        self.store.select(hello.server_name(), self.virtual_ip)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fsrepl_net::wire::KeyRing;
-    use fsrepl_net::wire::keys::Key;
+    use rustls::client::{WebPkiServerVerifier, danger::ServerCertVerifier};
+    use rustls::pki_types::{UnixTime, pem::PemObject};
 
     #[test]
-    fn ca_name_constraints_permit_node_names_but_not_subdomains() {
-        use rustls::client::{WebPkiServerVerifier, danger::ServerCertVerifier};
-        use rustls::pki_types::{UnixTime, pem::PemObject};
-        let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        let issue_for = |nodes: &[&str]| {
-            issue_node_certificate(
-                &keys,
-                "c",
-                nodes,
-                nodes[0],
-                &["10.0.0.1".to_owned()],
-                SystemTime::now(),
-            )
-            .unwrap()
+    fn imported_authority_is_valid_only_for_its_names_and_addresses() {
+        let key = AuthorityKey::generate().unwrap();
+        let mut scope = Scope {
+            cluster: "c".into(),
+            nodes: ["Shop", "a..b", "1"].map(String::from).into(),
+            addresses: ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap()).into(),
         };
+        let imported = Authority::new(&key, &scope).unwrap().certificate;
+        assert_eq!(Authority::new(&key, &scope).unwrap().certificate, imported);
         let mut roots = rustls::RootCertStore::empty();
-        roots
-            .add(
-                CertificateDer::from_pem_slice(
-                    issue_for(&["Shop", "a..b", "1"]).authority.as_bytes(),
-                )
-                .unwrap(),
-            )
-            .unwrap();
-        let client = WebPkiServerVerifier::builder_with_provider(
-            roots.into(),
-            rustls::crypto::aws_lc_rs::default_provider().into(),
-        )
-        .build()
-        .unwrap();
-        let is_trusted = |certificate, name: &str| {
-            client
-                .verify_server_cert(
-                    &certificate,
-                    &[],
-                    &name.try_into().unwrap(),
-                    &[],
-                    UnixTime::now(),
-                )
-                .is_ok()
+        let root = CertificateDer::from_pem_slice(imported.pem.as_bytes()).unwrap();
+        roots.add(root).unwrap();
+        let provider = rustls::crypto::aws_lc_rs::default_provider();
+        let client = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.into());
+        let client = client.build().unwrap();
+        // The imported certificate also validates those that are issued after a change.
+        scope.nodes.insert("later".into());
+        let authority = Authority::new(&key, &scope).unwrap();
+        let is_trusted = |name: &str| {
+            let leaf = issue(Some(&authority), "node", vec![name.into()]).unwrap();
+            let (name, now) = (name.try_into().unwrap(), UnixTime::now());
+            (client.verify_server_cert(&leaf.cert[0], &[], &name, &[], now)).is_ok()
         };
-        for name in ["shop", "bank.shop", "later"] {
-            let Certificate {
-                certificate, named, ..
-            } = issue_for(&[name]);
-            assert!(is_trusted(certificate, "10.0.0.1"), "{name}");
-            assert_eq!(is_trusted(named.unwrap().1, name), name == "shop", "{name}");
+        for name in ["shop", "10.0.0.1", "fd00::1", "localhost", "127.0.0.1"] {
+            assert!(is_trusted(name), "{name}");
         }
-    }
-
-    #[test]
-    fn all_nodes_derive_the_same_certificate_authority() {
-        let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        let one = issue_node_certificate(
-            &keys,
-            "c",
-            &[],
-            "node1",
-            &["10.0.0.1".to_owned()],
-            SystemTime::now(),
-        )
-        .unwrap();
-        let other = issue_node_certificate(
-            &keys,
-            "c",
-            &[],
-            "node2",
-            &["10.0.0.2".to_owned()],
-            SystemTime::now(),
-        )
-        .unwrap();
-        let public = |keys: &SharedKeys| {
-            derive_certificate_authority_key(keys)
-                .unwrap()
-                .public_key_raw()
-                .to_vec()
-        };
-        assert_eq!(public(&keys), public(&keys));
-        let other_cluster: SharedKeys =
-            KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        assert_ne!(public(&keys), public(&other_cluster));
-        assert!(one.build_server_config().is_ok() && other.build_server_config().is_ok());
-        assert_ne!(one.fingerprint(), other.fingerprint());
-        assert_eq!(one.fingerprint().len(), 95);
+        for name in ["bank.shop", "later", "10.0.0.2", "fd00::2", "192.0.2.1"] {
+            assert!(!is_trusted(name), "{name}");
+        }
     }
 }

@@ -9,20 +9,21 @@
 //! ```text
 //! service.rs      startup, and events from the daemon
 //! state.rs        the state shared by requests and tasks
-//! tasks.rs        virtual addresses, certificate renewal, distribution of users
+//! tasks.rs        listeners, certificate renewal, distribution of shared state
 //! routes/         the routes and their handlers; their types are in api.rs
 //! router.rs       the declaration of a route, from which openapi.rs generates the description
 //! session.rs      authorisation; passwords and tokens are in login.rs
 //! users.rs        users and revoked sessions; user_store.rs holds this node's copy
 //! shared.rs       the distribution of state to the other nodes
 //! feed.rs         the status for long polls
-//! certificate.rs  self-managed TLS certificates
+//! certificate.rs  TLS certificates; the key that signs them is in authority.rs
 //! assets.rs       the static page in ../web/
 //! setup.rs        the same page on a server that has no cluster or daemon yet
 //! ```
 
 pub mod api;
 mod assets;
+mod authority;
 mod blocking;
 mod certificate;
 mod feed;
@@ -41,6 +42,7 @@ mod tasks;
 mod user_store;
 pub mod users;
 
+pub use authority::create_authority_key;
 pub use service::WebConsole;
 
 /// Returns the OpenAPI description of the daemon's console and of the setup console.

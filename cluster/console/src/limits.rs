@@ -15,5 +15,7 @@ pub const MAX_BODY_BYTES: usize = 64 << 10;
 pub const MAX_EVENTS: u64 = 500;
 /// The age at which a certificate is renewed, long before it expires.
 pub const CERTIFICATE_RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
+/// The minimum time between two background updates of the other nodes.
+pub const PUSH_PAUSE: Duration = Duration::from_millis(200);
 /// The time allowed for setting up a server through the console.
 pub const SETUP_TIMEOUT: Duration = Duration::from_secs(3600);

@@ -3,12 +3,9 @@
 use crate::assets::add_static_page_routes;
 use crate::shared::SharedState;
 use crate::state::{Console, ConsoleAccess};
-use crate::{build_openapi_description, routes, tasks};
+use crate::{build_openapi_description, routes};
 use cluster::api::{ConsoleLink, SCHEMA};
-use cluster::daemon::auxiliary::Feature;
 use cluster::daemon::console::{ConsoleHooks, ConsoleService, DaemonHandle};
-use cluster::daemon::http;
-use cluster::daemon::http::supervise::{bind_listener, spawn_listener};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,26 +19,20 @@ pub struct WebConsole {
 
 impl ConsoleService for WebConsole {
     fn start(&self, daemon: DaemonHandle, addresses: &[SocketAddr]) {
-        let faults = daemon.faults().clone();
-        let console = tasks::issue_certificate(&daemon)
-            .and_then(|certificate| Console::new(daemon, self.access.clone(), certificate));
-        let console = match console {
-            Ok(console) => console,
-            Err(err) => return faults.report(Feature::ConsoleAuthority, "", err),
-        };
+        let console = Console::new(daemon, self.access.clone());
         let routes = add_static_page_routes(
             routes::build_router(),
             build_openapi_description(),
             console.clone(),
         );
+        // Listen first: login links are offered once there is a certificate, and must not lead to
+        // another process that has the port.
         for &address in addresses {
-            let (tls, slots, routes) = (console.tls.clone(), console.slots.clone(), routes.clone());
-            let serve = move |listener| http::serve_tls(listener, &tls, &slots, &routes);
-            spawn_listener(&faults, Feature::Console, address, bind_listener, serve);
+            console.listen_on_node_address(address, &routes);
         }
-        tokio::spawn(console.clone().listen_on_virtual_addresses(routes));
-        tokio::spawn(console.clone().renew_certificate());
-        tokio::spawn(console.clone().push_user_accounts_to_peers());
+        console.spawn_certificate_loader();
+        console.spawn_certificate_issuer(routes);
+        tokio::spawn(console.clone().push_shared_state_to_peers());
         tokio::spawn(async move { console.feed.run(&console.daemon).await });
     }
 }
@@ -64,13 +55,9 @@ impl ConsoleHooks for WebConsole {
                 "check with `understudy status` that all nodes run the same version",
             )
         })?;
-        self.access
-            .shared
-            .merge(config, &received)
-            .map_err(|cause| {
-                let hint = format!("make sure that {} is writable", config.display());
-                Failure::from_io(OPERATION, &cause, &hint)
-            })
+        let merged = self.access.shared.merge(config, &received);
+        self.access.certificates_outdated.notify_one();
+        merged
     }
 
     fn handle_peer_reachable(&self) {
@@ -78,20 +65,20 @@ impl ConsoleHooks for WebConsole {
     }
 
     fn handle_modules_reloaded(&self) {
-        self.access.addresses_changed.notify_one();
+        self.access.certificates_outdated.notify_one();
     }
 
     fn create_login_link(&self, address: SocketAddr) -> Option<ConsoleLink> {
-        let fingerprint = self.access.fingerprint.lock().clone();
-        if fingerprint.is_empty() {
-            return None;
-        }
+        let certificates = &self.access.certificates;
+        let fingerprint = certificates.fingerprint()?;
         let token = self.access.login.create_login_link_token(self.access.now());
         Some(ConsoleLink {
             schema: SCHEMA,
             url: format!("https://{address}/#{token}"),
             fingerprint,
             authority: format!("https://{address}/authority.pem"),
+            authority_fingerprint: certificates.issued.read().authority.fingerprint.clone(),
+            custom_certificate: certificates.custom.read().is_some(),
         })
     }
 }

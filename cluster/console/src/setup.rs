@@ -125,15 +125,10 @@ pub fn serve_setup_console(
     let keys: SharedKeys = KeyRing::new(vec![Key::generate().map_err(setup_failure)?])
         .expect("creating a key ring from one newly generated key should succeed")
         .into();
-    let certificate = certificate::issue_node_certificate(
-        &keys,
-        "set-up",
-        &[],
-        &invite::default_name_for_local_node(1),
-        &[address.to_string()],
-        SystemTime::now(),
-    )
-    .map_err(setup_failure)?;
+    let node = invite::default_name_for_local_node(1);
+    let temporary = certificate::issue(None, &node, vec![address.to_string()]);
+    let certificates = Arc::new(certificate::CertificateStore::default());
+    certificates.issued.write().node = Some(temporary.map_err(setup_failure)?);
     let address = SocketAddr::new(address, Ports::default().console);
     let listener = TcpListener::bind(address).map_err(|err| listen_failure(address, &err))?;
     let (start_sender, input) = bounded(1);
@@ -174,9 +169,7 @@ pub fn serve_setup_console(
         build_openapi_description(),
         console.clone(),
     );
-    let tls = certificate
-        .build_reloadable_config()
-        .map_err(setup_failure)?;
+    let tls = certificates.build_tls_config(None);
     let listening = runtime
         .spawn(http::serve_tls(listener, &tls, &console.slots, &routes).map_err(setup_failure)?);
     let url = format!(
@@ -186,8 +179,10 @@ pub fn serve_setup_console(
     on_link(&ConsoleLink {
         schema: SCHEMA,
         url,
-        fingerprint: certificate.fingerprint(),
+        fingerprint: certificates.fingerprint().unwrap_or_default(),
         authority: String::new(),
+        authority_fingerprint: String::new(),
+        custom_certificate: false,
     });
     let browser = loop {
         if let Ok(browser) = input.recv_timeout(POLL_INTERVAL) {

@@ -3,12 +3,13 @@
 //! A node sends its whole state after each change and at startup, and retries until every node has
 //! confirmed it. A receiver that knows more responds by sending its own state.
 
+use crate::authority::{AuthorityKey, AuthorityStore};
 use crate::user_store::UserStore;
 use crate::users::Users;
 use cluster::api::Request;
 use cluster::daemon::console::DaemonHandle;
+use fsrepl_types::report::Failure;
 use serde::{Deserialize, Serialize};
-use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tokio::sync::Notify;
@@ -18,12 +19,15 @@ use tokio::sync::Notify;
 pub struct SharedState {
     #[serde(flatten)]
     users: Users,
+    #[serde(default)]
+    authority: Option<AuthorityKey>,
 }
 
 /// This node's copy of the shared state.
 #[derive(Default)]
 pub struct SharedStore {
     pub users: UserStore,
+    pub authority: AuthorityStore,
     /// True if another node may lack a change.
     needs_push: AtomicBool,
     /// Triggers an immediate attempt to update the other nodes. Until then, a new node has no users,
@@ -47,15 +51,25 @@ impl SharedStore {
     ///
     /// # Errors
     /// Fails if the result cannot be stored. It is in effect nevertheless.
-    pub fn merge(&self, config: &Path, received: &SharedState) -> io::Result<()> {
+    pub fn merge(&self, config: &Path, received: &SharedState) -> Result<(), Failure> {
         let before = self.users.current();
         let stored = (self.users).enforce(config, |users| users.merge(&received.users));
-        // Pass changes on as well, because their origin may fail before it reaches a third node.
+        let is_key_adopted =
+            (received.authority.as_ref()).is_some_and(|key| self.authority.merge(config, key));
         let merged = self.users.current();
-        if merged != before || merged.has_changes_missing_from(&received.users) {
+        // Pass changes on as well, because their origin may fail before it reaches a third node.
+        if is_key_adopted
+            || merged != before
+            || merged.has_changes_missing_from(&received.users)
+            || self.authority.current() != received.authority
+        {
             self.request_push();
         }
-        stored
+        stored.map_err(|err| {
+            let hint = format!("make sure that {} is writable", config.display());
+            Failure::from_io("cannot store the console's users", &err, &hint)
+        })?;
+        self.authority.flush(config)
     }
 
     /// Sends the state to the other nodes. Returns the names of those that could not be updated,
@@ -65,6 +79,7 @@ impl SharedStore {
         self.needs_push.store(false, SeqCst);
         let state = SharedState {
             users: Users::clone(&self.users.current()),
+            authority: self.authority.current(),
         };
         let text = serde_json::json!(state).to_string();
         let missing = daemon.send_to_peers(&Request::Users { text });

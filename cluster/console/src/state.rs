@@ -1,20 +1,18 @@
 //! The state of the daemon's console.
 
 use crate::blocking::run_with_permit;
-use crate::certificate::{Certificate, CertificateError};
+use crate::certificate::CertificateStore;
 use crate::feed::StatusFeed;
 use crate::limits;
 use crate::login::{self, Authenticator, Session};
 use crate::response::{HttpFailure, decode_response};
 use crate::session::SessionAuth;
 use crate::shared::SharedStore;
-use axum_server::tls_rustls::RustlsConfig;
 use cluster::api::Request;
 use cluster::daemon::console::DaemonHandle;
 use cluster::daemon::http;
 use cluster_core::Moment;
 use fsrepl_net::connection_limiter::PortSlots;
-use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -25,11 +23,10 @@ use tokio::sync::{Notify, Semaphore};
 pub struct ConsoleAccess {
     pub login: Authenticator,
     pub shared: SharedStore,
-    /// Signals that the virtual addresses to listen on, or their certificate, may have changed.
-    pub addresses_changed: Notify,
-    /// The SHA-256 fingerprint of the certificate presented to browsers. Empty if this node does
-    /// not serve the console.
-    pub fingerprint: Mutex<String>,
+    /// The certificates. There are none if this node does not serve the console.
+    pub certificates: Arc<CertificateStore>,
+    /// Signals that the authority's key or the virtual IPs may have changed.
+    pub certificates_outdated: Arc<Notify>,
     created_at: Instant,
 }
 
@@ -38,8 +35,8 @@ impl Default for ConsoleAccess {
         ConsoleAccess {
             login: Authenticator::default(),
             shared: SharedStore::default(),
-            addresses_changed: Notify::new(),
-            fingerprint: Mutex::default(),
+            certificates: Arc::default(),
+            certificates_outdated: Arc::default(),
             created_at: Instant::now(),
         }
     }
@@ -57,8 +54,6 @@ pub struct Console {
     pub daemon: DaemonHandle,
     pub access: Arc<ConsoleAccess>,
     pub feed: StatusFeed,
-    pub certificate: RwLock<Certificate>,
-    pub tls: RustlsConfig,
     pub slots: Arc<PortSlots>,
     request_permits: Arc<Semaphore>,
     /// Serialises password checks, so that guessing cannot starve authenticated users.
@@ -69,28 +64,17 @@ pub struct Console {
 }
 
 impl Console {
-    /// Creates this node's console, which presents `certificate`.
-    ///
-    /// # Errors
-    /// Fails if rustls rejects the certificate's key, which is not expected.
-    pub fn new(
-        daemon: DaemonHandle,
-        access: Arc<ConsoleAccess>,
-        certificate: Certificate,
-    ) -> Result<Arc<Console>, CertificateError> {
-        let tls = certificate.build_reloadable_config()?;
-        *access.fingerprint.lock() = certificate.fingerprint();
-        Ok(Arc::new(Console {
+    /// Creates this node's console.
+    pub fn new(daemon: DaemonHandle, access: Arc<ConsoleAccess>) -> Arc<Console> {
+        Arc::new(Console {
             daemon,
             access,
             feed: StatusFeed::default(),
-            certificate: RwLock::new(certificate),
-            tls,
             slots: PortSlots::new(limits::CONSOLE_CONNECTIONS, limits::CONSOLE_PER_CLIENT),
             request_permits: Arc::new(Semaphore::new(http::limits::CONSOLE_CONCURRENT_QUERIES)),
             login_permits: Arc::new(Semaphore::new(1)),
             lag_permits: Arc::new(Semaphore::new(1)),
-        }))
+        })
     }
 
     /// Runs blocking work on a separate thread.

@@ -1,180 +1,219 @@
-//! The console's background tasks: listeners on virtual addresses, certificate renewal, and the
-//! distribution of users.
+//! The console's background tasks: listeners, certificates, and the distribution of shared state.
 
-use crate::certificate::{Certificate, CertificateError, issue_node_certificate};
+use crate::authority::AuthorityKey;
+use crate::certificate::{Authority, CertificateError, IssuedCertificates, Scope};
 use crate::limits;
 use crate::state::Console;
 use axum::Router;
-use axum_server::tls_rustls::RustlsConfig;
+use cluster::daemon::auxiliary::Feature;
 use cluster::daemon::console::DaemonHandle;
 use cluster::daemon::http;
+use cluster::daemon::http::supervise::{Bind, spawn_listener, spawn_refresher};
+use cluster_config::{Module, NodeConfig};
+use fsrepl_types::report::{Failure, FailureKind};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
+use tokio::task::AbortHandle;
 
 impl Console {
-    /// Listens on the virtual addresses whether or not this node holds them, so that a failover
-    /// needs no action by the console.
-    ///
-    /// These addresses have a separate certificate, so a new address can be added without
-    /// interrupting pages that use the node's own address.
-    pub async fn listen_on_virtual_addresses(self: Arc<Console>, routes: Router) {
-        let tls = RustlsConfig::from_config(self.tls.get_inner());
-        let mut open: BTreeMap<IpAddr, tokio::task::JoinHandle<_>> = BTreeMap::new();
-        let mut issued_for = None;
-        loop {
-            let mut new = select_console_virtual_addresses(&self.daemon);
-            // Do not regenerate the certificate on every configuration reload, because that
-            // disconnects open pages in browsers where the user accepted it manually.
-            let wanted = Some((
-                list_own_addresses_and_host_names(&self.daemon),
-                self.certificate.read().fingerprint(),
-            ));
-            if issued_for != wanted {
-                issued_for = wanted;
-                match issue_certificate(&self.daemon)
-                    .and_then(|certificate| certificate.build_server_config())
-                {
-                    Ok(config) => tls.reload_from_config(Arc::new(config)),
-                    Err(err) => {
-                        tracing::error!(%err, "failed to create a certificate for the console's virtual addresses: \
-                             keeping the previous one")
-                    }
-                }
-            }
-            open.iter()
-                .filter(|(ip, _)| !new.contains(ip))
-                .for_each(|(_, serving)| serving.abort());
-            open.retain(|ip, _| new.remove(ip));
-            for ip in new {
-                let address = SocketAddr::new(ip, self.daemon.cluster().ports.console);
-                match cluster::net::listen_on_virtual_address(address)
-                    .and_then(|listener| http::serve_tls(listener, &tls, &self.slots, &routes))
-                {
-                    Ok(serving) => drop(open.insert(ip, tokio::spawn(serving))),
-                    Err(err) => {
-                        tracing::warn!(
-                            %err,
-                            %address,
-                            "failed to serve the console on this virtual address"
-                        )
-                    }
-                }
-            }
-            self.access.addresses_changed.notified().await;
-        }
+    /// Serves `routes` on one of the node's own addresses.
+    pub fn listen_on_node_address(&self, address: SocketAddr, routes: &Router) {
+        self.listen(address, None, http::supervise::bind_listener, routes);
     }
 
-    /// Renews the certificate when it is due or the cluster key changes. A new virtual address does
-    /// not trigger a renewal, because that would disconnect open pages in browsers where the user
-    /// accepted the certificate manually.
-    pub async fn renew_certificate(self: Arc<Console>) {
-        let key = || self.daemon.keys().key_ring().key_for_new_connections().id;
-        let (mut issued_at, mut key_id) = (SystemTime::now(), key());
-        loop {
-            tokio::time::sleep(http::limits::RELOAD_INTERVAL).await;
-            if key_id == key()
-                && issued_at
-                    .elapsed()
-                    .is_ok_and(|age| age < limits::CERTIFICATE_RENEWAL_AGE)
-            {
-                continue;
-            }
-            key_id = key();
-            let renewed = issue_certificate(&self.daemon).and_then(|certificate| {
-                self.tls
-                    .reload_from_config(Arc::new(certificate.build_server_config()?));
-                Ok(certificate)
-            });
-            match renewed {
-                Ok(certificate) => {
-                    *self.access.fingerprint.lock() = certificate.fingerprint();
-                    *self.certificate.write() = certificate;
-                    issued_at = SystemTime::now();
-                    self.access.addresses_changed.notify_one();
-                }
-                Err(err) => {
-                    tracing::error!(
-                        %err,
-                        "failed to renew the console's certificate: keeping the previous one"
-                    )
-                }
-            }
-        }
+    fn listen(
+        &self,
+        address: SocketAddr,
+        virtual_ip: Option<IpAddr>,
+        bind: Bind,
+        routes: &Router,
+    ) -> AbortHandle {
+        let tls = self.access.certificates.build_tls_config(virtual_ip);
+        let (slots, routes) = (self.slots.clone(), routes.clone());
+        let serve = move |listener| http::serve_tls(listener, &tls, &slots, &routes);
+        spawn_listener(self.daemon.faults(), Feature::Console, address, bind, serve)
     }
 
-    /// Sends the console's user accounts to nodes that may have an older version of them.
-    pub async fn push_user_accounts_to_peers(self: Arc<Console>) {
-        loop {
-            if self.access.shared.needs_push() {
-                let access = self.access.clone();
-                let _ = self
-                    .run_blocking(move |daemon| access.shared.send_to_peers(daemon))
-                    .await;
-            }
-            let _ = tokio::time::timeout(
-                http::limits::RELOAD_INTERVAL,
-                self.access.shared.push_now.notified(),
-            )
-            .await;
-        }
-    }
-}
-
-/// Issues a certificate for this node's current addresses.
-pub fn issue_certificate(daemon: &DaemonHandle) -> Result<Certificate, CertificateError> {
-    let names: Vec<String> = list_own_addresses_and_host_names(daemon)
-        .into_iter()
-        .collect();
-    let nodes: Vec<&str> = daemon
-        .cluster()
-        .nodes
-        .iter()
-        .map(|member| member.name.as_str())
-        .collect();
-    issue_node_certificate(
-        daemon.keys(),
-        &daemon.cluster().name,
-        &nodes,
-        daemon.node_name(),
-        &names,
-        SystemTime::now(),
-    )
-}
-
-/// Returns all addresses and names by which a browser can reach this node.
-fn list_own_addresses_and_host_names(daemon: &DaemonHandle) -> BTreeSet<String> {
-    let local = daemon.local_node();
-    let mut all: BTreeSet<String> = local
-        .networks
-        .iter()
-        .map(|network| network.advertise.to_string())
-        .collect();
-    for module in daemon.modules() {
-        all.extend(
-            module
-                .virtual_ips
-                .iter()
-                .map(|address| address.address.to_string()),
+    /// Keeps the issued certificates and the listeners on virtual IPs up to date.
+    pub fn spawn_certificate_issuer(self: &Arc<Console>, routes: Router) {
+        let mut issuer = CertificateIssuer {
+            console: self.clone(),
+            routes,
+            listeners: BTreeMap::new(),
+            issued_with: None,
+            issued_at: SystemTime::now(),
+        };
+        let wakeup = self.access.certificates_outdated.clone();
+        let refresh = move || issuer.refresh();
+        spawn_refresher(
+            self.daemon.faults(),
+            Feature::ConsoleAuthority,
+            wakeup,
+            refresh,
         );
     }
-    all.extend(["localhost".into(), "127.0.0.1".into(), "::1".into()]);
-    all
+
+    /// Keeps the operator's certificate up to date, if one is configured.
+    pub fn spawn_certificate_loader(&self) {
+        let Some(files) = self.daemon.cluster().console.clone() else {
+            return;
+        };
+        let certificates = self.access.certificates.clone();
+        let refresh = move || {
+            let loaded = http::load_certified_key(&files.certificate, &files.key)?;
+            *certificates.custom.write() = Some(Arc::new(loaded));
+            Ok(())
+        };
+        let faults = self.daemon.faults();
+        spawn_refresher(faults, Feature::ConsoleCertificate, Arc::default(), refresh);
+    }
+
+    /// Sends the shared state to nodes that may have an older version of it.
+    pub async fn push_shared_state_to_peers(self: Arc<Console>) {
+        let shared = &self.access.shared;
+        loop {
+            if shared.needs_push() {
+                let console = self.clone();
+                let push = move || console.access.shared.send_to_peers(&console.daemon);
+                let _ = tokio::task::spawn_blocking(push).await;
+                tokio::time::sleep(limits::PUSH_PAUSE).await;
+            }
+            let _ = tokio::time::timeout(http::limits::RELOAD_INTERVAL, shared.push_now.notified())
+                .await;
+        }
+    }
 }
 
-/// Returns the virtual addresses on which the console may listen: those in the same network as one
-/// of this node's own addresses. Any other address, or one that a script moves in a cloud, may be
-/// public and would expose the console.
-fn select_console_virtual_addresses(daemon: &DaemonHandle) -> BTreeSet<IpAddr> {
-    let (local, modules) = (&daemon.local_node().networks, daemon.modules());
-    let all = modules.iter().flat_map(|module| &module.virtual_ips);
-    all.filter(|one| {
-        one.script.is_none()
-            && local
+/// Issues this node's certificates, and listens on the virtual IPs.
+struct CertificateIssuer {
+    console: Arc<Console>,
+    routes: Router,
+    listeners: BTreeMap<IpAddr, AbortHandle>,
+    /// The inputs of the current certificates: the key, the scope and this node's virtual IPs.
+    issued_with: Option<(AuthorityKey, Scope, BTreeSet<IpAddr>)>,
+    /// The time at which the oldest of them was issued.
+    issued_at: SystemTime,
+}
+
+impl CertificateIssuer {
+    fn refresh(&mut self) -> Result<(), Failure> {
+        let console = self.console.clone();
+        let (daemon, shared) = (&console.daemon, &console.access.shared);
+        let modules = daemon.modules();
+        let virtual_ips = select_virtual_ips(&modules, daemon.local_node()).collect();
+        self.listen_on_virtual_ips(&virtual_ips);
+        let key = shared.authority.get_or_create(daemon.config_dir())?;
+        self.issue(key, build_scope(daemon, modules), virtual_ips)
+            .map_err(|err| {
+                let operation = "cannot issue a certificate";
+                Failure::new(FailureKind::Failed, operation, err.to_string(), "")
+            })?;
+        shared.authority.flush(daemon.config_dir())
+    }
+
+    /// Listens on the virtual IPs whether or not this node holds them, so that a failover needs no
+    /// action by the console.
+    fn listen_on_virtual_ips(&mut self, wanted: &BTreeSet<IpAddr>) {
+        (self.listeners.iter())
+            .filter(|(ip, _)| !wanted.contains(ip))
+            .for_each(|(_, listener)| listener.abort());
+        self.listeners.retain(|ip, _| wanted.contains(ip));
+        for &ip in wanted {
+            let address = SocketAddr::new(ip, self.console.daemon.cluster().ports.console);
+            let bind: Bind = |address| cluster::net::listen_on_virtual_address(address).map(Some);
+            let listen = || self.console.listen(address, Some(ip), bind, &self.routes);
+            self.listeners.entry(ip).or_insert_with(listen);
+        }
+    }
+
+    /// Issues the certificates that are missing or due. The others are kept, because a new one
+    /// disconnects open pages in browsers where the user accepted it manually.
+    fn issue(
+        &mut self,
+        key: AuthorityKey,
+        scope: Scope,
+        virtual_ips: BTreeSet<IpAddr>,
+    ) -> Result<(), CertificateError> {
+        let (daemon, access) = (&self.console.daemon, &self.console.access);
+        let is_new_key = (self.issued_with.as_ref()).is_none_or(|(previous, ..)| *previous != key);
+        let is_due = is_new_key
+            || !(self.issued_at.elapsed()).is_ok_and(|age| age < limits::CERTIFICATE_RENEWAL_AGE);
+        let inputs = (key, scope, virtual_ips);
+        if !is_due && self.issued_with.as_ref() == Some(&inputs) {
+            return Ok(());
+        }
+        let (key, scope, virtual_ips) = &inputs;
+        let (authority, node) = (Authority::new(key, scope)?, daemon.node_name());
+        let mut issued = if is_due {
+            let addresses = daemon
+                .local_node()
+                .networks
                 .iter()
-                .any(|network| vip::interface::is_in_network(one.address, network.bind, one.prefix))
-    })
-    .map(|one| one.address)
-    .collect()
+                .map(|network| network.advertise);
+            IssuedCertificates {
+                node: Some(authority.issue_for_node(node, addresses)?),
+                named: authority.issue_for_name(node)?,
+                ..IssuedCertificates::default()
+            }
+        } else {
+            access.certificates.issued.read().clone()
+        };
+        issued.virtual_ips.retain(|ip, _| virtual_ips.contains(ip));
+        for &ip in virtual_ips {
+            if let Entry::Vacant(missing) = issued.virtual_ips.entry(ip) {
+                missing.insert(authority.issue_for_virtual_ip(node, ip)?);
+            }
+        }
+        issued.authority = authority.certificate;
+        *access.certificates.issued.write() = issued;
+        self.issued_with = Some(inputs);
+        if is_due {
+            self.issued_at = SystemTime::now();
+        }
+        if is_new_key {
+            access.shared.request_push();
+        }
+        Ok(())
+    }
+}
+
+/// Returns the names and addresses of all consoles of the cluster. `modules` are those of this node.
+fn build_scope(daemon: &DaemonHandle, mut modules: Vec<Arc<Module>>) -> Scope {
+    let (cluster, config) = (daemon.cluster(), daemon.config_dir());
+    // Add the modules of other nodes, so that the result is the same everywhere.
+    for name in cluster_config::load::list_module_names(config).unwrap_or_default() {
+        if !modules.iter().any(|module| module.name == name) {
+            modules.extend(cluster_config::load_module(config, &name, cluster).map(Arc::new));
+        }
+    }
+    let mut addresses = BTreeSet::new();
+    for node in &cluster.nodes {
+        addresses.extend(node.networks.iter().map(|network| network.advertise));
+        addresses.extend(select_virtual_ips(&modules, node));
+    }
+    Scope {
+        cluster: cluster.name.clone(),
+        nodes: cluster.nodes.iter().map(|node| node.name.clone()).collect(),
+        addresses,
+    }
+}
+
+/// Returns the virtual IPs on which the console of `node` listens: those in the same network as one
+/// of the node's own addresses. Any other address, or one that a script moves in a cloud, may be
+/// public and would expose the console.
+fn select_virtual_ips(modules: &[Arc<Module>], node: &NodeConfig) -> impl Iterator<Item = IpAddr> {
+    let local = modules
+        .iter()
+        .filter(|module| module.nodes.contains(&node.id));
+    (local.flat_map(|module| &module.virtual_ips))
+        .filter(|one| {
+            one.script.is_none()
+                && (node.networks.iter()).any(|network| {
+                    vip::interface::is_in_network(one.address, network.bind, one.prefix)
+                })
+        })
+        .map(|one| one.address)
 }

@@ -233,6 +233,7 @@ function settings() {
     hasRole("admin") && [h("h2", {}, t("users")), h("div", { id: "users" }), userForm()],
     hasRole("operator") && [h("h2", {}, t("notifications")), h("button", { id: "test", onclick: test }, t("test"))],
     h("h2", {}, t("trust")), h("p", {}, t("trust_how"), " ", h("a", { href: "/authority.pem", download: "understudy-authority.pem" }, t("authority"))),
+    h("p", {}, t("authority_fingerprint"), " ", h("code", { id: "authority-fingerprint" })),
     h("p", {}, t("fingerprint", state.me), " ", h("code", { id: "fingerprint" })),
     hasRole("admin") && [h("h2", {}, t("help")), h("button", { id: "support", onclick: saveSupport }, t("bundle"))],
     h("label", {}, t("language"), h("select", { id: "language", lang: language(), onchange: setLanguage }, languages.map((one) => h("option", { value: one, selected: one === language() }, one)))),
@@ -260,7 +261,8 @@ function userForm() {
 const reportUnreachable = ({ unreachable }) => unreachable.length > 0 && showDialog(t("users"), t("not_updated", { nodes: unreachable.join(", ") }));
 
 async function fillSettings() {
-  const { fingerprint } = await api("/certificate");
+  const { fingerprint, authority_fingerprint } = await api("/certificate");
+  byId("authority-fingerprint")?.replaceChildren(authority_fingerprint);
   byId("fingerprint")?.replaceChildren(fingerprint);
   if (hasRole("admin")) await fillUsers();
 }

@@ -133,9 +133,9 @@ pub enum Request {
     Shutdown {},
     /// Creates a one-time login link for the console. Returns [`ConsoleLink`].
     Console {},
-    /// Distributes the console's users from the node on which they were changed.
+    /// Distributes the console's users, revoked sessions and authority key.
     Users {
-        /// The user list as JSON.
+        /// The sender's state as JSON.
         text: String,
     },
     /// Checks that the daemon responds. Returns [`Pong`].
@@ -510,6 +510,12 @@ pub struct ConsoleLink {
     /// The location of the CA certificate, which can be imported once for all nodes. It is empty on
     /// a server that is being set up.
     pub authority: String,
+    /// The SHA-256 fingerprint of the CA certificate. It is empty on a server that is being set up.
+    #[serde(default)]
+    pub authority_fingerprint: String,
+    /// Whether the console presents the certificate in `[console]`, instead of one from the CA.
+    #[serde(default)]
+    pub custom_certificate: bool,
 }
 
 /// The response to [`Request::Ping`].

@@ -706,10 +706,21 @@ pub(super) fn admit_node(
         )
     };
     let cluster = load_cluster_config_or_refuse_join(dir)?;
-    Ok(Welcome {
-        name,
-        files: push::pack_config_dir(dir).map_err(invite_error)?,
-        keys: read_shared_key_files(dir, &cluster).map_err(invite_error)?,
+    let files = push::pack_config_dir(dir).map_err(invite_error)?;
+    let mut keys = read_shared_key_files(dir, &cluster).map_err(invite_error)?;
+    keys.extend(read_console_authority_key(dir));
+    Ok(Welcome { name, files, keys })
+}
+
+/// Returns the key of the console's certificate authority, or `None` if it is missing or truncated.
+/// The daemons then agree on one later.
+fn read_console_authority_key(dir: &Path) -> Option<FileImage> {
+    let name = cluster_config::load::CONSOLE_AUTHORITY_FILE;
+    let bytes = std::fs::read(dir.join(name)).ok()?;
+    (bytes.trim_ascii_end().ends_with(b"PRIVATE KEY-----")).then(|| FileImage {
+        path: name.to_owned(),
+        mode: 0o600,
+        bytes,
     })
 }
 

@@ -1,6 +1,7 @@
 //! The console never grants more access than intended: revocations last, requests are interpreted
 //! strictly, and its certificate authority is valid only for the cluster.
 
+use crate::auxiliary::{append_to_cluster_file, create_own_certificate, wait_for_warnings};
 use crate::console::{create_login_link, run_curl};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
@@ -145,5 +146,106 @@ fn every_route_rejects_unknown_input() {
                 .contains(&"ordered".into())
         );
         assert_eq!(site.nodes[0].module_state(), "PRIM");
+    });
+}
+
+/// Returns the output of `understudy console --json`.
+fn describe_console(node: &Node) -> Value {
+    serde_json::from_str(&node.run_cli(["--json", "console"])).expect("JSON")
+}
+
+/// Uses OpenSSL and a stolen authority key to issue certificates, and prints those that validate.
+const FORGE_CERTIFICATES: &str = r#"
+cd "$0"
+for attempt in "sslserver serverAuth IP:$1" "sslserver serverAuth DNS:b" \
+    "sslserver serverAuth IP:$2" "sslserver serverAuth IP:2001:db8::1" \
+    "sslserver serverAuth DNS:example.org" "sslclient clientAuth DNS:b" \
+    "smimesign emailProtection email:root@example.org"; do
+    set -- "$1" "$2" $attempt
+    openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout forged.key \
+        -subj /O=forged -addext "extendedKeyUsage=$4" -addext "subjectAltName=$5" |
+        openssl x509 -req -copy_extensions copy -CA authority.pem \
+        -CAkey config/console-authority.key -out forged.pem || exit 1
+    if openssl verify -CAfile authority.pem -purpose "$3" forged.pem >&2; then echo "$3 $5"; fi
+done
+"#;
+
+/// Regression test: the authority could sign for any address and purpose, and changed with the
+/// cluster key.
+#[test]
+fn one_constrained_authority_outlives_the_cluster_key() {
+    run_scenario("c-console-ca", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        start_daemons(&mut site);
+        let fingerprint = describe_console(&site.nodes[0])["authority_fingerprint"].take();
+        let wait_for_authority = |site: &Site| {
+            for node in &site.nodes {
+                let shown = || describe_console(node)["authority_fingerprint"].take();
+                poll_until_some(WORK_TIMEOUT, || (shown() == fingerprint).then_some(()))
+                    .expect("the node uses the first authority");
+            }
+        };
+        wait_for_authority(&site);
+        let [a, b] = [0, 1].map(|at| site.node_address(at, 0).to_string());
+        let dir = site.nodes[0].host.dir.display().to_string();
+        let (authority, host) = (format!("{dir}/authority.pem"), &site.nodes[0].host);
+        run_curl(
+            host,
+            &["-o", &authority, &format!("https://{b}:7482/authority.pem")],
+        );
+        let printed = fingerprint.as_str().expect("a fingerprint");
+        let computed = host.run([
+            "openssl",
+            "x509",
+            "-in",
+            &authority,
+            "-fingerprint",
+            "-sha256",
+        ]);
+        assert!(computed.contains(&format!("={printed}\n")), "{computed}");
+        assert!(site.nodes[1].run_cli(["console"]).contains(printed));
+        let neighbour = site.host_address(9).to_string();
+        assert_eq!(
+            host.run(["sh", "-c", FORGE_CERTIFICATES, &dir, &b, &neighbour]),
+            format!("sslserver IP:{b}\nsslserver DNS:b\n")
+        );
+
+        // Replace the cluster key. Node `a` also loses the authority's key, like a new server.
+        site.nodes.iter_mut().for_each(Node::stop_daemon);
+        let cluster = cluster_config::load_cluster(&site.nodes[0].host.dir.join("config"));
+        let key_file = cluster.expect("load cluster.toml").key_file;
+        std::fs::remove_file(&key_file).expect("remove the cluster key");
+        site.nodes[0].run_cli(["keygen", &key_file.to_string_lossy()]);
+        std::fs::remove_file(format!("{dir}/config/console-authority.key")).expect("remove");
+        // The configured certificate is missing, so the consoles fall back to the authority.
+        append_to_cluster_file(
+            &site,
+            "[console]\ncertificate = \"own.pem\"\nkey = \"own.key\"",
+        );
+        start_daemons(&mut site);
+        wait_for_authority(&site);
+        let fetch = |trusted: &str, host: &str| {
+            let (url, resolve) = (
+                format!("https://{host}:7482/"),
+                format!("own.test:7482:{a}"),
+            );
+            (site.hub).run([
+                "curl",
+                "-fsSm20",
+                "--cacert",
+                trusted,
+                "--resolve",
+                &resolve,
+                &url,
+            ])
+        };
+        fetch(&authority, &a);
+        fetch(&authority, &b);
+
+        wait_for_warnings(&site.nodes[0], &["certificate_unusable"]);
+        create_own_certificate(&site.nodes[0]);
+        wait_for_warnings(&site.nodes[0], &[]);
+        fetch(&format!("{dir}/config/own.pem"), "own.test");
+        assert_eq!(describe_console(&site.nodes[0])["custom_certificate"], true);
     });
 }

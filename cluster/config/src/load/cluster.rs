@@ -4,8 +4,8 @@ use super::{none_if_setting_is_invalid, read_command, read_host_address, read_pa
 use crate::load;
 use crate::read::{Section, Value};
 use crate::{
-    Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls, limits,
-    parse,
+    Cluster, ConsoleCertificate, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum,
+    Smtp, Tls, limits, parse,
 };
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
@@ -23,7 +23,7 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const FENCE_DELAY: Duration = Duration::from_secs(5);
 
 /// The tables of features that failover does not depend on.
-pub(super) const AUXILIARY_TABLES: [&str; 2] = ["http", "notify"];
+pub(super) const AUXILIARY_TABLES: [&str; 3] = ["console", "http", "notify"];
 
 /// Reads the file, except for those of the [`AUXILIARY_TABLES`] that are `skipped`.
 pub(super) fn read_cluster(
@@ -57,6 +57,7 @@ pub(super) fn read_cluster(
     let http = read_auxiliary("http").map_or(Some(Http::default()), |section| {
         read_http(&section, dir, ports)
     });
+    let console = read_auxiliary("console").map(|section| read_console(&section, dir));
     let fence = root
         .read_section("fence")
         .map(|section| read_fence(&section, dir));
@@ -71,6 +72,7 @@ pub(super) fn read_cluster(
         quorum: none_if_setting_is_invalid(quorum)?,
         ports: ports?,
         http: http?,
+        console: none_if_setting_is_invalid(console)?,
         fence: none_if_setting_is_invalid(fence)?,
         notify: notify?,
         digest,
@@ -558,6 +560,20 @@ fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<
             key: key?,
             token_file: token_file?,
         }),
+    })
+}
+
+fn read_console(section: &Section<'_>, dir: &Path) -> Option<ConsoleCertificate> {
+    let path = |key| {
+        section
+            .require_key_with_hint(key, "[console] needs `certificate` and `key`")
+            .and_then(|value| read_path(&value, dir))
+    };
+    let (certificate, key) = (path("certificate"), path("key"));
+    section.report_unknown_keys();
+    Some(ConsoleCertificate {
+        certificate: certificate?,
+        key: key?,
     })
 }
 

@@ -28,6 +28,8 @@ pub const MODULES_DIR: &str = "modules";
 pub const MODULE_FILE: &str = "module.toml";
 /// The name of the file with the web console's users, in a configuration directory.
 pub const CONSOLE_USERS_FILE: &str = "users.toml";
+/// The name of the file with the key of the web console's certificate authority.
+pub const CONSOLE_AUTHORITY_FILE: &str = "console-authority.key";
 
 /// Reads `DIR/cluster.toml`.
 ///

@@ -100,7 +100,14 @@ async fn check_password(
 pub async fn get_authority_certificate(State(console): State<Arc<Console>>) -> Response {
     (
         [(header::CONTENT_TYPE, "application/x-x509-ca-cert")],
-        console.certificate.read().authority.clone(),
+        console
+            .access
+            .certificates
+            .issued
+            .read()
+            .authority
+            .pem
+            .clone(),
     )
         .into_response()
 }
@@ -108,10 +115,13 @@ pub async fn get_authority_certificate(State(console): State<Arc<Console>>) -> R
 pub async fn get_certificate_fingerprint(
     Call { console, .. }: ConsoleCall<NoParams, NoParams>,
 ) -> Result<Fingerprint, HttpFailure> {
-    let fingerprint = console.certificate.read().fingerprint();
+    let certificates = &console.access.certificates;
+    let fingerprint = certificates.fingerprint().unwrap_or_default();
+    let authority_fingerprint = certificates.issued.read().authority.fingerprint.clone();
     Ok(Fingerprint {
         schema: SCHEMA,
         fingerprint,
+        authority_fingerprint,
     })
 }
 

@@ -11,7 +11,7 @@ pub trait ConsoleHooks: Send + Sync {
     /// Loads the users from the configuration directory, at startup and on each reload.
     fn load_users(&self, config: &Path);
 
-    /// Merges the users that another node has sent in a [`crate::api::Request::Users`].
+    /// Merges the state that another node has sent in a [`crate::api::Request::Users`].
     ///
     /// # Errors
     /// Fails if `text` is invalid or the users cannot be stored.

@@ -62,6 +62,7 @@ fn build_cluster(test: u8) -> Cluster {
             ..Ports::default()
         },
         http: Http::default(),
+        console: None,
         fence: None,
         notify: Notify::default(),
         digest: String::new(),
