@@ -22,17 +22,20 @@ fn main() -> ExitCode {
     {
         return code;
     }
-    let result = match args::Cli::try_parse() {
+    let (result, json) = match args::Cli::try_parse() {
         Ok(cli) => {
             stream::init_logging();
-            commands::dispatch_command(&cli)
+            (commands::dispatch_command(&cli), cli.global.json)
         }
-        Err(error) => output::print_help_or_return_usage_error(&error).map(|()| ExitCode::SUCCESS),
+        Err(error) => (
+            output::print_help_or_return_usage_error(&error).map(|()| ExitCode::SUCCESS),
+            output::is_json_requested(),
+        ),
     };
     let code = match result {
         Ok(code) => code,
         Err(failure) => {
-            output::print_failure(&failure);
+            output::print_failure(&failure, json);
             ExitCode::from(failure.kind.exit_code())
         }
     };

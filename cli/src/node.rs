@@ -2,6 +2,7 @@
 
 use crate::args::Global;
 use crate::model::{ClusterStatus, ModuleStatus};
+use cluster::api::codes::FailureCode;
 use cluster::api::{Pong, Request};
 use cluster_config::Problem;
 use fsrepl::engine::control;
@@ -322,5 +323,6 @@ pub fn fetch_module_status(global: &Global, name: &str) -> Result<ModuleStatus, 
         format!("cannot use module {name}"),
         format!("{} has no module of that name", all.node),
         hint,
-    ))
+    )
+    .with_code(FailureCode::UnknownModule))
 }

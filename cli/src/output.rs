@@ -15,12 +15,26 @@ use std::time::SystemTime;
 /// the reader has exited or stalled, which it can detect from their sequence numbers.
 static STATES: LossyWriter = LossyWriter::new(false);
 
-/// Prints the one-line error of a failed command.
-pub fn print_failure(failure: &Failure) {
-    crate::stream::write_log_line(&format!(
-        "understudy: {}",
-        to_single_line(&failure.to_string())
-    ));
+/// Prints the error of a failed command as one line of text or JSON. It goes to stderr in both
+/// cases, because some commands print a result on stdout and then fail.
+pub fn print_failure(failure: &Failure, json: bool) {
+    let message = to_single_line(&failure.to_string());
+    crate::stream::write_log_line(&if json {
+        json!({
+            "schema": SCHEMA, "event": "error", "exit_code": failure.kind.exit_code(),
+            "reason_code": failure.reason_code(), "operation": failure.operation,
+            "reason": failure.reason, "hint": failure.hint, "message": message,
+        })
+        .to_string()
+    } else {
+        format!("understudy: {message}")
+    });
+}
+
+/// Returns true if a command line that cannot be parsed contains the option `--json`.
+pub fn is_json_requested() -> bool {
+    let mut options = std::env::args_os().skip(1).take_while(|arg| arg != "--");
+    options.any(|arg| arg == "--json")
 }
 
 /// Returns a reporter that prints an engine's events as text or JSON.
@@ -115,11 +129,12 @@ fn convert_clap_error_to_failure(error: &clap::Error) -> Failure {
         }
         _ => summarize_clap_error(&rendered),
     };
+    let argv = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());
     Failure::new(
         FailureKind::Usage,
         "invalid usage",
         cause,
-        format!("see `{} --help`", help_command_for_args(std::env::args())),
+        format!("see `{} --help`", help_command_for_args(argv)),
     )
 }
 

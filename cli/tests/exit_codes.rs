@@ -1,5 +1,5 @@
 //! Checks the interface that scripts rely on: exit codes, and exactly one line on stderr for a
-//! failure.
+//! failure, as text or as JSON.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -25,6 +25,26 @@ fn assert_command_fails(run: &Path, args: &[&str], code: i32, expected: &str) {
     assert!(
         stderr.starts_with("understudy: ") && stderr.contains(expected),
         "{args:?}: {stderr}"
+    );
+
+    let output = run_understudy(run, &[args, &["--json"]].concat());
+    assert_eq!(output.status.code(), Some(code), "{args:?}");
+    assert!(output.stdout.is_empty(), "{args:?}");
+    let error: serde_json::Value = serde_json::from_slice(&output.stderr).expect("one JSON object");
+    let reason_code = match code {
+        1 => "failed",
+        2 => "usage",
+        _ => "unreachable",
+    };
+    assert!(
+        error["schema"] == 1
+            && error["event"] == "error"
+            && error["exit_code"] == code
+            && error["reason_code"] == reason_code
+            && error["message"]
+                .as_str()
+                .is_some_and(|text| text.contains(expected)),
+        "{args:?}: {error}"
     );
 }
 
@@ -67,7 +87,7 @@ fn every_failure_prints_one_line_with_its_exit_code() {
         6,
         "no daemon or replica is running on this node",
     );
-    assert_command_fails(run, &["status", "--json", "data"], 6, "data");
+    assert_command_fails(run, &["status", "data"], 6, "data");
     assert_command_fails(run, &["sync", "data"], 6, "data");
 }
 

@@ -338,7 +338,8 @@ fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
         "the status check did not return OK",
         format!("the result is {level}"),
         "run `understudy status` for details",
-    ))
+    )
+    .with_code(cluster::api::codes::FailureCode::StatusNotOk))
 }
 
 /// Shows the status until interrupted. Only a failure of the first query is fatal. Later failures
@@ -365,7 +366,7 @@ fn watch_status(name: Option<&str>, global: &Global) -> EngineResult {
             Err(failure) => {
                 let text = failure.to_string();
                 if last_error.as_ref() != Some(&text) {
-                    output::print_failure(&failure);
+                    output::print_failure(&failure, global.json);
                 }
                 last_error = Some(text);
             }

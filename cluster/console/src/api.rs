@@ -243,6 +243,8 @@ pub struct ErrorResponse {
     pub operation: String,
     #[serde(rename = "why")]
     pub reason: String,
+    /// The stable reason code.
+    pub reason_code: String,
     /// The next step for the operator.
     #[serde(rename = "cure")]
     pub hint: String,

@@ -4,6 +4,7 @@ use crate::api::ErrorResponse;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cluster::api::SCHEMA;
+use cluster::api::codes::FailureCode;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,22 +31,14 @@ impl From<Failure> for HttpFailure {
 
 impl IntoResponse for HttpFailure {
     fn into_response(self) -> Response {
-        let HttpFailure(
-            status,
-            Failure {
-                kind,
-                operation,
-                reason,
-                hint,
-                ..
-            },
-        ) = self;
+        let HttpFailure(status, failure) = self;
         let body = ErrorResponse {
             schema: SCHEMA,
-            operation,
-            reason,
-            hint,
-            code: kind.exit_code(),
+            reason_code: failure.reason_code().to_owned(),
+            code: failure.kind.exit_code(),
+            operation: failure.operation,
+            reason: failure.reason,
+            hint: failure.hint,
         };
         (
             status,
@@ -62,10 +55,16 @@ pub fn build_http_failure(
     reason: impl Into<String>,
     hint: &str,
 ) -> HttpFailure {
-    HttpFailure(
-        status,
-        Failure::new(FailureKind::Refused, operation, reason, hint),
-    )
+    let failure = Failure::new(FailureKind::Refused, operation, reason, hint);
+    let code = match status {
+        StatusCode::UNAUTHORIZED => FailureCode::Unauthenticated,
+        StatusCode::FORBIDDEN => FailureCode::Forbidden,
+        StatusCode::NOT_FOUND => FailureCode::NotFound,
+        StatusCode::TOO_MANY_REQUESTS => FailureCode::TooManyLogins,
+        StatusCode::SERVICE_UNAVAILABLE => FailureCode::Busy,
+        _ => return HttpFailure(status, failure),
+    };
+    HttpFailure(status, failure.with_code(code))
 }
 
 pub fn json_response(response: &impl Serialize) -> HttpResult {

@@ -174,6 +174,23 @@ pub enum SourceProblem {
     NoSpace,
 }
 
+/// The reason code of a failed command or console request, if it is more specific than its exit code
+/// and is not a refusal by the failover state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr, VariantNames)]
+#[strum(serialize_all = "snake_case")]
+pub enum FailureCode {
+    AlreadyExists,
+    Busy,
+    StatusNotOk,
+    UnknownModule,
+
+    // Only in the console's API.
+    Forbidden,
+    NotFound,
+    TooManyLogins,
+    Unauthenticated,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,7 +206,8 @@ mod tests {
     #[test]
     fn every_reason_code_is_documented() {
         let manual = include_str!("../../../docs/reason-codes.md");
-        let enums: [(&[&str], &[&str]); 7] = [
+        let enums: [(&[&str], &[&str]); 8] = [
+            (FailureCode::VARIANTS, &["Errors"]),
             (HealthCode::VARIANTS, &["Module health"]),
             (FindingCode::VARIANTS, &["Warnings"]),
             (FailoverReason::VARIANTS, &["Failover readiness"]),

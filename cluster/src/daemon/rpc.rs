@@ -98,6 +98,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                     operation: failure.operation,
                     reason: failure.reason,
                     hint: failure.hint,
+                    reason_code: failure.specific_code,
                 },
             }
         }

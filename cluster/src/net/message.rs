@@ -93,6 +93,9 @@ pub enum Message {
         /// The next step for the operator.
         #[serde(rename = "cure")]
         hint: String,
+        /// The reason code, if it is more specific than the exit code.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        reason_code: Option<Box<str>>,
     },
     /// Acknowledges a message.
     Done,

@@ -343,6 +343,19 @@ impl FailureKind {
             FailureKind::Unreachable => 6,
         }
     }
+
+    /// Returns the reason code of a failure that has no more specific one. The names are a stable
+    /// interface.
+    pub fn reason_code(self) -> &'static str {
+        match self {
+            FailureKind::Failed => "failed",
+            FailureKind::Usage => "usage",
+            FailureKind::Refused => "refused",
+            FailureKind::TimedOut => "timeout",
+            FailureKind::Differs => "differs",
+            FailureKind::Unreachable => "unreachable",
+        }
+    }
 }
 
 /// The error of a command. It is displayed as one line with the failed operation, the cause and the
@@ -359,6 +372,9 @@ pub struct Failure {
     pub reason: String,
     /// The next step for the operator. It may be empty.
     pub hint: String,
+    /// A stable reason code that is more specific than `kind`. It is a name, because it belongs to
+    /// one of several enums and may come from another version.
+    pub specific_code: Option<Box<str>>,
 }
 
 impl Failure {
@@ -375,6 +391,7 @@ impl Failure {
             operation: operation.into(),
             reason: reason.into(),
             hint: hint.into(),
+            specific_code: None,
         }
     }
 
@@ -411,6 +428,20 @@ impl Failure {
     /// reports a failure which is handled automatically.
     pub fn without_hint(&self) -> String {
         format!("{}: {}", self.operation, self.reason)
+    }
+
+    /// Returns the stable reason code, which `docs/reason-codes.md` explains.
+    pub fn reason_code(&self) -> &str {
+        (self.specific_code.as_deref()).unwrap_or(self.kind.reason_code())
+    }
+
+    /// Sets a reason code that is more specific than the kind.
+    pub fn with_code(self, code: impl fmt::Display) -> Self {
+        let specific_code = Some(code.to_string().into());
+        Failure {
+            specific_code,
+            ..self
+        }
     }
 
     /// Sets the machine-readable cause.

@@ -207,6 +207,8 @@ pub enum Effect {
 pub struct Refusal {
     /// The explanation for the operator.
     pub reason: String,
+    /// The stable form of `reason`, if the state machine refused the command.
+    pub reason_code: Option<ReasonCode>,
     /// The `--accept` value with which the command would be carried out, if any.
     pub required_accept: Option<Accept>,
     /// True if `reason` already states the next step, so that a general hint is redundant.
@@ -222,6 +224,7 @@ impl Refusal {
             .filter(|_| step.reason_code == ReasonCode::AcceptRequired);
         step.is_refusal().then(|| Refusal {
             reason: step.reason.clone(),
+            reason_code: Some(step.reason_code),
             required_accept,
             includes_hint: matches!(
                 step.reason_code,
@@ -240,6 +243,7 @@ impl From<&str> for Refusal {
     fn from(reason: &str) -> Refusal {
         Refusal {
             reason: reason.to_owned(),
+            reason_code: None,
             required_accept: None,
             includes_hint: false,
         }

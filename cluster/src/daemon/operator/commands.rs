@@ -301,6 +301,7 @@ pub fn run_local_command(
         }),
         Ok(Err(Refusal {
             reason: cause,
+            reason_code,
             required_accept: required,
             includes_hint,
         })) => {
@@ -337,7 +338,10 @@ pub fn run_local_command(
                 Some(note) => format!("{cause}; {note}"),
                 None => cause,
             };
-            Err(build_refusal_failure(operation(), reason, &advice))
+            Err(Failure {
+                specific_code: reason_code.map(|code| <&str>::from(code).into()),
+                ..build_refusal_failure(operation(), reason, &advice)
+            })
         }
         Err(_) => {
             let cause = "the daemon is busy with this module and did not respond in time";

@@ -389,7 +389,8 @@ fn refuse_doubtful_sync_source_unless_confirmed(
                 operation,
                 format!("{}; nothing was changed", doubt.reason),
                 &hint,
-            ))
+            )
+            .with_code(&doubt.reason_code))
         }
         _ => Ok(()),
     }

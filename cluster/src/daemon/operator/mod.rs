@@ -12,6 +12,7 @@ pub mod status;
 pub(super) use engine::query_engine_status as engine_status;
 
 use super::node::{LocalConfig, ModuleHandle, Node};
+use crate::api::codes::FailureCode;
 use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
 use crate::net::{ErrorCode, Message};
 use cluster_core::NodeId;
@@ -209,6 +210,7 @@ pub fn build_unknown_module_failure(node: &Node, module: &str) -> Failure {
         format!("{} has no module of that name", node.name()),
         hint,
     )
+    .with_code(FailureCode::UnknownModule)
 }
 
 /// Returns the handle of a module on this node.
@@ -297,12 +299,11 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
             operation,
             reason: cause,
             hint,
-        } => Err(Failure::new(
-            failure_kind_from_exit_code(exit),
-            operation,
-            cause,
-            hint,
-        )),
+            reason_code,
+        } => Err(Failure {
+            specific_code: reason_code,
+            ..Failure::new(failure_kind_from_exit_code(exit), operation, cause, hint)
+        }),
         Message::Error { code, reason } if code == ErrorCode::NoDaemon => Err(Failure::new(
             FailureKind::Failed,
             operation.clone(),

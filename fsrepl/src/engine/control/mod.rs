@@ -317,6 +317,7 @@ fn build_response(outcome: Result<Value, Failure>) -> Value {
         Ok(result) => json!({ "schema": SCHEMA, "ok": true, "result": result }),
         Err(failure) => json!({ "schema": SCHEMA, "ok": false, "error": {
             "exit": failure.kind.exit_code(), "what": failure.operation, "why": failure.reason, "cure": failure.hint,
+            "reason_code": failure.specific_code,
         }}),
     }
 }
@@ -400,12 +401,11 @@ impl<'a> ControlClient<'a> {
         }
         let error = &reply["error"];
         let text = |key: &str| error[key].as_str().unwrap_or_default().to_owned();
-        Err(Failure::new(
-            failure_kind_from_exit_code(&error["exit"]),
-            text("what"),
-            text("why"),
-            text("cure"),
-        ))
+        let kind = failure_kind_from_exit_code(&error["exit"]);
+        Err(Failure {
+            specific_code: error["reason_code"].as_str().map(Box::from),
+            ..Failure::new(kind, text("what"), text("why"), text("cure"))
+        })
     }
 }
 
