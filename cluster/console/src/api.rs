@@ -139,6 +139,8 @@ pub struct EventQuery {
 pub struct EventList {
     pub schema: u32,
     pub events: Vec<Entry>,
+    /// The nodes whose events are missing, because they did not respond.
+    pub unreachable: Vec<String>,
 }
 
 /// Selects the source node for the first start.

@@ -7,6 +7,12 @@ use std::time::Duration;
 pub const CONSOLE_CONNECTIONS: usize = 128;
 /// The maximum number of connections per client to the console port.
 pub const CONSOLE_PER_CLIENT: usize = 32;
+/// The maximum number of read requests in progress. The other connections remain for commands.
+pub const CONCURRENT_READS: usize = CONSOLE_CONNECTIONS / 4 * 3;
+/// The maximum number of read requests in progress for one client.
+pub const READS_PER_CLIENT: usize = CONSOLE_PER_CLIENT / 4 * 3;
+/// The timeout for another node's events. A host may die before its heartbeats are missed.
+pub const EVENTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a long poll by a console page. It is shorter than the lifetime of a connection.
 pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a request body in bytes.

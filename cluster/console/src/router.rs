@@ -2,6 +2,7 @@
 //! the routes and the OpenAPI description are generated from these declarations.
 
 use crate::api::NoParams;
+use crate::blocking::ReadLimiter;
 use crate::login::AuthenticatedUser;
 use crate::openapi::OpenApi;
 use crate::response::{
@@ -42,6 +43,7 @@ pub struct Call<P, T, S> {
 pub struct ApiRouter<S> {
     pub routes: Router<Arc<S>>,
     pub openapi: OpenApi,
+    reads: Arc<ReadLimiter>,
 }
 
 impl<S: SessionAuth> Default for ApiRouter<S> {
@@ -57,6 +59,7 @@ impl<S: SessionAuth> ApiRouter<S> {
         ApiRouter {
             routes: Router::new(),
             openapi,
+            reads: Arc::default(),
         }
     }
 
@@ -79,6 +82,7 @@ impl<S: SessionAuth> ApiRouter<S> {
             self.openapi
                 .add_operation::<P, T, A>(method, path, role, summary),
         );
+        let reads = (*method == Method::GET).then(|| self.reads.clone());
         let handler = async move |State(console): State<Arc<S>>,
                                   ConnectInfo(from): ConnectInfo<SocketAddr>,
                                   path_params: Result<Path<P>, PathRejection>,
@@ -97,6 +101,7 @@ impl<S: SessionAuth> ApiRouter<S> {
                     (AuthenticatedUser { name, role }, None)
                 }
             };
+            let _read = reads.as_ref().map(|reads| reads.admit(from)).transpose()?;
             let Path(path_params) = path_params.map_err(|_| not_found_failure())?;
             let input = parse_input(request, &known_fields).await?;
             json_response(

@@ -1,6 +1,6 @@
 //! The state of the daemon's console.
 
-use crate::blocking::run_with_permit;
+use crate::blocking::{WorkerPools, Workload, run_with_permit};
 use crate::certificate::CertificateStore;
 use crate::feed::StatusFeed;
 use crate::limits;
@@ -10,13 +10,12 @@ use crate::session::SessionAuth;
 use crate::shared::SharedStore;
 use cluster::api::Request;
 use cluster::daemon::console::DaemonHandle;
-use cluster::daemon::http;
 use cluster_core::Moment;
 use fsrepl_net::connection_limiter::PortSlots;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 /// The state that exists even if this node does not serve the console: such a node still stores the
 /// users that it receives.
@@ -55,12 +54,7 @@ pub struct Console {
     pub access: Arc<ConsoleAccess>,
     pub feed: StatusFeed,
     pub slots: Arc<PortSlots>,
-    request_permits: Arc<Semaphore>,
-    /// Serialises password checks, so that guessing cannot starve authenticated users.
-    pub login_permits: Arc<Semaphore>,
-    /// Serialises queries for the replication lag. Browser pages send them automatically and an
-    /// engine may hang, so they must not delay commands.
-    pub lag_permits: Arc<Semaphore>,
+    pools: WorkerPools,
 }
 
 impl Console {
@@ -71,28 +65,27 @@ impl Console {
             access,
             feed: StatusFeed::default(),
             slots: PortSlots::new(limits::CONSOLE_CONNECTIONS, limits::CONSOLE_PER_CLIENT),
-            request_permits: Arc::new(Semaphore::new(http::limits::CONSOLE_CONCURRENT_QUERIES)),
-            login_permits: Arc::new(Semaphore::new(1)),
-            lag_permits: Arc::new(Semaphore::new(1)),
+            pools: WorkerPools::default(),
         })
     }
 
     /// Runs blocking work on a separate thread.
     pub async fn run_blocking<T: Send + 'static>(
         self: &Arc<Console>,
+        workload: Workload,
         work: impl FnOnce(&DaemonHandle) -> T + Send + 'static,
     ) -> Result<T, HttpFailure> {
         let daemon = self.daemon.clone();
-        run_with_permit(&self.request_permits, move || work(&daemon)).await
+        run_with_permit(self.pools.permits(workload), move || work(&daemon)).await
     }
 
-    /// Executes an API request as the command line would, on a separate thread.
-    pub async fn execute_request<A: DeserializeOwned>(
+    /// Executes a read request as the command line would, on a separate thread.
+    pub async fn execute_read<A: DeserializeOwned>(
         self: &Arc<Console>,
         request: Request,
     ) -> Result<A, HttpFailure> {
         decode_response(
-            self.run_blocking(move |daemon| daemon.execute(request))
+            self.run_blocking(Workload::Read, move |daemon| daemon.execute(request))
                 .await??,
         )
     }

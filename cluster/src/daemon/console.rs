@@ -14,12 +14,14 @@ use crate::api::status::ClusterStatus;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;
 use cluster_config::{Cluster, Module, NodeConfig};
+use cluster_core::NodeId;
 use fsrepl::engine::control::api::{Confirmed, Lag};
 use fsrepl_types::report::Failure;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A web console that the daemon starts.
 pub trait ConsoleService: ConsoleHooks {
@@ -58,6 +60,11 @@ impl DaemonHandle {
     /// Returns this node's name.
     pub fn node_name(&self) -> &str {
         self.node.name()
+    }
+
+    /// Returns true if the node `id` is this one or sends heartbeats.
+    pub fn is_reachable(&self, id: NodeId) -> bool {
+        operator::status::is_reachable(&self.node, id)
     }
 
     /// Returns the configuration directory.
@@ -105,6 +112,24 @@ impl DaemonHandle {
     /// Returns the failure that the command line would print.
     pub fn execute(&self, request: Request) -> Result<Value, Failure> {
         operator::dispatch_request(&self.node, request)
+    }
+
+    /// Executes a request on the node `id`, which may be this one. Waits at most `timeout` for
+    /// another node.
+    ///
+    /// # Errors
+    /// Fails with `Unreachable` if the node does not respond, and otherwise like
+    /// [`DaemonHandle::execute`].
+    pub fn execute_on_node(
+        &self,
+        id: NodeId,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Value, Failure> {
+        if id == self.node.config.local_id {
+            return operator::execute_request_locally(&self.node, request);
+        }
+        operator::call_node_with_timeout(&self.node, id, &request, timeout)
     }
 
     /// Sends a request that returns [`Confirmed`] to each other node in turn. Returns the names of

@@ -6,6 +6,7 @@
 //!
 //! - `rpc` and `outbox`: messages from and to other nodes
 //! - `operator` and `http`: requests from the command line and over HTTP
+//! - `admission`: limits on read requests from the command line
 //! - `console`: the interface to the web console
 //! - `status_store`: observed, desired and advertised state
 //! - `evidence_expiry`: withdraws the OK status of a module whose thread is blocked
@@ -21,6 +22,7 @@
 //! - `client_network`: monitoring of the interfaces through which clients reach this node
 //! - `replaced`: handling of a server that has been replaced by another of the same name
 
+mod admission;
 pub mod auxiliary;
 mod client_network;
 pub mod console;
@@ -166,10 +168,13 @@ pub fn run(
         faults,
     )?;
     // Bind the control socket first, so that a second daemon fails before it changes anything.
-    let handler_node = node.clone();
-    let control = ControlServer::start(&socket_directory(&options.run), SOCKET, move |request| {
-        operator::dispatch_request(&handler_node, request)
-    })?;
+    let (handler_node, gate) = (node.clone(), admission::Admission::default());
+    let control = ControlServer::start_with_limit(
+        &socket_directory(&options.run),
+        SOCKET,
+        admission::MAX_CLIENTS,
+        move |request| gate.dispatch_request(&handler_node, request),
+    )?;
     let server = start_rpc_server(&node)?;
     let (sender, heartbeat_events) = bounded(EVENT_QUEUE_LEN);
     let origin = Origin {

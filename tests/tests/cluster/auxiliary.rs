@@ -1,11 +1,13 @@
 //! Faults of auxiliary features affect neither failover nor the operator's commands.
 
 use crate::console::run_curl;
+use crate::console_access::{Session, format_api_url};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::hosts::send_signal;
@@ -118,5 +120,47 @@ fn node_takes_over_despite_auxiliary_faults_and_recovers_from_them() {
             let is_served = || (run_curl(&node.host, &request).0 == 200).then_some(());
             poll_until_some(WORK_TIMEOUT, is_served).expect(&url);
         }
+    });
+}
+
+/// Regression test: reads waited 30 s for the dead host, and occupied the console's workers and the
+/// control socket.
+#[test]
+fn commands_succeed_under_many_reads_after_a_host_has_died() {
+    run_scenario("c-many-reads", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let root = Session::log_in_as_root(&site, 0);
+        site.set_inbound_blocked(1, 0, true);
+        site.nodes[1].freeze();
+        let (site, hub, node) = (&site, &site.hub, &site.nodes[0]);
+        let url = format_api_url(site, 0, "events?count=9");
+        let request = ["-H", &root.header, &url];
+        let is_saturated = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let readers = [(); 8].map(|()| scope.spawn(|| run_curl(hub, &request)));
+            for reader in readers {
+                let (status, response) = reader.join().expect("the request completes");
+                assert!(
+                    status == 200 && response["unreachable"] == json!(["b"]),
+                    "{response}"
+                );
+            }
+            node.wait_state("ALONE", WORK_TIMEOUT);
+            // These long polls are the requests of `log --follow`. The commands end them.
+            let position = node.send_module_request("log", json!({}))["position"].take();
+            for _ in 0..70 {
+                let poll = json!({ "module": MODULE, "after": position, "wait_ms": 25_000 });
+                let is_saturated = &is_saturated;
+                scope.spawn(move || {
+                    let response = node.send_daemon_request("log", &poll);
+                    is_saturated.fetch_or(response.is_err_and(|err| err.contains("busy")), SeqCst);
+                });
+            }
+            poll_until_some(WORK_TIMEOUT, || is_saturated.load(SeqCst).then_some(()))
+                .expect("surplus reads are refused");
+            node.run_cli(["restart", MODULE]);
+            let request = format!(r#"POST modules/{MODULE}/reset {{"node":"a"}}"#);
+            assert_eq!(root.call(site, 0, &request).0, 200);
+        });
     });
 }

@@ -5,7 +5,7 @@ use crate::api::{
     Credentials, CurrentUser, Fingerprint, LoginResponse, NewUser, NoParams, NodeConsole, UserList,
     UserParam, UsersChanged,
 };
-use crate::blocking::run_with_permit;
+use crate::blocking::Workload;
 use crate::login::{AuthenticatedUser, Authenticator};
 use crate::response::{HttpFailure, build_http_failure};
 use crate::router::Call;
@@ -50,7 +50,7 @@ pub async fn log_out(
 ) -> Result<UsersChanged, HttpFailure> {
     let access = console.access.clone();
     let session = session.expect("the route should require a login");
-    let revoked = console.run_blocking(move |daemon| {
+    let revoked = console.run_blocking(Workload::Logout, move |daemon| {
         let revoke = |users: &mut Users| users.revoke_session(&principal.name, session);
         if let Err(err) = access.shared.users.enforce(daemon.config_dir(), revoke) {
             tracing::error!(%err, "failed to record a logout; it is in effect until the daemon restarts");
@@ -74,7 +74,7 @@ async fn check_password(
     password: String,
 ) -> Result<Option<AuthenticatedUser>, HttpFailure> {
     let access = console.access.clone();
-    let verified = run_with_permit(&console.login_permits, move || {
+    let verified = console.run_blocking(Workload::Login, move |_| {
         let (login, now) = (&access.login, access.now());
         let wait = login.remaining_backoff(from, now);
         if !wait.is_zero() {
@@ -203,7 +203,7 @@ async fn update_users_on_all_nodes(
     change: impl FnOnce(&mut Users) -> Result<(), UserError> + Send + 'static,
 ) -> Result<UsersChanged, HttpFailure> {
     let (by, access) = (principal.name.clone(), console.access.clone());
-    let changed = console.run_blocking(move |daemon| {
+    let changed = console.run_blocking(Workload::Command, move |daemon| {
         let users = access.shared.users.update(daemon.config_dir(), change)?;
         let names: Vec<String> = users
             .user

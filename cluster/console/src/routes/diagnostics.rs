@@ -5,12 +5,15 @@ use crate::api::{
     ChannelResult, EventList, EventQuery, NoParams, NotifyTestResponse, StatusPoll, StatusUpdate,
     SupportResponse,
 };
+use crate::blocking::Workload;
 use crate::limits;
 use crate::response::HttpFailure;
 use crate::router::Call;
 use cluster::api::{self, Request, SCHEMA};
 use cluster::daemon::console::DaemonHandle;
 use cluster::module::events::Entry;
+use cluster_core::NodeId;
+use fsrepl_types::report::FailureKind;
 
 /// Long poll: returns the cluster status as soon as its version number differs from `after`, or no
 /// status when the poll times out.
@@ -27,47 +30,62 @@ pub async fn list_events(
     Call { console, input, .. }: ConsoleCall<NoParams, EventQuery>,
 ) -> Result<EventList, HttpFailure> {
     let count = input.count.clamp(1, limits::MAX_EVENTS);
-    let events = console
-        .run_blocking(move |daemon| collect_cluster_events(daemon, input.module.as_deref(), count))
-        .await?;
-    Ok(EventList {
-        schema: SCHEMA,
-        events,
-    })
+    let collect =
+        move |daemon: &DaemonHandle| collect_cluster_events(daemon, input.module.as_deref(), count);
+    console.run_blocking(Workload::Read, collect).await
 }
 
-fn collect_cluster_events(daemon: &DaemonHandle, only: Option<&str>, count: u64) -> Vec<Entry> {
-    let modules = daemon.modules();
-    let mut all = Vec::new();
-    for module in modules
-        .iter()
-        .filter(|module| only.is_none_or(|only| only == module.name))
-    {
-        for id in &module.nodes {
-            let name = daemon.cluster().node_name(*id).to_owned();
-            let log = api::LogRequest {
-                module: module.name.clone(),
-                node: Some(name),
-                count: Some(count),
-                ..api::LogRequest::default()
+fn collect_cluster_events(daemon: &DaemonHandle, only: Option<&str>, count: u64) -> EventList {
+    let mut modules = daemon.modules();
+    modules.retain(|module| only.is_none_or(|only| only == module.name));
+    let (mut events, mut unreachable) = (Vec::new(), Vec::new());
+    for node in &daemon.cluster().nodes {
+        let on_node = modules
+            .iter()
+            .filter(|module| module.nodes.contains(&node.id));
+        for module in on_node {
+            let Some(entries) = read_events(daemon, node.id, &module.name, count) else {
+                unreachable.push(node.name.clone());
+                break;
             };
-            // Skip unreachable nodes; the status already reports them.
-            let results = daemon
-                .execute(Request::ReadLog(log))
-                .ok()
-                .and_then(|value| serde_json::from_value::<api::LogResponse>(value).ok());
-            all.extend(results.unwrap_or_default().events);
+            events.extend(entries);
         }
     }
-    all.sort_by(|a, b| a.time.cmp(&b.time));
-    all.split_off(all.len().saturating_sub(count as usize))
+    events.sort_by(|a, b| a.time.cmp(&b.time));
+    EventList {
+        schema: SCHEMA,
+        events: events.split_off(events.len().saturating_sub(count as usize)),
+        unreachable,
+    }
+}
+
+/// Returns a module's latest events on one node, or `None` if the node is unreachable.
+fn read_events(daemon: &DaemonHandle, id: NodeId, module: &str, count: u64) -> Option<Vec<Entry>> {
+    if !daemon.is_reachable(id) {
+        return None;
+    }
+    let request = Request::ReadLog(api::LogRequest {
+        module: module.to_owned(),
+        count: Some(count),
+        ..api::LogRequest::default()
+    });
+    match daemon.execute_on_node(id, request, limits::EVENTS_TIMEOUT) {
+        Err(failure) if failure.kind == FailureKind::Unreachable => None,
+        // The node may not have loaded the module yet.
+        Err(_) => Some(Vec::new()),
+        Ok(value) => Some(
+            serde_json::from_value::<api::LogResponse>(value)
+                .unwrap_or_default()
+                .events,
+        ),
+    }
 }
 
 pub async fn get_config_differences(
     Call { console, .. }: ConsoleCall<NoParams, NoParams>,
 ) -> Result<api::ConfigDiffResponse, HttpFailure> {
     console
-        .execute_request(Request::ConfigDiff { node: None })
+        .execute_read(Request::ConfigDiff { node: None })
         .await
 }
 
@@ -75,7 +93,7 @@ pub async fn send_test_notifications(
     Call { console, .. }: ConsoleCall<NoParams, NoParams>,
 ) -> Result<NotifyTestResponse, HttpFailure> {
     let results = console
-        .run_blocking(|daemon| {
+        .run_blocking(Workload::Read, |daemon| {
             cluster::health::notify::send_test_notification(
                 &daemon.cluster().notify,
                 &daemon.cluster().name,
@@ -100,7 +118,7 @@ pub async fn send_test_notifications(
 pub async fn collect_support_bundles(
     Call { console, .. }: ConsoleCall<NoParams, NoParams>,
 ) -> Result<SupportResponse, HttpFailure> {
-    let nodes = console.run_blocking(|daemon| {
+    let nodes = console.run_blocking(Workload::Read, |daemon| {
         let one = |member: &cluster_config::NodeConfig| {
             daemon.execute(Request::Support {
                 node: Some(member.name.clone()),

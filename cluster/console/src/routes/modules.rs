@@ -5,7 +5,7 @@ use crate::api::{
     ClientParam, ConflictCopyList, LagResponse, ModuleCommandParams, ModuleParam, NoParams,
     SourceParam, Verb,
 };
-use crate::blocking::run_with_permit;
+use crate::blocking::Workload;
 use crate::login::AuthenticatedUser;
 use crate::response::{HttpFailure, decode_response};
 use crate::router::Call;
@@ -34,7 +34,7 @@ pub async fn describe_existing_data_on_each_node(
     }: ConsoleCall<ModuleParam, SourceParam>,
 ) -> Result<api::FirstStartReport, HttpFailure> {
     let mut found: api::FirstStartReport = console
-        .execute_request(Request::InspectFirstStart {
+        .execute_read(Request::InspectFirstStart {
             module: path_params.module,
             node: input.node,
         })
@@ -59,7 +59,7 @@ pub async fn list_conflict_copies(
     }: ConsoleCall<ModuleParam, NoParams>,
 ) -> Result<ConflictCopyList, HttpFailure> {
     let status: ClusterStatus = console
-        .execute_request(Request::Status {
+        .execute_read(Request::Status {
             module: Some(path_params.module.clone()),
         })
         .await?;
@@ -90,7 +90,7 @@ pub async fn list_conflict_copies(
         };
         // If a node does not respond, keep the list from its last status.
         if let Ok(remote) = console
-            .execute_request::<api::EngineResponse<engine::ConflictCopies>>(Request::Engine(to))
+            .execute_read::<api::EngineResponse<engine::ConflictCopies>>(Request::Engine(to))
             .await
         {
             kept.retain(|tree| tree.node != node);
@@ -125,12 +125,9 @@ pub async fn get_replication_lag(
         console.daemon.find_module(&path_params.module)?.ack,
         Ack::Fsync | Ack::Async
     );
-    let daemon = console.daemon.clone();
     let lag = if ahead {
-        run_with_permit(&console.lag_permits, move || {
-            daemon.query_primary_lag(&path_params.module)
-        })
-        .await?
+        let query = move |daemon: &DaemonHandle| daemon.query_primary_lag(&path_params.module);
+        console.run_blocking(Workload::Lag, query).await?
     } else {
         None
     };
@@ -150,7 +147,7 @@ pub async fn find_server_assigned_to_client(
     }: ConsoleCall<ModuleParam, ClientParam>,
 ) -> Result<api::ClientOwners, HttpFailure> {
     console
-        .execute_request(Request::Whose {
+        .execute_read(Request::Whose {
             module: path_params.module,
             client: input.client,
         })
@@ -173,7 +170,7 @@ pub async fn create_module(
         ..
     }: ConsoleCall<NoParams, NewModule>,
 ) -> Result<ModuleCheckResult, HttpFailure> {
-    let created = console.run_blocking(move |daemon| {
+    let created = console.run_blocking(select_workload(new.dry_run), move |daemon| {
         if new.dry_run {
             return daemon.create_module(new);
         }
@@ -227,7 +224,7 @@ pub async fn run_module_command(
     let request: Request = control::parse_request(json!({ "verb": verb, "args": command }))?;
     let verb = request.command_name();
     let switched = command.on.map_or("", |on| if on { " on" } else { " off" });
-    let response = console.run_blocking(move |daemon| {
+    let response = console.run_blocking(select_workload(command.dry_run), move |daemon| {
         if !command.dry_run {
             log_command(
                 daemon,
@@ -240,6 +237,14 @@ pub async fn run_module_command(
         daemon.execute(request)
     });
     decode_response(response.await??)
+}
+
+fn select_workload(is_dry_run: bool) -> Workload {
+    if is_dry_run {
+        Workload::Preview
+    } else {
+        Workload::Command
+    }
 }
 
 fn log_command(

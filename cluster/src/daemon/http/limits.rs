@@ -26,9 +26,11 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent metrics and status requests.
 pub const CONCURRENT_QUERIES: usize = 2;
-/// The number of blocking threads for metrics, status and console queries, with a margin for a
-/// stuck query.
-pub const BLOCKING_THREADS: usize = CONCURRENT_QUERIES + CONSOLE_CONCURRENT_QUERIES + 3;
+/// The number of blocking threads that the web console may occupy.
+pub const CONSOLE_THREADS: usize = 20;
+/// The maximum number of blocking threads. It covers all users at once, including the reload of the
+/// metrics certificate, so that none waits for another.
+pub const BLOCKING_THREADS: usize = CONCURRENT_QUERIES + CONSOLE_THREADS + 1;
 /// The timeout for an engine's metrics. An engine responds from memory unless it is stuck.
 pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the certificate, key and token are checked for changes.
@@ -43,6 +45,3 @@ pub const MAX_FILE_BYTES: u64 = 1 << 20;
 pub const MIN_TOKEN_CHARS: usize = 16;
 /// The maximum length of a token, which must fit into a request head.
 pub const MAX_TOKEN_CHARS: usize = 1024;
-
-/// The maximum number of concurrent console requests that query engines, modules or other nodes.
-pub const CONSOLE_CONCURRENT_QUERIES: usize = 4;

@@ -14,9 +14,10 @@ pub(super) use engine::query_engine_status as engine_status;
 use super::node::{LocalConfig, ModuleHandle, Node};
 use crate::api::codes::FailureCode;
 use crate::api::{EngineRequest, EngineResponse, LogRequest, LogResponse, Pong, Request, SCHEMA};
-use crate::net::{ErrorCode, Message};
+use crate::net::{CallError, ErrorCode, Message};
 use cluster_core::NodeId;
 use cluster_core::failover::State;
+use cluster_core::heartbeat::Presence;
 use fsrepl::engine::control::api::Confirmed;
 use fsrepl_types::report::{Failure, FailureKind, OpenEnum};
 use serde::Serialize;
@@ -80,7 +81,7 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
 
 /// Waits until the modules are loaded, except for a ping. The daemon serves its socket before that,
 /// so that a second daemon finds the socket in use.
-fn wait_until_modules_loaded(node: &Node, request: &Request) -> Result<(), Failure> {
+pub(super) fn wait_until_modules_loaded(node: &Node, request: &Request) -> Result<(), Failure> {
     if matches!(request, Request::Ping {}) || node.modules.wait_until_loaded() {
         return Ok(());
     }
@@ -196,6 +197,9 @@ fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failur
 /// The timeout of a request to another node, where an engine may have to close a session first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The time in which a node without heartbeats must respond to a ping to receive a request.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Builds the failure for an unknown module.
 pub fn build_unknown_module_failure(node: &Node, module: &str) -> Failure {
     let known: Vec<String> = node.modules.names();
@@ -271,8 +275,20 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
         verb: encoded["verb"].as_str().unwrap_or_default().to_owned(),
         args: encoded["args"].to_string(),
     };
-    let bytes = client
-        .send_raw_request(&message.encode(), timeout)
+    // Connecting to a dead host would take the whole timeout. Heartbeats alone do not prove that
+    // it is dead, because they may be filtered.
+    let has_heartbeats = (node.peers.heartbeats.get())
+        .is_some_and(|heartbeats| heartbeats.node_reachability(to) == Presence::Reachable);
+    let probe = if has_heartbeats || timeout <= PROBE_TIMEOUT {
+        Ok(())
+    } else {
+        client.ping(PROBE_TIMEOUT).map_err(|err| match err {
+            CallError::Unreachable(_) | CallError::Refused(_) => err,
+            _ => CallError::Unreachable("its daemon does not respond".into()),
+        })
+    };
+    let bytes = probe
+        .and_then(|()| client.send_raw_request(&message.encode(), timeout))
         .map_err(|cause| {
             let hint = "check that its daemon is running and that its addresses are reachable";
             Failure::new(

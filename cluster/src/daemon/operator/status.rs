@@ -263,7 +263,7 @@ fn build_quorum_status(node: &Node) -> api::QuorumStatus {
 
 /// Returns true if node `id` is reachable. A daemon that has just started may receive a node's
 /// status before its first valid heartbeat, and that node counts as reachable.
-fn is_reachable(node: &Node, id: NodeId) -> bool {
+pub fn is_reachable(node: &Node, id: NodeId) -> bool {
     match node
         .peers
         .heartbeats

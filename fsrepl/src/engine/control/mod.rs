@@ -72,6 +72,7 @@ pub struct ControlServer {
 
 struct ControlShared {
     handler: Box<Handler>,
+    max_clients: usize,
     stopping: AtomicBool,
     clients: Mutex<HashMap<u64, UnixStream>>,
 }
@@ -85,6 +86,16 @@ impl ControlServer {
     pub fn start<R: DeserializeOwned>(
         run: &Path,
         name: &str,
+        handler: impl Fn(R) -> Result<Value, Failure> + Send + Sync + 'static,
+    ) -> Result<ControlServer, Failure> {
+        ControlServer::start_with_limit(run, name, CONTROL_CLIENTS, handler)
+    }
+
+    /// Like [`ControlServer::start`], for up to `max_clients` concurrent clients.
+    pub fn start_with_limit<R: DeserializeOwned>(
+        run: &Path,
+        name: &str,
+        max_clients: usize,
         handler: impl Fn(R) -> Result<Value, Failure> + Send + Sync + 'static,
     ) -> Result<ControlServer, Failure> {
         let handler = Box::new(move |request| handler(parse_request(request)?));
@@ -113,6 +124,7 @@ impl ControlServer {
         let listener = listen(run, &files, name).map_err(failed)?;
         let shared = Arc::new(ControlShared {
             handler,
+            max_clients,
             stopping: AtomicBool::new(false),
             clients: Mutex::new(HashMap::new()),
         });
@@ -227,8 +239,8 @@ fn admit_client(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
     };
     {
         let mut clients = shared.clients.lock();
-        if clients.len() >= CONTROL_CLIENTS {
-            let reason = format!("{CONTROL_CLIENTS} clients are already connected");
+        if clients.len() >= shared.max_clients {
+            let reason = format!("{} clients are already connected", shared.max_clients);
             let busy = Failure::new(
                 FailureKind::Refused,
                 "the replication engine cannot accept another command",
