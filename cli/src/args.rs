@@ -255,7 +255,7 @@ enum InvalidValue {
          are not resolved)"
     )]
     SocketAddress,
-    #[error("expected a duration with a unit, such as 500ms, 1s or 2m")]
+    #[error("expected a duration with a unit, such as 500ms, 1s or 2m, of at most one year")]
     Duration,
     #[error("expected a rate, such as 50MiB/s, 800kB/s or 1GB/s")]
     Rate,
@@ -282,8 +282,8 @@ fn parse_socket_address(text: &str) -> Result<SocketAddr, InvalidValue> {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
-    match humantime::parse_duration(text) {
-        Ok(time) if !time.is_zero() => Ok(time),
+    match cluster_config::parse_duration(text) {
+        Some(time) if !time.is_zero() => Ok(time),
         _ => Err(InvalidValue::Duration),
     }
 }

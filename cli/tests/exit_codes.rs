@@ -55,6 +55,12 @@ fn every_failure_prints_one_line_with_its_exit_code() {
     let peer = ["--to", "127.0.0.1:1"];
     assert_command_fails(run, &[], 2, "no command");
     assert_command_fails(run, &["swap"], 2, "swap");
+    for time in [
+        "18446744073709551615s",
+        "18446744073709551615s 1000000000ns",
+    ] {
+        assert_command_fails(run, &["swap", "db", "--timeout", time], 2, "one year");
+    }
     assert_command_fails(run, &["mount", "/"], 2, "--to");
     assert_command_fails(
         run,

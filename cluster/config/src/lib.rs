@@ -37,7 +37,7 @@ pub use module::{
     CheckTiming, FailurePolicy, Farm, Launch, Module, ModuleKind, Protocol, ReplicateConfig,
     VirtualIp,
 };
-pub use parse::{is_valid_name, parse_size};
+pub use parse::{is_valid_name, parse_duration, parse_size};
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

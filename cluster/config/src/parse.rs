@@ -42,11 +42,24 @@ pub(super) fn is_valid_interface_name(text: &str) -> bool {
         && text != ".."
 }
 
-/// Parses a duration of at most [`limits::MAX_DURATION`].
-pub(super) fn parse_duration(text: &str) -> Option<Duration> {
-    humantime::parse_duration(text)
-        .ok()
-        .filter(|time| *time <= limits::MAX_DURATION)
+/// Parses a duration of at most [`limits::MAX_DURATION`], so that adding it to a clock cannot
+/// overflow.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+    // `humantime` panics on some sums that overflow, so pass it one number and unit at a time.
+    let (mut total, mut rest) = (Duration::ZERO, text);
+    loop {
+        let unit = rest.find(char::is_alphabetic)?;
+        let next = rest[unit..].find(|c: char| c.is_ascii_digit());
+        let (term, tail) = rest.split_at(next.map_or(rest.len(), |at| unit + at));
+        total = total.checked_add(humantime::parse_duration(term).ok()?)?;
+        if tail.is_empty() {
+            return (total <= limits::MAX_DURATION).then_some(total);
+        }
+        rest = tail;
+    }
 }
 
 /// Parses a rate in bytes per second.
@@ -159,6 +172,7 @@ mod tests {
             ("1m30s", Some(90_000)),
             ("200ms", Some(200)),
             ("0s", Some(0)),
+            (" 1min 1.5 s ", Some(61_500)),
             ("24h", Some(86_400_000)),
         ] {
             assert_eq!(
@@ -175,6 +189,9 @@ mod tests {
             "5 parsecs",
             "400days",
             "99999999999999999999s",
+            "18446744073709551615s 1000000000ns",
+            "18446744073709551615.5s500ms",
+            "1s 0",
         ] {
             assert_eq!(parse_duration(text), None, "{text}");
         }

@@ -90,6 +90,19 @@ fn node_takes_over_despite_auxiliary_faults_and_recovers_from_them() {
         let (code, output) = site.nodes[1].try_run_cli(["console"]);
         assert!(code == Some(3) && !output.contains("https://"), "{output}");
 
+        // Regression test: this duration made the parser panic, which terminated the daemon.
+        let file = site.nodes[1].host.dir.join("config/cluster.toml");
+        let before = fs::read_to_string(&file).expect("read cluster.toml");
+        let fence =
+            "[fence]\ncommand = [\"/bin/true\"]\ndelay = \"18446744073709551615s 1000000000ns\"";
+        fs::write(&file, format!("{before}{fence}")).expect("write cluster.toml");
+        let (code, output) = site.nodes[1].try_run_cli(["reload"]);
+        assert!(
+            code == Some(2) && output.contains("fence.delay"),
+            "{output}"
+        );
+        fs::write(&file, before).expect("write cluster.toml");
+
         site.power_off(0);
         let node = &site.nodes[1];
         node.wait_state("ALONE", WORK_TIMEOUT);

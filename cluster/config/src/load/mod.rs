@@ -267,14 +267,24 @@ fn parse_document<T>(
     text: &str,
     read: impl FnOnce(&Section<'_>) -> Option<T>,
 ) -> Result<T, Vec<Problem>> {
-    let document = Document::parse(file, text)?;
-    let root = document.root();
-    let value = read(&root);
-    root.report_unknown_keys();
-    match value {
-        Some(value) if document.error_count() == 0 => Ok(value),
-        _ => Err(document.into_problems()),
+    let parse = || {
+        let document = Document::parse(file, text)?;
+        let root = document.root();
+        let value = read(&root);
+        root.report_unknown_keys();
+        match value {
+            Some(value) if document.error_count() == 0 => Ok(value),
+            _ => Err(document.into_problems()),
+        }
+    };
+    // A file must not be able to terminate a running daemon. Tests and fuzzers need the panic.
+    if cfg!(debug_assertions) {
+        return parse();
     }
+    fsrepl::panics::catch_panic(parse).unwrap_or_else(|| {
+        let problem = "an internal error occurred while reading this file";
+        Err(vec![Problem::in_file(file, problem, "report this bug")])
+    })
 }
 
 /// Makes `path` absolute, because daemons change their working directory.

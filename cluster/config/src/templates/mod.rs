@@ -415,9 +415,7 @@ impl ValueKind {
             ValueKind::Directory | ValueKind::File => is_normalized_absolute_path(value),
             ValueKind::Port => value.parse::<u16>().is_ok_and(|port| port > 0),
             ValueKind::Number => value.parse::<u32>().is_ok_and(|number| number > 0),
-            ValueKind::Duration => {
-                humantime::parse_duration(value).is_ok_and(|time| !time.is_zero())
-            }
+            ValueKind::Duration => crate::parse_duration(value).is_some_and(|time| !time.is_zero()),
             ValueKind::Url => ["http://", "https://"]
                 .iter()
                 .any(|scheme| value.len() > scheme.len() && value.starts_with(scheme)),

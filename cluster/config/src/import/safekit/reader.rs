@@ -244,9 +244,7 @@ impl<'a> Reader<'a> {
         } else {
             value.clone()
         };
-        let time = humantime::parse_duration(&full_text)
-            .ok()
-            .filter(|time| !time.is_zero());
+        let time = crate::parse_duration(&full_text).filter(|time| !time.is_zero());
         if time.is_none() {
             self.notes.add_info(
                 attrs.line,

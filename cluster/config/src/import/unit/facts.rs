@@ -80,7 +80,7 @@ impl Unit {
 
     /// Parses a duration property. Returns `None` if it is infinite or missing.
     pub fn parse_duration_property(&self, property: &str) -> Option<Duration> {
-        humantime::parse_duration(self.get_property(property)).ok()
+        crate::parse_duration(self.get_property(property))
     }
 
     /// Returns the absolute paths in a list property, without systemd's prefix characters.
