@@ -516,11 +516,33 @@ fn init_and_module_create_work_without_a_daemon() {
     let result = understudy(&init);
     assert_eq!(result.0, Some(0), "{result:?}");
     assert!(config.join("cluster.key").exists());
-    let again = understudy(&init);
-    assert!(
-        again.0 == Some(1) && again.2.contains("it already exists"),
-        "{again:?}"
+    let assert_changed = |args: &[&str], changed: bool| {
+        let result = understudy(&[args, &["--json"]].concat());
+        assert_eq!(result.0, Some(0), "{args:?}: {result:?}");
+        let output: Value = serde_json::from_str(&result.1).expect("JSON");
+        assert_eq!(output["changed"], changed, "{args:?}: {output}");
+    };
+    let assert_conflicts = |args: &[&str]| {
+        let result = understudy(&[args, &["--json"]].concat());
+        let error: Value = serde_json::from_str(&result.2).expect("JSON");
+        assert!(
+            result.0 == Some(1) && error["reason_code"] == "already_exists",
+            "{args:?}: {result:?}"
+        );
+    };
+    let key = std::fs::read(config.join("cluster.key")).expect("read");
+    assert_changed(&init, false);
+    // The second node may have joined later.
+    assert_changed(&init[..5], false);
+    assert_conflicts(&["init", "--name", "other", "--node", "node1=203.0.113.1"]);
+    assert_conflicts(&["init", "--name", "shop", "--node", "node1=203.0.113.9"]);
+    assert_eq!(
+        std::fs::read(config.join("cluster.key")).expect("read"),
+        key
     );
+    std::fs::remove_file(config.join("cluster.key")).expect("removed");
+    assert_conflicts(&init[..5]);
+    assert_changed(&init, true);
     let create = [
         "module",
         "create",
@@ -549,6 +571,10 @@ fn init_and_module_create_work_without_a_daemon() {
     let checked = understudy(&["config", "check"]);
     assert_eq!(checked.0, Some(0), "{checked:?}");
     assert_eq!(understudy(&["module", "templates", "mirror"]).0, Some(0));
+    assert_changed(&create, true);
+    assert_changed(&create, false);
+    assert_conflicts(&[&create[..6], &["directory=/srv/other"]].concat());
+    assert_changed(&create, false);
 }
 
 #[test]

@@ -2,12 +2,14 @@
 
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
+use cluster::api::codes::FailureCode;
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
 use cluster_config::templates::{self, RenderedFile, Template, Values};
 use cluster_config::{ModuleKind, Problem};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 pub fn run_module_subcommand(args: &ModuleCommandArgs, global: &Global) -> EngineResult {
@@ -151,9 +153,12 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
         return Ok(());
     }
     let module_dir = global.config.join("modules").join(&args.name);
-    write_module(&module_dir, &files)?;
+    let changed = !check_existing_module(&module_dir, &files)?;
+    if changed {
+        write_module(&module_dir, &files)?;
+    }
     let checked = validate_module(&global.config, &args.name);
-    if !global.json {
+    if changed && !global.json {
         if !detected.is_empty() {
             output::print_line(&format!("detected: {}", detected.join(", ")));
         }
@@ -166,14 +171,16 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
         &files,
         checked.as_deref(),
         (args, template),
+        changed,
         global,
     );
     match checked.unwrap_or_default().first() {
         None => Ok(()),
         Some(first) => {
             let summary = format!(
-                "{} was created, but its configuration is invalid",
-                module_dir.display()
+                "{} {}, but its configuration is invalid",
+                module_dir.display(),
+                if changed { "was created" } else { "exists" }
             );
             Err(usage_error(
                 &summary,
@@ -182,6 +189,34 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
             ))
         }
     }
+}
+
+/// Returns true if the module already exists with `files`. Additional files do not count as
+/// differences.
+///
+/// # Errors
+/// Fails if it exists with other content.
+fn check_existing_module(module_dir: &Path, files: &[RenderedFile]) -> Result<bool, Failure> {
+    if module_dir.symlink_metadata().is_err() {
+        return Ok(false);
+    }
+    for file in files {
+        let path = module_dir.join(&file.path);
+        let is_executable = path.metadata().is_ok_and(|found| found.mode() & 0o100 != 0);
+        let difference = match std::fs::read(&path) {
+            Ok(bytes) if bytes == file.bytes && (is_executable || !file.executable) => continue,
+            Ok(_) => "differs".to_owned(),
+            Err(err) => format!("cannot be read ({err})"),
+        };
+        let failure = Failure::new(
+            FailureKind::Failed,
+            format!("cannot create {}", module_dir.display()),
+            format!("it already exists, and its {} {difference}", file.path),
+            "edit the existing module, choose another name, or move the directory away first",
+        );
+        return Err(failure.with_code(FailureCode::AlreadyExists));
+    }
+    Ok(true)
 }
 
 /// Validates the new module and returns its problems, or `None` if there is no cluster
@@ -223,13 +258,20 @@ fn print_created_module(
     files: &[RenderedFile],
     checked: Option<&[Problem]>,
     (args, template): (&CreateArgs, &Template),
+    changed: bool,
     global: &Global,
 ) {
     if global.json {
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
         let value = json!({ "schema": output::SCHEMA, "module": args.name, "folder": module_dir.display().to_string(), "files": paths,
-                            "checked": checked.is_some(), "problems": checked.unwrap_or_default() });
+                            "checked": checked.is_some(), "problems": checked.unwrap_or_default(), "changed": changed });
         return output::print_line(&value.to_string());
+    }
+    if !changed {
+        let module_dir = module_dir.display();
+        return output::print_line(&format!(
+            "{module_dir} already has these files; nothing was changed"
+        ));
     }
     output::print_line(&format!(
         "{} created from {}",

@@ -9,19 +9,21 @@ use crate::args::{
     NodeReplaceArgs, ShutdownArgs,
 };
 use crate::{engine, node, output};
+use cluster::api::codes::FailureCode;
 use cluster::api::setup::{NewCluster, Step};
 use cluster::api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
 use cluster::invite::guest::{self, JoinOptions, Joined};
 use cluster::invite::host::Host;
 use cluster::invite::{self, InvitedAs};
 use cluster::module::systemd::Systemd;
+use cluster_config::Problem;
 use cluster_config::edit::render_cluster_template;
 use cluster_config::load::{CLUSTER_FILE, load_cluster_file};
 use cluster_console::api::SetupComplete;
 use cluster_console::setup;
 use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
-use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{self, Write};
@@ -44,34 +46,110 @@ pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clone()).collect();
     let text = render_cluster_template(&args.name, &names, &addresses);
-    if args.dry_run {
+    let file = global.config.join(CLUSTER_FILE);
+    if args.dry_run && !global.json {
         output::print_text(&text);
         return Ok(());
     }
-    let (file, key, key_created) = create_cluster_files(&text, global)?;
+    let existing = check_existing_cluster(&file, &args.name, &nodes, &text)?;
+    if args.dry_run {
+        let changed = !matches!(existing, ExistingCluster::Complete { .. });
+        output::print_json(&json!({ "event": "dry_run", "text": text, "changed": changed }));
+        return Ok(());
+    }
+    let (key, key_created) = match existing {
+        ExistingCluster::None => create_cluster_files(&text, global)?,
+        ExistingCluster::WithoutKey => create_keys(global)?,
+        ExistingCluster::Complete { key } => {
+            let (file, key) = (file.display().to_string(), key.display().to_string());
+            let result =
+                json!({ "file": file, "key_file": key, "key_made": false, "changed": false });
+            print_as_json_or_text(global, &result, || {
+                format!("{file} already describes this cluster; nothing was changed")
+            });
+            return Ok(());
+        }
+    };
     print_created_cluster(&file, &key, key_created, &nodes, global);
     Ok(())
 }
 
-/// Writes the cluster configuration and creates its key if there is none. Returns the paths of both
-/// files and whether the key was created.
-fn create_cluster_files(text: &str, global: &Global) -> Result<(PathBuf, PathBuf, bool), Failure> {
+/// The part of the requested cluster that already exists.
+enum ExistingCluster {
+    None,
+    /// An earlier `init` was interrupted after it had written the file.
+    WithoutKey,
+    Complete {
+        key: PathBuf,
+    },
+}
+
+/// Compares `file` with the request, of which `text` is the rendered form. Nodes and settings that
+/// were added since do not count as differences, so that `init` can be repeated on a running
+/// cluster.
+///
+/// # Errors
+/// Fails if the file describes another cluster or is unusable.
+fn check_existing_cluster(
+    file: &Path,
+    name: &str,
+    nodes: &[NewNode],
+    text: &str,
+) -> Result<ExistingCluster, Failure> {
+    if !file.exists() {
+        return Ok(ExistingCluster::None);
+    }
+    let refuse = |difference: String| {
+        let mut failure = build_file_creation_error(file, &io::ErrorKind::AlreadyExists.into());
+        failure.reason = format!("{}, but {difference}", failure.reason);
+        failure
+    };
+    let cluster = load_cluster_file(file)
+        .map_err(|problems| refuse(format!("is invalid ({})", Problem::summarize(&problems))))?;
+    if cluster.name != name {
+        return Err(refuse(format!("describes the cluster {}", cluster.name)));
+    }
+    let is_listed = |node: &NewNode| {
+        cluster.node(&node.name).is_some_and(|listed| {
+            let addresses = listed.networks.iter().map(|network| &network.advertise);
+            addresses.eq(&node.addresses)
+        })
+    };
+    if let Some(NewNode { name, addresses }) = nodes.iter().find(|node| !is_listed(node)) {
+        return Err(refuse(format!(
+            "has no node {name} at {}",
+            format_addresses(addresses)
+        )));
+    }
+    let key = cluster.key_file;
+    if key.exists() {
+        Ok(ExistingCluster::Complete { key })
+    } else if fs::read_to_string(file).is_ok_and(|existing| existing == text) {
+        Ok(ExistingCluster::WithoutKey)
+    } else {
+        // A new key would not match that of the nodes that have joined.
+        Err(refuse(format!("its key {} is missing", key.display())))
+    }
+}
+
+/// Writes the cluster configuration, and then calls [`create_keys`].
+fn create_cluster_files(text: &str, global: &Global) -> Result<(PathBuf, bool), Failure> {
     let file = global.config.join(CLUSTER_FILE);
     fs::create_dir_all(&global.config).map_err(|err| build_file_creation_error(&file, &err))?;
-    if file.exists() {
-        return Err(build_file_creation_error(
-            &file,
-            &io::ErrorKind::AlreadyExists.into(),
-        ));
-    }
     write_validated_config(&file, text, global)?;
+    create_keys(global)
+}
+
+/// Creates the keys that are missing. Returns the path of the cluster key, and whether it was
+/// created.
+fn create_keys(global: &Global) -> Result<(PathBuf, bool), Failure> {
+    cluster_console::create_authority_key(&global.config)?;
     let key = global.config.join(KEY_FILE);
     let key_created = !key.exists();
     if key_created {
         engine::generate_key_file(&key)?;
     }
-    cluster_console::create_authority_key(&global.config)?;
-    Ok((file, key, key_created))
+    Ok((key, key_created))
 }
 
 /// Describes this machine as a node, named after its host name. If `addresses` is empty, the source
@@ -108,25 +186,14 @@ fn format_addresses(addresses: &[IpAddr]) -> String {
 }
 
 fn build_file_creation_error(file: &Path, err: &io::Error) -> Failure {
-    let (err, hint) = match err.kind() {
-        io::ErrorKind::AlreadyExists => (
-            "it already exists".to_owned(),
-            "edit the existing file, or move it away first",
-        ),
-        _ => (
-            err.to_string(),
-            hint_for_io_error(
-                err,
-                "make sure that the directory is writable, or choose another with --config",
-            ),
-        ),
-    };
-    Failure::new(
-        FailureKind::Failed,
-        format!("cannot create {}", file.display()),
-        err,
-        hint,
-    )
+    let operation = format!("cannot create {}", file.display());
+    if err.kind() == io::ErrorKind::AlreadyExists {
+        let hint = "edit the existing file, or move it away first";
+        return Failure::new(FailureKind::Failed, operation, "it already exists", hint)
+            .with_code(FailureCode::AlreadyExists);
+    }
+    let hint = "make sure that the directory is writable, or choose another with --config";
+    Failure::from_io(operation, err, hint)
 }
 
 /// Writes the configuration to a temporary file, validates it, and renames it into place. Never
@@ -143,7 +210,7 @@ fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineRes
         .and_then(|()| temp_file.as_file().sync_all())
         .map_err(|err| build_file_creation_error(file, &err))?;
     if let Err(problems) = load_cluster_file(temp_file.path()) {
-        let first = problems.first().map(cluster_config::Problem::message);
+        let first = problems.first().map(Problem::message);
         let hint = "correct the value of --name, --node or --address; nothing was written";
         return Err(Failure::new(
             FailureKind::Usage,
@@ -168,7 +235,7 @@ fn print_created_cluster(
     let (file, key) = (file.display().to_string(), key.display().to_string());
     if global.json {
         return output::print_line(
-            &json!({ "schema": output::SCHEMA, "file": file, "key_file": key, "key_made": key_created })
+            &json!({ "schema": output::SCHEMA, "file": file, "key_file": key, "key_made": key_created, "changed": true })
                 .to_string(),
         );
     }

@@ -219,6 +219,9 @@ pub struct CommandResponse {
     /// interruption lasted, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_time: Option<String>,
+    /// For a promotion, false if the node was already primary, so that nothing was done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub changed: Option<bool>,
 }
 
 /// A node that accepted a command, or would accept it in a dry run.
@@ -233,6 +236,9 @@ pub struct NodeOutcome {
     /// afterwards.
     #[serde(skip_serializing_if = "OpenEnum::is_empty")]
     pub reason_code: OpenEnum<ReasonCode>,
+    /// True if the node was already in the requested state.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
 }
 
 /// A node on which a command failed.

@@ -660,8 +660,8 @@ fn promotion_preview_names_the_node_that_is_overwritten() {
     ] {
         let first = NodeOutcome {
             node: "node2".into(),
-            effect: String::new(),
             reason_code: code.into(),
+            ..NodeOutcome::default()
         };
         let steps = preview::describe_steps_for_command_preview(
             &module,

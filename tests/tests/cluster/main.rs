@@ -7,6 +7,7 @@ mod ack_async;
 mod address_conflict;
 mod address_lease;
 mod application_killed;
+mod automation;
 mod auxiliary;
 mod backoff;
 mod both_power_cut;

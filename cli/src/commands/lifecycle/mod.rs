@@ -149,6 +149,7 @@ impl<'a> Invocation<'a> {
         }
         if self.wait_options.dry_run {
             let response = self.send_to_daemon(global)?;
+            let loss = loss.filter(|_| response.changed != Some(false));
             self.print_data_loss(loss.as_deref(), LOSS_PENDING, global);
             print_dry_run(self.module, self.kind.subcommand_name(), &response, global);
             return Ok(());
@@ -171,7 +172,14 @@ impl<'a> Invocation<'a> {
             targets: nodes_that_accepted_command(&response),
             before,
         };
-        let loss = loss.as_deref();
+        let is_unchanged = response.changed == Some(false);
+        let loss = loss.as_deref().filter(|_| !is_unchanged);
+        if is_unchanged && !global.json {
+            let (module, nodes) = (self.module, goal.targets.join(", "));
+            output::print_line(&format!(
+                "{module}: {nodes} is already primary; nothing was changed"
+            ));
+        }
         match &mut log_follower {
             Some(log_follower) => {
                 let status = self
@@ -184,7 +192,7 @@ impl<'a> Invocation<'a> {
                         }
                     })?;
                 self.print_data_loss(loss, LOSS_ACCEPTED, global);
-                self.print_command_completed(&status, started, global);
+                self.print_command_completed(&status, &response, started, global);
             }
             None => {
                 self.print_data_loss(loss, LOSS_PENDING, global);
@@ -239,17 +247,18 @@ impl<'a> Invocation<'a> {
 
     fn print_command_sent_confirmation(&self, response: &CommandResponse, global: &Global) {
         let nodes = nodes_that_accepted_command(response);
-        output::print_line(&if global.json {
-            json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.kind.subcommand_name(), "nodes": nodes })
-                .to_string()
-        } else {
-            format!(
-                "{}: {} requested on {}",
+        let verb = self.kind.subcommand_name();
+        if global.json {
+            let event =
+                json!({ "event": "ordered", "module": self.module, "verb": verb, "nodes": nodes });
+            print_command_event(event, response);
+        } else if response.changed != Some(false) {
+            output::print_line(&format!(
+                "{}: {verb} requested on {}",
                 self.module,
-                self.kind.subcommand_name(),
                 nodes.join(", ")
-            )
-        });
+            ));
+        }
     }
 
     fn wait_for_completion(
@@ -379,7 +388,13 @@ impl<'a> Invocation<'a> {
         )
     }
 
-    fn print_command_completed(&self, status: &ModuleStatus, started: Instant, global: &Global) {
+    fn print_command_completed(
+        &self,
+        status: &ModuleStatus,
+        response: &CommandResponse,
+        started: Instant,
+        global: &Global,
+    ) {
         let seconds = started.elapsed().as_secs_f64();
         if global.json {
             let nodes: Vec<Value> = status
@@ -391,10 +406,8 @@ impl<'a> Invocation<'a> {
                 })
                 .collect();
             let verb = self.kind.subcommand_name();
-            output::print_line(
-                &json!({ "schema": output::SCHEMA, "event": "done", "module": self.module, "verb": verb, "nodes": nodes, "seconds": seconds })
-                    .to_string(),
-            );
+            let event = json!({ "event": "done", "module": self.module, "verb": verb, "nodes": nodes, "seconds": seconds });
+            print_command_event(event, response);
         } else {
             output::print_line(&format!(
                 "{} ({seconds:.1} s)",
@@ -402,6 +415,14 @@ impl<'a> Invocation<'a> {
             ));
         }
     }
+}
+
+/// Prints the last JSON line of a command, with `changed` if the daemon has reported it.
+fn print_command_event(mut event: Value, response: &CommandResponse) {
+    if let Some(changed) = response.changed {
+        event["changed"] = changed.into();
+    }
+    output::print_json(&event);
 }
 
 /// Returns the names of the nodes that accepted the command.
@@ -435,11 +456,11 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
 /// Prints the effects that a command would have (`--dry-run`).
 pub fn print_dry_run(module: &str, verb: &str, response: &CommandResponse, global: &Global) {
     if global.json {
-        output::print_json(&json!({
+        let event = json!({
             "event": "dry_run", "module": module, "verb": verb, "nodes": response.nodes, "failed": response.failed,
             "chain": response.chain, "last_time": response.last_time,
-        }));
-        return;
+        });
+        return print_command_event(event, response);
     }
     for entry in &response.nodes {
         output::print_line(&output::to_single_line(&format!(

@@ -213,6 +213,8 @@ pub struct Refusal {
     pub required_accept: Option<Accept>,
     /// True if `reason` already states the next step, so that a general hint is redundant.
     pub includes_hint: bool,
+    /// True if the command was refused only because the state is already as requested.
+    pub is_redundant: bool,
 }
 
 impl Refusal {
@@ -226,6 +228,11 @@ impl Refusal {
             reason: step.reason.clone(),
             reason_code: Some(step.reason_code),
             required_accept,
+            // A primary that is giving its role back, or whose peer is primary too, still needs a
+            // decision by the operator.
+            is_redundant: step.reason_code == ReasonCode::AlreadyPrimary
+                && machine.phase() != Phase::Returning
+                && machine.decision_inputs().serving_peer().is_none(),
             includes_hint: matches!(
                 step.reason_code,
                 ReasonCode::OtherConfiguration
@@ -246,6 +253,7 @@ impl From<&str> for Refusal {
             reason_code: None,
             required_accept: None,
             includes_hint: false,
+            is_redundant: false,
         }
     }
 }

@@ -93,7 +93,7 @@ pub fn route_command(
                 nodes: vec![run_command_on_node(node, id, request)?],
                 ..CommandResponse::default()
             };
-            if !args.dry_run {
+            if !args.dry_run && !response.nodes[0].unchanged {
                 response.failed = start_module_on_other_node(node, &handle, id);
             }
             response
@@ -105,8 +105,10 @@ pub fn route_command(
         },
         Target::All => run_command_on_all_nodes(node, &handle, request, args)?,
     };
-    if let Some((status, _)) = args
-        .dry_run
+    if matches!(request, Request::Promote(_)) {
+        response.changed = Some(response.nodes.iter().any(|outcome| !outcome.unchanged));
+    }
+    if let Some((status, _)) = (args.dry_run && response.changed != Some(false))
         .then(|| operator::status::module_health(node, module))
         .flatten()
     {
@@ -282,10 +284,17 @@ pub fn run_local_command(
             ));
         }
     };
-    let response = if args.dry_run {
+    let dry_run = || {
         let (sender, receiver) = bounded(1);
         let _ = handle.inputs.send(ModuleMessage::DryRun(command, sender));
         receiver.recv_timeout(COMMAND_TIMEOUT)
+    };
+    // Try a promotion first. Even a refused one is logged and clears the last failure, and a
+    // redundant one must have no effect.
+    let preview = (args.dry_run || matches!(command, Command::Promote(_))).then(dry_run);
+    let is_redundant = matches!(&preview, Some(Ok(Err(refusal))) if refusal.is_redundant);
+    let response = if let Some(preview) = preview.filter(|_| args.dry_run || is_redundant) {
+        preview
     } else {
         let (sender, receiver) = bounded(1);
         let _ = handle.inputs.send(ModuleMessage::Command(command, sender));
@@ -299,11 +308,17 @@ pub fn run_local_command(
             reason_code: code.into(),
             ..effect(text)
         }),
+        Ok(Err(refusal)) if refusal.is_redundant => Ok(NodeOutcome {
+            reason_code: refusal.reason_code.into(),
+            unchanged: true,
+            ..effect(refusal.reason)
+        }),
         Ok(Err(Refusal {
             reason: cause,
             reason_code,
             required_accept: required,
             includes_hint,
+            ..
         })) => {
             let kept =
                 required.map(|_| operator::status::local_conflict_copies(&node.config, &handle));
