@@ -13,6 +13,7 @@ use crate::limits::{CONTROL_CLIENTS, CONTROL_IDLE_TIMEOUT, MAX_CONTROL_LINE};
 use api::SCHEMA;
 use fsrepl_types::report::{Cause, Failure, FailureKind};
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -231,10 +232,8 @@ fn spawn_acceptor(
 }
 
 fn admit_client(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
-    let timeouts = client
-        .set_read_timeout(Some(CONTROL_IDLE_TIMEOUT))
-        .and_then(|()| client.set_write_timeout(Some(CONTROL_IDLE_TIMEOUT)));
-    let (Ok(()), Ok(handle)) = (timeouts, client.try_clone()) else {
+    let timeout = client.set_write_timeout(Some(CONTROL_IDLE_TIMEOUT));
+    let (Ok(()), Ok(handle)) = (timeout, client.try_clone()) else {
         return;
     };
     {
@@ -281,10 +280,12 @@ impl Drop for ClientGuard<'_> {
 }
 
 fn serve_client(shared: &ControlShared, client: &UnixStream) -> io::Result<()> {
-    let mut reader = BufReader::new(client);
+    let deadline = Instant::now() + CONTROL_IDLE_TIMEOUT;
+    let mut reader = BufReader::new(DeadlineReader { client, deadline });
     while let Some(line) = read_line(&mut reader)? {
         let reply = build_response(handle_request_line(shared, &line));
         send_json_line(client, &reply)?;
+        reader.get_mut().deadline = Instant::now() + CONTROL_IDLE_TIMEOUT;
     }
     Ok(())
 }
@@ -468,9 +469,16 @@ struct DeadlineReader<'a> {
 
 impl Read for DeadlineReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.client
-            .set_read_timeout(Some(time_until(self.deadline)?))?;
-        self.client.read(buffer)
+        // A thread that blocks in `read` on a Unix socket is also woken when the peer consumes its
+        // last message. `poll` waits only for input, which halves the wakeups of a request.
+        let timeout = Timespec::try_from(time_until(self.deadline)?).map_err(io::Error::other)?;
+        match poll(
+            &mut [PollFd::new(self.client, PollFlags::IN)],
+            Some(&timeout),
+        )? {
+            0 => Err(io::ErrorKind::TimedOut.into()),
+            _ => self.client.read(buffer),
+        }
     }
 }
 
