@@ -72,6 +72,8 @@ pub struct Filter {
     run: u64,
     /// The initial value of `FilterWorker::tracked_runs`.
     adopted_runs: BTreeMap<Member, u64>,
+    /// The commands that add the traffic counters to the loaded rules, if they were rejected.
+    missing_counters: Option<String>,
 }
 
 impl Filter {
@@ -84,6 +86,7 @@ impl Filter {
             recent_pids: VecDeque::new(),
             run: 0,
             adopted_runs: BTreeMap::new(),
+            missing_counters: None,
         }
     }
 
@@ -113,14 +116,23 @@ impl Filter {
             Err(err @ (FilterError::Kernel(_) | FilterError::TooOld { .. })) => {
                 self.load_ruleset(rules)?;
                 tracing::warn!(
-                    "failed to add packet counters to {}, so the status does not report \
-                     unanswered clients; check that the kernel module nft_objref is \
-                     available: {err}",
+                    "failed to add packet counters to {} (will retry); check that the kernel \
+                     module nft_objref is available: {err}",
                     self.table
                 );
+                self.missing_counters = Some(counter_rules);
                 Ok(())
             }
             result => result,
+        }
+    }
+
+    /// Tries again to add the counters if the rules were loaded without them.
+    fn retry_missing_counters(&mut self) {
+        if let Some(script) = self.missing_counters.take()
+            && self.run_nft_script(&script).is_err()
+        {
+            self.missing_counters = Some(script);
         }
     }
 
@@ -142,6 +154,7 @@ impl Filter {
     pub fn load_ruleset(&mut self, rules: Ruleset) -> Result<(), FilterError> {
         self.run_nft_script(&rules.text)?;
         self.chains = rules.chains;
+        self.missing_counters = None;
         Ok(())
     }
 
@@ -368,6 +381,8 @@ pub enum JobResult {
     PlacementChanged(Placement),
     /// The new MTU of the interface of each virtual address, if it is known.
     MtusChanged(Vec<Option<u32>>),
+    /// The rules were loaded without the traffic counters, or have them again.
+    CountersChanged { are_loaded: bool },
 }
 
 /// A handle to the filter thread. At most one job of each kind is in flight.
@@ -437,7 +452,10 @@ impl Loader {
             Some(JobResult::Loaded(..)) => self.loading = false,
             Some(JobResult::Renewed) => self.renewing = false,
             Some(
-                JobResult::Repaired(_) | JobResult::PlacementChanged(_) | JobResult::MtusChanged(_),
+                JobResult::Repaired(_)
+                | JobResult::PlacementChanged(_)
+                | JobResult::MtusChanged(_)
+                | JobResult::CountersChanged { .. },
             )
             | None => {}
         }
@@ -466,6 +484,7 @@ fn run_worker(
         applied_locals: locals.to_vec(),
         interface_fault: None,
         mtus: Vec::new(),
+        are_counters_loaded: true,
         tracked_runs: BTreeMap::new(),
         plan: None,
         repair_error: None,
@@ -506,11 +525,15 @@ fn run_worker(
                 if matches!(event, HostEvent::AddressesChanged | HostEvent::Tick) {
                     worker.report_mtus(outbox);
                 }
+                if event == HostEvent::Tick {
+                    worker.filter.retry_missing_counters();
+                }
                 worker.handle_host_event(&event)
             }
             Err(RecvTimeoutError::Timeout) => worker.restore_rules_and_addresses(),
             Ok(Job::Stop) | Err(RecvTimeoutError::Disconnected) => break,
         };
+        worker.report_counters(outbox);
         if done.is_some_and(|done| outbox.send(done).is_err()) {
             break;
         }
@@ -529,6 +552,8 @@ struct FilterWorker<'a> {
     interface_fault: Option<String>,
     /// The last reported MTU for each of `locals`.
     mtus: Vec<Option<u32>>,
+    /// The last reported state of the traffic counters.
+    are_counters_loaded: bool,
     /// For each server, the membership epoch in which it joined the farm after its latest start.
     /// The nftables sets track only the connections that it has accepted since then.
     tracked_runs: BTreeMap<Member, u64>,
@@ -564,6 +589,16 @@ impl FilterWorker<'_> {
             self.mtus.clone_from(&mtus);
             // A send error means that the farm has stopped.
             let _ = outbox.send(JobResult::MtusChanged(mtus));
+        }
+    }
+
+    /// Reports whether the traffic counters are loaded, if that has changed.
+    fn report_counters(&mut self, outbox: &Sender<JobResult>) {
+        let are_loaded = self.filter.missing_counters.is_none();
+        if are_loaded != self.are_counters_loaded {
+            self.are_counters_loaded = are_loaded;
+            // A send error means that the farm has stopped.
+            let _ = outbox.send(JobResult::CountersChanged { are_loaded });
         }
     }
 

@@ -8,13 +8,18 @@ use super::share::{Member, Members, Shares};
 use serde::de::{self, Deserializer as _, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 /// The format version. Increment it if an older server would misinterpret a heartbeat. Every
 /// version must keep the fields of [`StableFields`].
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 
 /// A MAC address.
 pub type Mac = [u8; 6];
+
+/// The servers to which requests were forwarded, by the ID of the request class. A class is one
+/// kind of packet for one virtual address and load-balancing rule (see `docs/wire.md`).
+pub type ForwardedRequests = BTreeMap<u16, Members>;
 
 /// The version of a membership map. Maps are ordered by epoch (a change counter), and within one
 /// epoch the map of the lower-numbered server wins.
@@ -138,9 +143,9 @@ pub struct FarmHeartbeat {
     /// The servers in `map` whose kernels have recently responded to the sender's own probes.
     #[serde(default)]
     pub responding_hosts: Members,
-    /// The servers to which the sender has forwarded connection requests in about the last second.
+    /// The requests that the sender has forwarded in about the last second.
     #[serde(default)]
-    pub forwards_to: Members,
+    pub forwards_to: ForwardedRequests,
     /// The MTU of the sender's interface for each virtual address, if it is known. The encoding is
     /// positional, so only the last field may be omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -373,7 +378,9 @@ mod tests {
             configured: u64::MAX,
             answers_arp: true,
             responding_hosts: all_servers,
-            forwards_to: all_servers,
+            forwards_to: (0..limits::MAX_FORWARDED_CLASSES as u16)
+                .map(|index| (u16::MAX - index, all_servers))
+                .collect(),
             mtus: vec![Some(u32::MAX); limits::MAX_ADDRESSES],
             version: VERSION,
             digest: u64::MAX,
@@ -450,11 +457,11 @@ mod tests {
     #[test]
     fn optional_fields_are_encoded_independently() {
         for answers_arp in [false, true] {
-            for forwards_to in [Members::NONE, Members::first_n(2)] {
+            for forwards_to in [Vec::new(), vec![(7, Members::first_n(2))]] {
                 for mtus in [Vec::new(), vec![None, Some(1400)]] {
                     let heartbeat = FarmHeartbeat {
                         answers_arp,
-                        forwards_to,
+                        forwards_to: forwards_to.iter().copied().collect(),
                         mtus,
                         ..build_largest_heartbeat()
                     };

@@ -73,6 +73,11 @@ pub const MAX_FRAGMENTED_PACKETS: u32 = 65_536;
 /// [`FRAGMENT_TIMEOUT`], full-sized Ethernet frames fill less than half of the 4 MiB that Linux has
 /// for reassembly by default.
 pub const SPECULATIVE_FRAGMENT_RATE: &str = "20/second burst 200 packets";
+/// The time for which the destination of a translated datagram is recorded. It only has to cover
+/// the datagram's path through the firewall.
+pub const TRANSLATION_TIMEOUT: &str = "1s";
+/// The maximum number of request classes whose forwarding is reported in one heartbeat.
+pub const MAX_FORWARDED_CLASSES: usize = 64;
 
 /// The timeout for one run of `nft`. The largest ruleset loads in 0.2 s.
 pub const NFT_TIMEOUT: Duration = Duration::from_secs(5);

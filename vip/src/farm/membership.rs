@@ -29,8 +29,8 @@ mod standby;
 pub use detached::{ProbeTarget, SavedMembership};
 
 use super::heartbeat::{
-    DrainCommand, FarmHeartbeat, HeartbeatError, Mac, MapEntry, MapVersion, MembershipMap,
-    PastDistribution, VERSION,
+    DrainCommand, FarmHeartbeat, ForwardedRequests, HeartbeatError, Mac, MapEntry, MapVersion,
+    MembershipMap, PastDistribution, VERSION,
 };
 use super::limits;
 use super::parameters::{Parameters, PastRules};
@@ -45,7 +45,7 @@ use reconfigure::{record_past_rules, select_past_rules};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// An action for the I/O layer to perform.
@@ -76,8 +76,8 @@ struct Peer {
     mtus: Vec<Option<u32>>,
     /// The digest of the parameters in its configuration.
     configured: u64,
-    /// The servers to which it is forwarding connection requests.
-    forwards_to: Members,
+    /// The requests that it is forwarding.
+    forwards_to: ForwardedRequests,
     /// The run for which the server's kernel last responded to a probe, and the time of the
     /// response.
     probe_response: Option<(u64, Duration)>,
@@ -148,8 +148,8 @@ pub struct Membership {
     is_other_responder_seen: bool,
     up: bool,
     network: NetworkState,
-    /// The servers to which this one is forwarding connection requests.
-    forwards_to: Members,
+    /// The requests that this server is forwarding.
+    forwards_to: ForwardedRequests,
     joining: bool,
     leaving: bool,
     /// True while `map` is that of the previous daemon and may be outdated.
@@ -208,7 +208,7 @@ impl Membership {
             is_other_responder_seen: false,
             up: false,
             network: NetworkState::Up,
-            forwards_to: Members::NONE,
+            forwards_to: ForwardedRequests::new(),
             joining: true,
             leaving: false,
             is_resuming: false,
@@ -375,17 +375,20 @@ impl Membership {
         self.loaded.as_ref()
     }
 
-    /// Sets the servers to which this one is forwarding connection requests, for its heartbeats.
-    pub fn set_forwarding_targets(&mut self, targets: Members) {
-        self.forwards_to = targets;
+    /// Sets the requests that this server is forwarding, for its heartbeats.
+    pub fn set_forwarded_requests(&mut self, requests: ForwardedRequests) {
+        self.forwards_to = requests;
     }
 
-    /// Returns true if another server is forwarding connection requests to this one. A heartbeat
-    /// describes only the last second, so it expires independently of `lost_after`.
-    pub fn is_forwarding_target(&self, now: Duration) -> bool {
+    /// Returns the IDs of the request classes that other servers are forwarding to this one. A
+    /// heartbeat describes only the last second, so it expires independently of `lost_after`.
+    pub fn list_classes_forwarded_here(&self, now: Duration) -> BTreeSet<u16> {
         let is_recent = |seen: Duration| now.saturating_sub(seen) < Duration::from_secs(1);
         (self.peers.values())
-            .any(|peer| peer.forwards_to.contains(self.me) && peer.last_seen.is_some_and(is_recent))
+            .filter(|peer| peer.last_seen.is_some_and(is_recent))
+            .flat_map(|peer| &peer.forwards_to)
+            .filter_map(|(class, targets)| targets.contains(self.me).then_some(*class))
+            .collect()
     }
 
     /// Returns true if an operator has drained `member`.
@@ -877,7 +880,7 @@ impl Membership {
             configured: self.configured.compute_digest(),
             answers_arp: self.is_answering_arp(now),
             responding_hosts: self.find_locally_probed_hosts(now),
-            forwards_to: self.forwards_to,
+            forwards_to: self.forwards_to.clone(),
         }
     }
 }
@@ -921,7 +924,7 @@ impl Peer {
         self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
         self.has_serving_server =
             (heartbeat.map.as_ref()).is_some_and(|map| !map.serving.is_empty());
-        self.forwards_to = heartbeat.forwards_to;
+        self.forwards_to.clone_from(&heartbeat.forwards_to);
         is_new_run
     }
 }

@@ -92,14 +92,27 @@ pub fn build_removal_script(table: &str) -> String {
         .collect()
 }
 
-/// Returns a script that deletes the ingress hook of a virtual address, if it exists. It must
+/// Returns the name of the chain that counts the packets for a virtual address before any other
+/// chain can drop them.
+pub(super) fn first_hook_chain_name(address_index: usize) -> String {
+    format!("a{address_index}_first")
+}
+
+/// Returns a script that deletes the ingress hooks of a virtual address, if they exist. It must
 /// precede a ruleset for another interface: depending on its version, the kernel would reject the
 /// changed hook or attach it to both interfaces.
 pub fn build_hook_removal_script(table: &str, address_index: usize) -> String {
-    format!(
-        "table netdev {table} {{\n  chain a{address_index}_in {{\n  }}\n}}\n\
-         delete chain netdev {table} a{address_index}_in\n"
-    )
+    let chains = [
+        format!("a{address_index}_in"),
+        first_hook_chain_name(address_index),
+    ];
+    let remove = |chain: String| {
+        format!(
+            "table netdev {table} {{\n  chain {chain} {{\n  }}\n}}\n\
+             delete chain netdev {table} {chain}\n"
+        )
+    };
+    chains.map(remove).concat()
 }
 
 /// Returns a script that renews the ARP lease.
@@ -532,7 +545,7 @@ fn fragment_key_expression(family: Family) -> &'static str {
 /// no other owner. Clients start at 64, 128 or 255, so their packets do not arrive with this value.
 const COPY_HOP_LIMIT: u8 = 200;
 
-const IS_SYN: &str = "tcp flags & (fin | syn | rst | ack) == syn";
+pub(super) const IS_SYN: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 
 impl RulesetBuilder<'_> {
     fn add_chains_for_virtual_ip(&mut self, address_index: usize) {
@@ -991,6 +1004,11 @@ fn first_fragment_match_expression(family: Family) -> &'static str {
         Family::V4 => "ip frag-off & 0x3fff == 0x2000",
         Family::V6 => "frag more-fragments 1 frag frag-off 0",
     }
+}
+
+/// Returns a match for the fragments without ports in the address family of `ip`.
+pub(super) fn later_fragment_match_expression_for(ip: IpAddr) -> &'static str {
+    later_fragment_match_expression(Family::from_ip(ip))
 }
 
 fn later_fragment_match_expression(family: Family) -> &'static str {

@@ -351,15 +351,16 @@ impl Farm {
         let context = TrafficContext {
             locals: &self.locals,
             rules: &rules,
+            servers: self.settings.all_members(),
             is_serving: self.is_serving(),
-            is_forwarding_target: self.membership.is_forwarding_target(now),
+            forwarded_here: self.membership.list_classes_forwarded_here(now),
         };
-        let targets = (self.traffic).take_sample(&self.settings.module, &context, now);
-        self.membership.set_forwarding_targets(targets);
+        let forwarded = (self.traffic).take_sample(&self.settings.module, &context, now);
+        self.membership.set_forwarded_requests(forwarded);
     }
 
-    /// Returns the evidence that this node has answered none of its clients for several seconds, as
-    /// a clause with a hint.
+    /// Returns the evidence that this node has answered none of its clients for several seconds, or
+    /// the reason why that cannot be measured, as a clause with a hint.
     pub fn traffic_fault(&self) -> Option<&str> {
         self.traffic.find_fault()
     }
@@ -393,6 +394,9 @@ impl Farm {
                 }
                 JobResult::Renewed => {}
                 JobResult::MtusChanged(mtus) => self.membership.set_mtus(mtus),
+                JobResult::CountersChanged { are_loaded } => {
+                    self.traffic.set_counters_loaded(are_loaded);
+                }
                 JobResult::PlacementChanged(placement) => self.apply_placement(placement, now),
                 JobResult::Repaired(Ok(())) => {
                     self.repair_error = None;

@@ -9,14 +9,16 @@ mod counters;
 
 pub(super) use counters::build_counter_rules;
 
+use super::heartbeat::ForwardedRequests;
+use super::limits;
 use super::rules::{self, LocalAddress};
 use super::settings::Rule;
 use super::share::{Member, Members};
 use crate::query::{NLM_F_DUMP, append_attribute, find_attribute, open_socket, run_query};
-use counters::{Comparison, Exchange, build_forwarding_counter_name, list_comparisons};
+use counters::{RequestClass, RequestKind, Stage, list_request_classes};
 use rustix::io::Errno;
 use rustix::net::netlink::NETFILTER;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -27,20 +29,51 @@ const MIN_SAMPLES: u32 = 3;
 const MIN_SPAN: Duration = Duration::from_secs(4);
 /// The time without a request after which unanswered ones are no longer evidence.
 const EVIDENCE_LIFETIME: Duration = Duration::from_secs(30);
-/// The time without a refusal after which an admitted datagram counts as accepted. The kernel sends
-/// only one ICMP error per second to a client, so a single sample may lack one.
-const REFUSAL_GAP: Duration = Duration::from_secs(3);
+/// The time without a refusal after which an admitted datagram counts as accepted. The kernel
+/// reports a missing container only once per attempt to resolve its address, which takes 3 s.
+const REFUSAL_GAP: Duration = Duration::from_secs(5);
 
 // Constants from `linux/netfilter/nf_tables.h`. The high byte of a message type is the subsystem.
 const NFT_MSG_GETOBJ: u16 = (10 << 8) | 19;
+const NFT_MSG_GETFLOWTABLE: u16 = (10 << 8) | 23;
 const NFTA_OBJ_TABLE: u16 = 1;
 const NFTA_OBJ_NAME: u16 = 2;
 const NFTA_OBJ_DATA: u16 = 4;
 const NFTA_COUNTER_PACKETS: u16 = 2;
 const NFGENMSG_LEN: usize = 4;
 
-/// The packet counts of the farm's counters, by name.
-type Sample = BTreeMap<String, u64>;
+/// The result of one query of the kernel.
+#[derive(Debug, Default)]
+struct Sample {
+    /// The packet counts of the farm's counters, by name.
+    counts: BTreeMap<String, u64>,
+    /// True if the host has a flowtable, which takes packets past the IP stack and its counters.
+    has_flowtable: bool,
+}
+
+impl Sample {
+    /// Returns `None` unless both samples have the counter. A flush of the ruleset resets it.
+    fn has_increased(&self, previous: &Sample, class: &RequestClass, stage: Stage) -> Option<bool> {
+        let name = class.counter_name(stage);
+        let (new, old) = (self.counts.get(&name)?, previous.counts.get(&name)?);
+        Some(new.checked_sub(*old)? > 0)
+    }
+}
+
+/// The part of their path in which requests are lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    /// Between another server's rules and this server's interface.
+    Forwarding,
+    /// Between the interface and the farm's rules.
+    BeforeRules,
+    /// Between the farm's rules and the IP stack.
+    AfterRules,
+    /// In the IP stack.
+    Unanswered,
+    /// After the firewall, with an ICMP error.
+    Refused,
+}
 
 /// Successive samples with requests, but without an answer.
 #[derive(Clone, Copy, Debug)]
@@ -55,10 +88,12 @@ pub(super) struct TrafficContext<'a> {
     pub locals: &'a [LocalAddress],
     /// The load-balancing rules in force.
     pub rules: &'a [Rule],
+    /// All configured servers.
+    pub servers: Members,
     /// True if this server is expected to answer.
     pub is_serving: bool,
-    /// True if another server reports that it forwards connection requests to this one.
-    pub is_forwarding_target: bool,
+    /// The IDs of the request classes that other servers are forwarding to this one.
+    pub forwarded_here: BTreeSet<u16>,
 }
 
 /// Samples the counters of one farm.
@@ -70,6 +105,8 @@ pub(super) struct TrafficMonitor {
     previous: Sample,
     /// The current silences, by the description of the fault that each indicates.
     silences: BTreeMap<String, Silence>,
+    /// True if the rules were loaded without counters.
+    lacks_counters: bool,
 }
 
 impl TrafficMonitor {
@@ -77,24 +114,29 @@ impl TrafficMonitor {
         now >= self.next_sample
     }
 
-    /// Reads and evaluates the counters. Returns the servers to which this one has forwarded
-    /// connection requests since the previous sample.
+    /// Records whether the loaded rules include the counters.
+    pub fn set_counters_loaded(&mut self, are_loaded: bool) {
+        self.lacks_counters = !are_loaded;
+    }
+
+    /// Reads and evaluates the counters. Returns the requests that this server has forwarded since
+    /// the previous sample.
     pub fn take_sample(
         &mut self,
         module: &str,
         context: &TrafficContext<'_>,
         now: Duration,
-    ) -> Members {
+    ) -> ForwardedRequests {
         self.next_sample = now + SAMPLE_INTERVAL;
-        let sample = self.read_counters(module).unwrap_or_else(|err| {
-            tracing::debug!(module, %err, "failed to read the farm's packet counters");
-            Sample::new()
-        });
+        let sample = self.read_counters(module);
         self.evaluate(sample, context, now)
     }
 
-    /// Describes a fault for which there is enough evidence.
+    /// Describes a fault for which there is enough evidence, or the lack of counters.
     pub fn find_fault(&self) -> Option<&str> {
+        if self.lacks_counters {
+            return Some(MISSING_COUNTERS);
+        }
         let (fault, _) = self.silences.iter().find(|(_, silence)| {
             silence.samples >= MIN_SAMPLES
                 && silence.last_request >= silence.first_request + MIN_SPAN
@@ -102,21 +144,18 @@ impl TrafficMonitor {
         Some(fault.as_str())
     }
 
-    fn evaluate(&mut self, sample: Sample, context: &TrafficContext<'_>, now: Duration) -> Members {
+    fn evaluate(
+        &mut self,
+        sample: Result<Sample, Errno>,
+        context: &TrafficContext<'_>,
+        now: Duration,
+    ) -> ForwardedRequests {
         let previous = std::mem::take(&mut self.previous);
-        // `None` unless both samples have the counter. A flush of the ruleset resets it.
-        let has_increased = |name: &str| -> Option<bool> {
-            let increase = sample.get(name)?.checked_sub(*previous.get(name)?)?;
-            Some(increase > 0)
-        };
         let old_silences = std::mem::take(&mut self.silences);
-        let mut record = |fault: String, has_requests: Option<bool>, has_answers: Option<bool>| {
-            if !context.is_serving || has_answers != Some(false) {
-                return;
-            }
+        let mut record = |fault: String, has_requests: bool| {
             let mut silence = (old_silences.get(&fault).copied())
                 .filter(|silence| now < silence.last_request + EVIDENCE_LIFETIME);
-            if has_requests == Some(true) {
+            if has_requests {
                 silence = Some(Silence {
                     first_request: silence.map_or(now, |silence| silence.first_request),
                     last_request: now,
@@ -127,38 +166,50 @@ impl TrafficMonitor {
                 self.silences.insert(fault, silence);
             }
         };
-        let mut has_arrivals: Option<bool> = None;
-        for comparison in list_comparisons(context.locals, context.rules) {
-            let has_requests = has_increased(&comparison.request_counter_name());
-            let mut has_answers = has_increased(&comparison.answer_counter_name());
-            let fault = describe_fault(&comparison);
-            // An application that never replies has no other way to end the warning.
-            if comparison.exchange == Exchange::Refusal
-                && has_requests == Some(false)
-                && has_increased(&comparison.admitted_counter_name()) == Some(true)
-                && (old_silences.get(&fault))
-                    .is_some_and(|old| now >= old.last_request + REFUSAL_GAP)
-            {
-                has_answers = Some(true);
+        let sample = sample.unwrap_or_else(|err| {
+            let fault = format!("its packet counters cannot be read ({err}); restart its daemon");
+            record(fault, true);
+            Sample::default()
+        });
+        let mut forwarded = Vec::new();
+        for class in list_request_classes(context.locals, context.rules) {
+            let has_increased = |stage: Stage| sample.has_increased(&previous, &class, stage);
+            let has_counted = |stage: Stage| has_increased(stage) == Some(true);
+            // With `br_netfilter`, a datagram passes the prerouting hook before the farm's rules,
+            // which may then forward it to another server.
+            let are_all_for_others = has_counted(Stage::Filtered) && !has_counted(Stage::Accepted);
+            for (loss, requests, answers) in list_comparisons(&class, &sample, context) {
+                if has_increased(answers) != Some(false) {
+                    continue;
+                }
+                let has_requests = match requests {
+                    None => context.forwarded_here.contains(&class.id()),
+                    Some(Stage::Entered) if are_all_for_others => false,
+                    Some(stage) => has_counted(stage),
+                };
+                let fault = describe_fault(&class, loss);
+                // An application that never replies has no other way to end the warning.
+                let have_refusals_ended = loss == Loss::Refused
+                    && !has_requests
+                    && has_counted(Stage::Answered)
+                    && (old_silences.get(&fault))
+                        .is_some_and(|old| now >= old.last_request + REFUSAL_GAP);
+                if !have_refusals_ended {
+                    record(fault, has_requests);
+                }
             }
-            if comparison.exchange == Exchange::Connect {
-                has_arrivals = has_arrivals.max(has_requests);
+            let is_target = |member: &Member| has_counted(Stage::Forwarded(*member));
+            let targets: Members = (context.servers.iter()).filter(is_target).collect();
+            if !targets.is_empty() {
+                forwarded.push((class.id(), targets));
             }
-            record(fault, has_requests, has_answers);
         }
-        record(
-            FORWARDING_FAULT.to_owned(),
-            Some(context.is_forwarding_target),
-            has_arrivals,
-        );
-        let is_target =
-            |member: &Member| has_increased(&build_forwarding_counter_name(*member)) == Some(true);
-        let targets: Members = Members::first_n(super::limits::MAX_MEMBERS)
-            .iter()
-            .filter(is_target)
-            .collect();
         self.previous = sample;
-        targets
+        // Classes that exceed the limit take turns.
+        let start = now.as_secs() as usize * limits::MAX_FORWARDED_CLASSES % forwarded.len().max(1);
+        forwarded.rotate_left(start);
+        forwarded.truncate(limits::MAX_FORWARDED_CLASSES);
+        forwarded.into_iter().collect()
     }
 
     /// Reads the counters through netlink, because `nft` would also read all pinned connections.
@@ -167,38 +218,83 @@ impl TrafficMonitor {
             Some(socket) => socket,
             None => open_socket(Some(NETFILTER))?,
         };
-        // The unspecified family selects all tables of this name.
+        let mut sample = Sample::default();
+        // The unspecified family selects the tables of all families.
         let mut body = vec![0_u8; NFGENMSG_LEN];
+        run_query(&socket, NFT_MSG_GETFLOWTABLE, NLM_F_DUMP, &body, |_| {
+            sample.has_flowtable = true;
+        })?;
         let table = format!("{}\0", rules::table_name(module));
         append_attribute(&mut body, NFTA_OBJ_TABLE, table.as_bytes());
-        let mut sample = Sample::new();
         run_query(&socket, NFT_MSG_GETOBJ, NLM_F_DUMP, &body, |response| {
-            sample.extend(parse_counter(response));
+            sample.counts.extend(parse_counter(response));
         })?;
         self.socket = Some(socket);
         Ok(sample)
     }
 }
 
-const FORWARDING_FAULT: &str = "the connection requests that another server forwards to it do not \
-     arrive; check its ingress filters and the switch";
-
-fn describe_fault(comparison: &Comparison) -> String {
-    let (ip, ports) = (comparison.ip, comparison.ports);
-    match comparison.exchange {
-        Exchange::Connect => format!(
-            "it accepts none of the connections to TCP port {ports} of {ip}; check its firewall, \
-             its routes, and that the application listens on that address"
-        ),
-        Exchange::Segment => format!(
-            "it acknowledges none of the data sent to TCP port {ports} of {ip}; check its firewall"
-        ),
-        Exchange::Datagram => {
-            format!("its firewall drops all datagrams to UDP port {ports} of {ip}")
+/// Returns each loss that can be detected for `class`, with the stages before and after it. The
+/// first stage is `None` if it is on another server.
+fn list_comparisons(
+    class: &RequestClass,
+    sample: &Sample,
+    context: &TrafficContext<'_>,
+) -> Vec<(Loss, Option<Stage>, Stage)> {
+    // An ARP owner without a share still receives the requests for the other servers.
+    let mut comparisons = vec![(Loss::BeforeRules, Some(Stage::Arrived), Stage::Filtered)];
+    if !context.is_serving {
+        return comparisons;
+    }
+    comparisons.push((Loss::Forwarding, None, Stage::Arrived));
+    if class.kind == RequestKind::Datagram {
+        if !sample.has_flowtable {
+            comparisons.push((Loss::AfterRules, Some(Stage::Accepted), Stage::Entered));
         }
-        Exchange::Refusal => format!(
-            "it refuses the datagrams to UDP port {ports} of {ip}; check its firewall, and that \
-             the application listens on that address"
+        comparisons.push((Loss::Unanswered, Some(Stage::Entered), Stage::Answered));
+        comparisons.push((Loss::Refused, Some(Stage::Refused), Stage::Replied));
+    } else {
+        comparisons.push((Loss::Unanswered, Some(Stage::Accepted), Stage::Answered));
+    }
+    comparisons
+}
+
+const MISSING_COUNTERS: &str = "its packet counters cannot be loaded, so unanswered clients would \
+     not be detected; install the kernel module nft_objref";
+
+/// Returns a description that is unique for `class` and `loss`.
+fn describe_fault(class: &RequestClass, loss: Loss) -> String {
+    let (ip, ports) = (class.ip, class.ports);
+    let requests = match class.kind {
+        RequestKind::Connect => format!("the connections to TCP port {ports} of {ip}"),
+        RequestKind::Segment => format!("the segments sent to TCP port {ports} of {ip}"),
+        RequestKind::Datagram => format!("the datagrams to UDP port {ports} of {ip}"),
+    };
+    match (loss, class.kind) {
+        (Loss::Forwarding, _) => format!(
+            "{requests} that another server forwards to it do not arrive; check the switch, that \
+             server's egress filters, and its own tc and XDP filters"
+        ),
+        (Loss::BeforeRules, _) => {
+            format!("an ingress chain of its firewall drops {requests} before the farm's rules")
+        }
+        (Loss::AfterRules, _) => {
+            format!("an ingress chain of its firewall drops {requests} after the farm's rules")
+        }
+        (Loss::Unanswered, RequestKind::Connect) => format!(
+            "it accepts none of {requests}; check its firewall, its routes, and that the \
+             application listens on that address"
+        ),
+        (Loss::Unanswered, RequestKind::Segment) => {
+            format!("it acknowledges none of {requests}; check its firewall")
+        }
+        (Loss::Unanswered, RequestKind::Datagram) => format!(
+            "it delivers none of {requests}; check its firewall, its routes, and for a container \
+             that forwarding is enabled"
+        ),
+        (Loss::Refused, _) => format!(
+            "it refuses {requests}; check its firewall, and that the application or its container \
+             listens on that address"
         ),
     }
 }
@@ -213,111 +309,4 @@ fn parse_counter(response: &[u8]) -> Option<(String, u64)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::farm::{Affinity, PortRange, Protocol};
-
-    /// Takes one sample for each of `seconds`, in which the connection counters have the values
-    /// `count(second)`. Returns the seconds at which a fault was reported.
-    fn list_faulty_seconds(
-        seconds: u64,
-        is_forwarding_target: bool,
-        count: impl Fn(u64) -> (u64, u64),
-    ) -> Vec<u64> {
-        let build_sample = |comparisons: &[Comparison], second: u64| {
-            let (requests, answers) = count(second);
-            Sample::from([
-                (comparisons[0].request_counter_name(), requests),
-                (comparisons[0].answer_counter_name(), answers),
-            ])
-        };
-        evaluate_samples(Protocol::Tcp, seconds, is_forwarding_target, build_sample)
-    }
-
-    /// Like [`list_faulty_seconds`], but for arbitrary counters of a rule for `protocol`.
-    fn evaluate_samples(
-        protocol: Protocol,
-        seconds: u64,
-        is_forwarding_target: bool,
-        build_sample: impl Fn(&[Comparison], u64) -> Sample,
-    ) -> Vec<u64> {
-        let locals = [LocalAddress {
-            ip: "10.0.0.100".parse().unwrap(),
-            interface: "eth0".into(),
-            interface_index: Some(2),
-            mac: [2, 0, 0, 0, 0, 0],
-            node_ip: "10.0.0.1".parse().unwrap(),
-        }];
-        let rules = [Rule {
-            name: "http".into(),
-            protocol,
-            ports: PortRange::single(80),
-            affinity: Affinity::ClientIp,
-        }];
-        let context = TrafficContext {
-            locals: &locals,
-            rules: &rules,
-            is_serving: true,
-            is_forwarding_target,
-        };
-        let comparisons = list_comparisons(&locals, &rules);
-        let mut monitor = TrafficMonitor::default();
-        let mut faulty = Vec::new();
-        for second in 0..seconds {
-            let sample = build_sample(&comparisons, second);
-            monitor.evaluate(sample, &context, Duration::from_secs(second));
-            if monitor.find_fault().is_some() {
-                faulty.push(second);
-            }
-        }
-        faulty
-    }
-
-    #[test]
-    fn unanswered_requests_are_a_fault_until_one_is_answered() {
-        let faulty = list_faulty_seconds(12, false, |second| (second, second / 8));
-        assert_eq!(faulty, [5, 6, 7]);
-    }
-
-    #[test]
-    fn retransmissions_of_one_client_are_a_fault_that_expires() {
-        let count_sent = |second: u64| [1, 2, 4, 8].iter().filter(|at| **at <= second).count();
-        let faulty = list_faulty_seconds(60, false, |second| (count_sent(second) as u64, 0));
-        assert_eq!(faulty, (8..38).collect::<Vec<u64>>());
-    }
-
-    #[test]
-    fn idleness_floods_bursts_and_resets_are_no_fault() {
-        let counts: [fn(u64) -> (u64, u64); 4] = [
-            |_| (7, 7),
-            |second| (second * 1_000_000, second),
-            |second| (second.min(3) * 1_000, 0),
-            |second| (second % 3, second % 3),
-        ];
-        for count in counts {
-            assert!(list_faulty_seconds(60, false, count).is_empty());
-        }
-    }
-
-    /// Regression test: for an application that never replies, the warning lasted another 30 s.
-    #[test]
-    fn refusals_are_no_fault_once_datagrams_are_accepted() {
-        let build_sample = |comparisons: &[Comparison], second: u64| {
-            let (datagrams, refusals) = (comparisons[0], comparisons[1]);
-            Sample::from([
-                (datagrams.request_counter_name(), second),
-                (datagrams.answer_counter_name(), second),
-                (refusals.request_counter_name(), second.min(6)),
-                (refusals.answer_counter_name(), 0),
-            ])
-        };
-        let faulty = evaluate_samples(Protocol::Udp, 20, false, build_sample);
-        assert_eq!(faulty, [5, 6, 7, 8]);
-    }
-
-    #[test]
-    fn forwarded_requests_must_arrive() {
-        assert_eq!(list_faulty_seconds(7, true, |_| (0, 0)), [5, 6]);
-        assert!(list_faulty_seconds(7, true, |second| (second, second)).is_empty());
-    }
-}
+mod tests;

@@ -11,6 +11,7 @@ mod interfaces;
 mod nodes;
 mod protocols;
 mod restart;
+mod traffic;
 
 use clients::{
     ConnectionStats, LongConnections, send_datagram, send_request, send_request_from_port,

@@ -42,7 +42,7 @@ fn dropped_client_packets_are_reported() {
         let ingress = format!("ingress device {interface} priority -600");
         for (family, hook, text) in [
             ("inet", "input priority 0", "accepts none"),
-            ("netdev", ingress.as_str(), "do not arrive"),
+            ("netdev", ingress.as_str(), "before the farm's rules"),
         ] {
             let script = format!(
                 "add table {family} fault; add chain {family} fault c {{ type filter hook {hook}; \

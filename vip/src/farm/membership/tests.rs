@@ -557,12 +557,13 @@ fn forwarding_report_expires_before_its_sender_is_lost() {
     let mut farm = SimFarm::new(2);
     farm.run_for(SETTLE_TIME);
     let sender = farm.nodes[1].as_mut().unwrap();
-    sender.set_forwarding_targets(Members::first_n(1));
+    sender.set_forwarded_requests([(7, Members::first_n(1)), (8, Members::NONE.with(1))].into());
     farm.run_for(LOSS);
     let node = farm.nodes[0].as_mut().unwrap();
     node.settings.lost_after = Duration::from_secs(60);
-    assert!(node.is_forwarding_target(farm.now));
-    assert!(!node.is_forwarding_target(farm.now + SETTLE_TIME));
+    assert_eq!(node.list_classes_forwarded_here(farm.now), [7].into());
+    let later = farm.now + SETTLE_TIME;
+    assert!(node.list_classes_forwarded_here(later).is_empty());
 }
 
 #[test]

@@ -87,6 +87,12 @@ impl FlowPolicy {
             .collect()
     }
 
+    /// Returns the start of [`FlowPolicy::list_rules`], without the removed rules.
+    pub fn list_rules_in_force(&self) -> Vec<Rule> {
+        let in_force = self.rules.iter().filter(|planned| !planned.is_removed);
+        in_force.map(|planned| planned.rule.clone()).collect()
+    }
+
     /// Returns the live servers whose flows of `protocol` move to the current owners of their
     /// buckets. TCP connections stay on a server whose application is down, because they cannot
     /// continue elsewhere, and its kernel resets them if the application has exited.
