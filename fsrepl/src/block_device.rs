@@ -1,13 +1,41 @@
 //! Measures whether the block devices of a file system complete writes, which distinguishes a
 //! saturated disk from a hung one. It reads only sysfs, so a hung disk cannot block it.
+//!
+//! Devices are identified by their number in the form `major:minor`, as in sysfs and `mountinfo`.
 
 use crate::sys;
 use rustix::fd::{AsFd, BorrowedFd};
-use rustix::fs::{Mode, OFlags, fstat, major, minor, openat};
+use rustix::fs::{Mode, OFlags, Statx, fstat, major, makedev, minor, openat};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
+
+/// Formats a device number as `major:minor`.
+pub(crate) fn format_device_number(number: u64) -> String {
+    format!("{}:{}", major(number), minor(number))
+}
+
+/// Returns the number of the file system that contains the file with the attributes `file`.
+pub(crate) fn format_device_of_file(file: &Statx) -> String {
+    format_device_number(makedev(file.stx_dev_major, file.stx_dev_minor))
+}
+
+/// Returns the number of reads, writes and discards that `device` has completed.
+pub(crate) fn count_completed_requests(device: &str) -> Option<u64> {
+    sum_counters(&sysfs_path(device).join("stat"), &[0, 4, 11])
+}
+
+fn sysfs_path(device: &str) -> PathBuf {
+    Path::new("/sys/dev/block").join(device)
+}
+
+/// Returns the sum of the fields `indexes` in a sysfs file of counters.
+fn sum_counters(file: &Path, indexes: &[usize]) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    let field = |index: &usize| text.split_whitespace().nth(*index)?.parse::<u64>().ok();
+    indexes.iter().map(field).sum()
+}
 
 /// The write progress of one file system.
 pub(crate) struct WriteProgress {
@@ -94,13 +122,10 @@ fn has_progressed(previous: &[DeviceSample], current: &[DeviceSample]) -> bool {
 }
 
 fn sample_device(path: PathBuf) -> Option<DeviceSample> {
-    let read_field = |file: &str, index: usize| -> Option<u64> {
-        let text = fs::read_to_string(path.join(file)).ok()?;
-        text.split_whitespace().nth(index)?.parse().ok()
-    };
     // The number of writes includes empty flushes, which sync(2) issues even on a frozen file system.
-    let written_sectors = read_field("stat", 6)?;
-    let has_writes_in_flight = read_field("inflight", 1).is_some_and(|writes| writes > 0);
+    let written_sectors = sum_counters(&path.join("stat"), &[6])?;
+    let has_writes_in_flight =
+        sum_counters(&path.join("inflight"), &[1]).is_some_and(|writes| writes > 0);
     Some(DeviceSample {
         path,
         written_sectors,

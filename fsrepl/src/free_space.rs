@@ -1,12 +1,23 @@
-//! Decides whether a file system is full.
+//! Measures the free space of a file system, and decides whether it is full.
 
 use crate::limits::FULL_DISK_BYTES;
-use rustix::fs::StatVfs;
+use rustix::fd::AsFd;
+use rustix::fs::{StatVfs, fstatvfs};
+
+/// Returns the bytes that an unprivileged process can still store.
+pub fn count_free_bytes(usage: &StatVfs) -> u64 {
+    usage.f_bavail.saturating_mul(usage.f_frsize)
+}
+
+/// Like [`count_free_bytes`], for the file system that contains `file`.
+pub fn measure_free_bytes(file: impl AsFd) -> rustix::io::Result<u64> {
+    fstatvfs(file).map(|usage| count_free_bytes(&usage))
+}
 
 /// Returns true if an unprivileged process can store no more data or create no more files.
 pub fn is_file_system_full(usage: &StatVfs) -> bool {
     // A file system reports a total of 0 for a resource that it does not limit.
-    let bytes = (usage.f_blocks > 0).then(|| usage.f_bavail.saturating_mul(usage.f_frsize));
+    let bytes = (usage.f_blocks > 0).then(|| count_free_bytes(usage));
     is_exhausted(bytes, (usage.f_files > 0).then_some(usage.f_favail))
 }
 

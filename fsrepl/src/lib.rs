@@ -14,7 +14,7 @@ pub mod durable;
 pub mod engine;
 pub mod event_flag;
 pub mod faults;
-mod free_space;
+pub mod free_space;
 pub mod fs_limits;
 pub mod fuse;
 pub mod id;

@@ -9,6 +9,7 @@
 
 use crate::api::codes::FindingCode;
 use crate::api::status::Warning;
+use fsrepl::free_space::count_free_bytes;
 use rustix::fs::{StatVfsMountFlags, major, minor, statvfs};
 use std::fs::{metadata, read_link, read_to_string};
 use std::os::unix::fs::MetadataExt;
@@ -40,7 +41,7 @@ fn read_free_space(dir: &Path) -> Option<(u64, u64)> {
     } else {
         found.f_favail
     };
-    Some((found.f_bavail.saturating_mul(found.f_frsize), files))
+    Some((count_free_bytes(&found), files))
 }
 
 fn build_low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning> {

@@ -76,7 +76,9 @@ pub struct ReplicatedDir {
     pub exclude: Exclude,
     /// The limits of the secondary's file system.
     pub peer_limits: PeerLimits,
-    /// `Some` if the directory holds the image of a block volume.
+    /// `Some` if this engine attaches the directory's image to a loop device. This does not follow
+    /// from [`Objects::provisioning`], which also applies to a volume that is mounted as a plain
+    /// directory. Applications then use its files directly, and need an `fsync` with metadata.
     pub image: Option<ImageWrites>,
     /// The activity log, or `None` without replication.
     pub activity_log: Option<Arc<ActivityLog>>,

@@ -34,6 +34,7 @@ pub use unrelated::{
 
 use crate::apply::Exclude;
 use crate::durable;
+use crate::free_space::measure_free_bytes;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};
 use crate::objects::trees::remove_tree;
 use crate::sys::Sys;
@@ -85,10 +86,8 @@ impl Budget {
     /// Creates a budget of the free space on the file system of `root`, divided by
     /// [`CONFLICT_COPY_SPACE_DIVISOR`].
     pub fn from_free_space(root: impl AsFd) -> Sys<Budget> {
-        let free = rustix::fs::fstatvfs(root)?;
-        Ok(Budget::with_limit(
-            free.f_bavail * free.f_frsize / CONFLICT_COPY_SPACE_DIVISOR,
-        ))
+        let free = measure_free_bytes(root)?;
+        Ok(Budget::with_limit(free / CONFLICT_COPY_SPACE_DIVISOR))
     }
 
     fn consume_bytes(&mut self, bytes: u64) -> Result<(), CopyError> {

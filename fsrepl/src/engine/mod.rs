@@ -41,6 +41,7 @@
 pub mod admission;
 pub mod control;
 mod disk_probe;
+mod helper_command;
 pub mod mount;
 pub mod offline;
 pub mod options;

@@ -3,6 +3,7 @@
 use super::Bridge;
 use super::device::Device;
 use crate::apply::ReplicatedDir;
+use crate::block_device::format_device_of_file;
 use crate::limits::FUSE_THREADS_EXTRA;
 use crate::sys::{self, Sys};
 use fuser::{Config, MountOption, Session, SessionACL};
@@ -66,7 +67,7 @@ fn start_fuse_session(
 ) -> io::Result<FuseMount> {
     // `STATX_DONT_SYNC` avoids a FUSE request, which no thread could serve yet.
     let root_stat = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
-    let device = format!("{}:{}", root_stat.stx_dev_major, root_stat.stx_dev_minor);
+    let device = format_device_of_file(&root_stat);
     let control = open_fusectl_directory(root_stat.stx_dev_minor);
     let abort = open_fusectl_file(&control, "abort", OFlags::WRONLY);
     sys::set_malloc_mmap_threshold();

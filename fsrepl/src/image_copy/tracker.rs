@@ -2,13 +2,14 @@
 
 use super::store::{BLOCK, BlockStore, Range, read_range, split_range};
 use super::{BASE_STORE, CHANGED_STORE, PROTECTED_FILE, STAMP_FILE, Stamp, store_json};
+use crate::free_space::measure_free_bytes;
 use crate::limits::{
     CONFLICT_COPY_CHUNK, CONFLICT_COPY_RETRY_SPACE, IMAGE_COPY_BASE_PER_CHANGE,
     IMAGE_COPY_MIN_FREE, IMAGE_COPY_STATE_BYTES, IMAGE_COPY_TRACKED,
 };
 use crate::sys::{self, Sys};
 use parking_lot::Mutex;
-use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fd::{BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, FlockOperation, OFlags, Stat, flock, fstat, fsync, unlinkat};
 use rustix::io::Errno;
 use std::io::ErrorKind;
@@ -154,7 +155,9 @@ impl Tracker {
 
     /// Fails with `ENOSPC` if `store` would occupy more space than it leaves free.
     fn check_space(&self, store: &BlockStore, (from, to): Range) -> Sys<()> {
-        let free = measure_free_bytes(&self.copy_dir).saturating_sub(to - from);
+        let free = measure_free_bytes(&self.copy_dir)
+            .unwrap_or(0)
+            .saturating_sub(to - from);
         let fits = (store.measure_bytes()? + (to - from)).max(IMAGE_COPY_MIN_FREE) <= free;
         fits.then_some(()).ok_or(Errno::NOSPC)
     }
@@ -243,10 +246,6 @@ enum BaseError {
     LargeDiscard,
     #[error("cannot save an overwritten block within half of the free space: {0}")]
     System(#[from] Errno),
-}
-
-fn measure_free_bytes(file: impl AsFd) -> u64 {
-    rustix::fs::fstatvfs(file).map_or(0, |space| space.f_bavail.saturating_mul(space.f_frsize))
 }
 
 /// Extends a range to whole blocks within `size`, which is a multiple of the block size.
@@ -410,13 +409,15 @@ impl ImageTrackers {
                 other => other,
             }
         });
-        result.inspect_err(|err| *self.failure.lock() = Some((*err, measure_free_bytes(image))))
+        result.inspect_err(|err| {
+            *self.failure.lock() = Some((*err, measure_free_bytes(image).unwrap_or(0)))
+        })
     }
 
     /// Repeats the last error of [`ImageTrackers::save`], so that the next resync is reported as
     /// blocked and can be waived. A lack of space is repeated until space is freed in `root`.
     pub fn check_last_failure(&self, root: BorrowedFd<'_>) -> Sys<()> {
-        let free_bytes = measure_free_bytes(root);
+        let free_bytes = measure_free_bytes(root).unwrap_or(0);
         let mut failure = self.failure.lock();
         match *failure {
             Some((Errno::NOSPC, previous)) if free_bytes < previous + CONFLICT_COPY_RETRY_SPACE => {

@@ -17,6 +17,7 @@ use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
 use fsrepl::conflict_copy::NewestFiles;
 use fsrepl::engine::mount::private::DetachedView;
+use fsrepl::free_space::count_free_bytes;
 use fsrepl_types::report::Failure;
 use std::cmp::Ordering;
 use std::fs;
@@ -148,8 +149,7 @@ fn summarize_directories<'a>(
             side.missing.push(root.to_owned());
             continue;
         };
-        let free_bytes =
-            rustix::fs::statvfs(&source).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        let free_bytes = rustix::fs::statvfs(&source).map_or(0, |disk| count_free_bytes(&disk));
         if side.usage.is_empty() {
             side.free_bytes = free_bytes;
         }

@@ -23,6 +23,7 @@ pub use rollback::{RollbackReport, roll_back};
 
 use super::copy;
 use crate::faults::inject_disk_fault_at;
+use crate::free_space::measure_free_bytes;
 use crate::id::IdSet;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_SAVE_AHEAD};
 use crate::objects::Kind;
@@ -190,8 +191,7 @@ fn open_snapshot_dir(meta_dir: impl AsFd) -> Sys<Option<OwnedFd>> {
 /// Returns the default size limit in bytes: the current free space divided by
 /// [`CONFLICT_COPY_SPACE_DIVISOR`].
 pub fn default_size_limit(root: impl AsFd) -> Sys<u64> {
-    let free = rustix::fs::fstatvfs(root)?;
-    Ok(free.f_bavail * free.f_frsize / CONFLICT_COPY_SPACE_DIVISOR)
+    Ok(measure_free_bytes(root)? / CONFLICT_COPY_SPACE_DIVISOR)
 }
 
 /// Creates an empty undo log for the current, consistent state, replacing any previous snapshot.

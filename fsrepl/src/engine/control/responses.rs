@@ -2,6 +2,7 @@
 
 use super::api::{Directory, EngineView, FreeSpace, SCHEMA, Status};
 use crate::engine::options::DirectoryOptions;
+use crate::free_space::measure_free_bytes;
 use crate::limits::MAX_WATCH_TIMEOUT;
 use fsrepl_types::report::{Failure, FailureKind, StateLine};
 use std::time::{Duration, SystemTime};
@@ -99,10 +100,10 @@ pub(crate) fn build_metadata_update_error(reason: &str) -> Failure {
 
 /// Returns the free space of the file system that contains `directory`.
 pub(crate) fn measure_free_space(directory: impl std::os::fd::AsFd) -> Result<FreeSpace, Failure> {
-    let usage = rustix::fs::fstatvfs(directory)
+    let bytes = measure_free_bytes(directory)
         .map_err(|err| Failure::from_io("cannot measure the free space", &err.into(), ""))?;
     Ok(FreeSpace {
         schema: SCHEMA,
-        bytes: usage.f_bavail.saturating_mul(usage.f_frsize),
+        bytes,
     })
 }

@@ -4,6 +4,7 @@
 //! The information is read from `/proc`. Processes that exit during the scan are ignored.
 
 use super::mountinfo::{self, Mount, is_within};
+use crate::block_device::format_device_of_file;
 use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, MAX_LISTED_HOLDERS};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::HashMap;
@@ -336,7 +337,7 @@ fn find_how_process_uses_dir(
 /// sent, because the engine may be gone.
 fn device_of_link_target(link: &Path) -> rustix::io::Result<String> {
     let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
-    Ok(format!("{}:{}", found.stx_dev_major, found.stx_dev_minor))
+    Ok(format_device_of_file(&found))
 }
 
 fn is_under_any(path: &[u8], prefixes: &[PathBuf]) -> bool {

@@ -4,6 +4,7 @@
 use super::guard::ReadOnlyCover;
 use super::holders::{self, Holder};
 use super::mountinfo;
+use crate::block_device::format_device_number;
 use crate::engine::options::DirectoryOptions;
 use crate::sys;
 use fsrepl_types::report::Failure;
@@ -42,9 +43,7 @@ pub fn find_mounted_device(directory: &DirectoryOptions) -> Option<String> {
 
 /// Returns the `major:minor` number of the device `node`, or `None` if it does not exist.
 pub fn read_device_number(node: &Path) -> Option<String> {
-    let number = fs::metadata(node).ok()?.rdev();
-    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
-    Some(format!("{major}:{minor}"))
+    Some(format_device_number(fs::metadata(node).ok()?.rdev()))
 }
 
 /// Returns the mount points of `device` (`major:minor`) in this namespace, newest first.

@@ -2,6 +2,7 @@
 //! file system, so a hung disk does not block the caller.
 
 use super::mountinfo::{self, Mount};
+use crate::block_device::format_device_of_file;
 use crate::sys;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
@@ -33,7 +34,7 @@ pub(super) fn make_writable_if_topmost(dir: &Path, replica: &Mount) -> io::Resul
     // Mount IDs are reused, so also check the file system.
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let found = statx(&root, "", flags, StatxFlags::TYPE)?;
-    if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != replica.device {
+    if format_device_of_file(&found) != replica.device {
         return Ok(());
     }
     if replica.superblock_read_only {

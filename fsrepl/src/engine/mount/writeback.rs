@@ -8,6 +8,8 @@ pub mod helper;
 
 use super::private::clone_mount;
 use crate::apply::ReplicatedDir;
+use crate::block_device::format_device_of_file;
+use crate::engine::helper_command::build_helper_command;
 use crate::id::ObjectId;
 use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
 use crossbeam::channel::{RecvTimeoutError, bounded};
@@ -17,9 +19,8 @@ use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, MemfdFlags, StatxFlags, memfd_create, statx};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -50,7 +51,7 @@ impl Writeback {
         let mount = clone_mount(dir)?;
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         let root = statx(&mount, "", flags, StatxFlags::TYPE)?;
-        if format!("{}:{}", root.stx_dev_major, root.stx_dev_minor) != device {
+        if format_device_of_file(&root) != device {
             return Err(io::Error::other(
                 "the directory was unmounted during startup",
             ));
@@ -190,18 +191,11 @@ impl Writeback {
 
 /// Starts a writeback helper process. The kernel kills it when the calling thread exits.
 fn spawn_helper(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
-    // `/proc/self/exe` runs the same binary as the engine, even after an upgrade has replaced the
-    // installed file.
-    Command::new("/proc/self/exe")
-        .arg0("understudy")
-        .args([helper::COMMAND, mode])
-        .current_dir("/")
+    build_helper_command(helper::COMMAND)
+        .arg(mode)
         .stdin(input)
         .stdout(mount)
         .stderr(Stdio::piped())
-        // Use a separate process group, so that Ctrl-C reaches only the engine, which needs
-        // writeback until it has unmounted.
-        .process_group(0)
         .spawn()
         .map_err(|err| io::Error::other(format!("cannot start the writeback helper: {err}")))
 }

@@ -9,7 +9,7 @@ use crate::engine::mount::guard::{MountGuard, ReadOnlyCover};
 use crate::engine::mount::private::clone_mount;
 use crate::engine::mount::volume as mounts;
 use crate::engine::mount::writable::set_superblock_flag;
-use crate::free_space::is_file_system_full;
+use crate::free_space::{count_free_bytes, is_file_system_full};
 use crate::limits::VOLUME_PENDING_NOTICES;
 use crate::sys;
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
@@ -210,7 +210,7 @@ impl ActiveVolume {
             self.events.lock().add_notice(text);
         }
         let usage = fstatvfs(&mount.root)?;
-        report.status.free_bytes = Some(usage.f_bavail * usage.f_frsize);
+        report.status.free_bytes = Some(count_free_bytes(&usage));
         report.is_full = is_file_system_full(&usage);
         Ok(report)
     }

@@ -2,6 +2,7 @@
 
 use super::protocol::{COMMAND, HelperRequest, VolumeSpec};
 use crate::engine::control::call_engine;
+use crate::engine::helper_command::build_helper_command;
 use crate::limits::{VOLUME_REQUEST_TIMEOUT, VOLUME_WAIT_INTERVAL};
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl_types::report::{Failure, FailureKind};
@@ -9,8 +10,7 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::de::DeserializeOwned;
 use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,14 +86,10 @@ impl HelperClient {
 }
 
 fn spawn_helper(spec: &VolumeSpec) -> io::Result<Child> {
-    let mut child = Command::new("/proc/self/exe")
-        .arg0("understudy")
-        .arg(COMMAND)
+    let mut child = build_helper_command(COMMAND)
         .arg(&spec.device)
-        .current_dir("/")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .process_group(0)
         .spawn()?;
     let (Some(stdin), Some(stdout)) = (&mut child.stdin, child.stdout.take()) else {
         return Err(io::ErrorKind::BrokenPipe.into());

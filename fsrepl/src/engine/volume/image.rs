@@ -8,6 +8,7 @@ use super::loop_device::LoopDevice;
 use super::protocol::VolumeSpec;
 use crate::engine::mount::holders::{describe_processes, find_processes_using_dir};
 use crate::engine::mount::mountinfo::reject_untrusted_symlink;
+use crate::free_space::count_free_bytes;
 use crate::identity::META_DIR;
 use crate::limits::VOLUME_SPACE_MARGIN;
 use crate::sys;
@@ -162,7 +163,7 @@ fn copy_files(
     copy.args(["--archive", "--preserve=xattr", "--"]);
     if let Err(err) = filesystem::run_command(copy.arg(".").arg(target)) {
         let usage = rustix::fs::fstatvfs(&root)?;
-        let is_full = usage.f_bavail * usage.f_frsize < FULL_VOLUME_BYTES || usage.f_favail == 0;
+        let is_full = count_free_bytes(&usage) < FULL_VOLUME_BYTES || usage.f_favail == 0;
         let reason = format!(
             "its `size` is too small for the files in {}",
             source.display()
@@ -225,7 +226,7 @@ pub(super) fn ensure_local_space(
     let disk = rustix::fs::statvfs(directory)
         .map_err(|err| Failure::from_io(operation, &err.into(), ""))?;
     let location = format!("the file system of {}", directory.display());
-    ensure_space(&location, disk.f_bavail * disk.f_frsize, bytes, operation)
+    ensure_space(&location, count_free_bytes(&disk), bytes, operation)
 }
 
 /// Refuses `operation` unless `bytes` can be reserved at `location`, which has `free` bytes, while

@@ -3,6 +3,7 @@
 //! Queue settings outlive an attachment, so a volume creates a device of its own instead of taking
 //! a free one, and removes it afterwards.
 
+use crate::block_device::format_device_number;
 use crate::limits::{LOOP_DETACH_POLL_INTERVAL, LOOP_DETACH_TIMEOUT};
 use crate::sys::{self, LoopControl};
 use rustix::fd::AsFd;
@@ -79,11 +80,7 @@ impl LoopDevice {
 
     /// Returns the device number as `major:minor`.
     pub fn number(&self) -> String {
-        let (major, minor) = (
-            rustix::fs::major(self.number),
-            rustix::fs::minor(self.number),
-        );
-        format!("{major}:{minor}")
+        format_device_number(self.number)
     }
 
     /// Returns the size in bytes.

@@ -21,6 +21,7 @@ use super::mount::private::PrivateTree;
 use super::mount::volume as mounts;
 use super::options::{EngineResult, MountOptions};
 use super::stop::{StopReason, StopSignal};
+use crate::block_device::count_completed_requests;
 use crate::limits::{
     SYNC_TIMEOUT, UNMOUNT_BACKOFF, VOLUME_PROBE_INTERVAL, VOLUME_REQUEST_TIMEOUT,
     VOLUME_STALL_TIMEOUT,
@@ -229,13 +230,6 @@ impl Volume {
         self.helper.send_signal(Signal::KILL);
         let _ = fs::remove_file(&self.helper.spec.device);
     }
-}
-
-/// Returns the number of reads, writes and discards that `device` (`major:minor`) has completed.
-fn count_completed_requests(device: &str) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/sys/dev/block/{device}/stat")).ok()?;
-    let field = |index| stat.split_whitespace().nth(index)?.parse::<u64>().ok();
-    [0, 4, 11].into_iter().map(field).sum()
 }
 
 fn fail_if_stopped(helper: &HelperClient, stop: &StopSignal) -> EngineResult {

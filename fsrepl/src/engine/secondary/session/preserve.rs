@@ -5,6 +5,7 @@ use super::error::{ConflictCopyError, ResyncBlocked};
 use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
 use crate::conflict_copy::{self, Budget, Provenance};
+use crate::free_space::measure_free_bytes;
 use crate::identity::boot_id;
 use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
 use crate::objects::Objects;
@@ -80,9 +81,7 @@ impl Secondary {
         directory: &SecondaryDirectory,
         copy: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), ResyncBlocked> {
-        let free_bytes = || {
-            rustix::fs::fstatvfs(&directory.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize)
-        };
+        let free_bytes = || measure_free_bytes(&directory.root).unwrap_or(0);
         match &*directory.copy_attempt.lock() {
             CopyAttempt::Waived => return Ok(()),
             CopyAttempt::Failed {
