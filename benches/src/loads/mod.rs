@@ -7,6 +7,7 @@ mod farm;
 mod files;
 mod io;
 mod partial_failures;
+mod peak_memory;
 mod pgbench;
 mod resources;
 mod resync;

@@ -11,6 +11,7 @@
 
 use super::Load;
 use super::files::{BLOCK, LARGE, XorShift, create_file, open_read_write};
+use super::peak_memory::{PRIMARY_PEAK, SECONDARY_PEAK, build_peak_target};
 use crate::options::BenchConfig;
 use crate::postgres::Database;
 use crate::process;
@@ -44,8 +45,6 @@ const TREES: [(u64, &str, &str); 3] = [
 ];
 const CHANGED: u64 = 1_000;
 const SCALING_RATIO: &str = "time of the largest tree to the smallest";
-const PEAK: &str = "primary, memory at most";
-const PEAK_SECONDARY: &str = "secondary, memory at most";
 const PER_DIRECTORY: u64 = 1_000;
 /// The number of resyncs per tree. The median is reported.
 const REPETITIONS: usize = 3;
@@ -90,14 +89,8 @@ impl Load for Resync {
                     name: SCALING_RATIO,
                     unit: "",
                 },
-                Metric {
-                    name: PEAK,
-                    unit: "MB",
-                },
-                Metric {
-                    name: PEAK_SECONDARY,
-                    unit: "MB",
-                },
+                PRIMARY_PEAK,
+                SECONDARY_PEAK,
             ]
         }
     }
@@ -112,12 +105,8 @@ impl Load for Resync {
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
                 Target::for_default_ack_mode(SCALING_RATIO, Reference::Itself, Bound::AtMost(1.2)),
-                Target::for_default_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Target::for_default_ack_mode(
-                    PEAK_SECONDARY,
-                    Reference::Itself,
-                    Bound::AtMost(250.0),
-                ),
+                build_peak_target(PRIMARY_PEAK),
+                build_peak_target(SECONDARY_PEAK),
             ]
         }
     }
@@ -165,7 +154,10 @@ impl Load for Resync {
         if let (Some(first), Some(last)) = (times.first(), times.last()) {
             readings.insert(SCALING_RATIO, last / first);
         }
-        readings.extend([(PEAK, peaks[0]), (PEAK_SECONDARY, peaks[1])]);
+        readings.extend([
+            (PRIMARY_PEAK.name, peaks[0]),
+            (SECONDARY_PEAK.name, peaks[1]),
+        ]);
         Ok(readings)
     }
 }
@@ -484,8 +476,6 @@ fn simulate_reboot(rig: &Rig) -> Result<()> {
 
 const TIME: &str = "until in sync";
 const SPARSE_WIRE: &str = "on the wire";
-const SPARSE_PEAK: &str = "primary, memory at most";
-const SPARSE_PEAK_SECONDARY: &str = "secondary, memory at most";
 const RATE: &str = "real change";
 const HOURS_AT_1_GBIT: &str = "1 TB of real change at 1 Gb/s";
 const HOURS_AT_10_GBIT: &str = "1 TB of real change at 10 Gb/s";
@@ -512,14 +502,8 @@ impl Load for Sparse {
                 name: SPARSE_WIRE,
                 unit: "B",
             },
-            Metric {
-                name: SPARSE_PEAK,
-                unit: "MB",
-            },
-            Metric {
-                name: SPARSE_PEAK_SECONDARY,
-                unit: "MB",
-            },
+            PRIMARY_PEAK,
+            SECONDARY_PEAK,
             Metric {
                 name: RATE,
                 unit: "MB/s",
@@ -544,12 +528,8 @@ impl Load for Sparse {
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
-                Target::for_default_ack_mode(SPARSE_PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Target::for_default_ack_mode(
-                    SPARSE_PEAK_SECONDARY,
-                    Reference::Itself,
-                    Bound::AtMost(250.0),
-                ),
+                build_peak_target(PRIMARY_PEAK),
+                build_peak_target(SECONDARY_PEAK),
                 Target::for_default_ack_mode(
                     HOURS_AT_1_GBIT,
                     Reference::Itself,
@@ -600,8 +580,8 @@ impl Load for Sparse {
         Ok(Readings::from([
             (TIME, cost.seconds),
             (SPARSE_WIRE, cost.wire_bytes),
-            (SPARSE_PEAK, peaks[0]),
-            (SPARSE_PEAK_SECONDARY, peaks[1]),
+            (PRIMARY_PEAK.name, peaks[0]),
+            (SECONDARY_PEAK.name, peaks[1]),
             (RATE, rate / 1e6),
             (HOURS_AT_1_GBIT, hours(GIGABIT_THROUGHPUT)),
             (HOURS_AT_10_GBIT, hours(10.0 * GIGABIT_THROUGHPUT)),

@@ -4,6 +4,7 @@
 use super::Load;
 use super::cpu_cost::{PRIMARY_CPU, SECONDARY_CPU, compute_cpu_cost};
 use super::files::{LARGE, XorShift, create_file};
+use super::peak_memory::{PEAK_BOUND, PRIMARY_PEAK, SECONDARY_PEAK, build_peak_target};
 use super::resync::create_tree;
 use crate::hosts::run_and_capture_stdout;
 use crate::options::BenchConfig;
@@ -20,8 +21,6 @@ use std::time::{Duration, Instant};
 
 const SMALL: &str = "small files";
 const LARGE_FILE: &str = "one large file";
-const PEAK: &str = "primary, memory at most";
-const PEAK_SECONDARY: &str = "secondary, memory at most";
 const FILES: u64 = 100_000;
 const RSYNC_PORT: u16 = 8730;
 const STREAM_PORT: u16 = 8731;
@@ -40,14 +39,8 @@ impl Load for FirstCopy {
                 name: SMALL,
                 unit: "files/s",
             },
-            Metric {
-                name: PEAK,
-                unit: "MB",
-            },
-            Metric {
-                name: PEAK_SECONDARY,
-                unit: "MB",
-            },
+            PRIMARY_PEAK,
+            SECONDARY_PEAK,
         ]
     }
 
@@ -59,12 +52,8 @@ impl Load for FirstCopy {
                     Reference::To(BenchConfig::Peer),
                     Bound::AtLeast(3.0),
                 ),
-                Target::for_default_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Target::for_default_ack_mode(
-                    PEAK_SECONDARY,
-                    Reference::Itself,
-                    Bound::AtMost(250.0),
-                ),
+                build_peak_target(PRIMARY_PEAK),
+                build_peak_target(SECONDARY_PEAK),
             ]
         }
     }
@@ -107,14 +96,8 @@ impl Load for LargeFirstCopy {
             },
             PRIMARY_CPU,
             SECONDARY_CPU,
-            Metric {
-                name: PEAK,
-                unit: "MB",
-            },
-            Metric {
-                name: PEAK_SECONDARY,
-                unit: "MB",
-            },
+            PRIMARY_PEAK,
+            SECONDARY_PEAK,
         ]
     }
 
@@ -126,8 +109,8 @@ impl Load for LargeFirstCopy {
                     Reference::To(BenchConfig::Raw),
                     Bound::AtLeast(0.8),
                 ),
-                Target::for_fsync_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Target::for_fsync_ack_mode(PEAK_SECONDARY, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_fsync_ack_mode(PRIMARY_PEAK.name, Reference::Itself, PEAK_BOUND),
+                Target::for_fsync_ack_mode(SECONDARY_PEAK.name, Reference::Itself, PEAK_BOUND),
             ]
         }
     }
@@ -196,7 +179,10 @@ fn measure_initial_sync(
     let [primary, secondary] = pair.read_peak_memory()?;
     Ok((
         elapsed,
-        Readings::from([(PEAK, primary), (PEAK_SECONDARY, secondary)]),
+        Readings::from([
+            (PRIMARY_PEAK.name, primary),
+            (SECONDARY_PEAK.name, secondary),
+        ]),
     ))
 }
 

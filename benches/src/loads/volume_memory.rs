@@ -5,9 +5,10 @@
 
 use super::Load;
 use super::files::{BLOCK, XorShift, open_read_write};
+use super::peak_memory::{PRIMARY_PEAK, SECONDARY_PEAK, build_peak_target};
 use crate::options::BenchConfig;
 use crate::rig::{DEFAULT_PAIR, Needs, Pair, Rig};
-use crate::stats::{Bound, Metric, Readings, Reference, Target};
+use crate::stats::{Metric, Readings, Target};
 use anyhow::{Context, Result};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -16,8 +17,6 @@ use std::time::Instant;
 const SIZE: u64 = 4_000_000_000_000;
 const WORKING_SET: u64 = 32 << 30;
 
-const PEAK: &str = "peak memory, primary";
-const PEAK_SECONDARY: &str = "peak memory, secondary";
 const FLUSHES_LOCAL: &str = "log flushes per 1000 writes, 32 GiB";
 const FLUSHES_SCATTERED: &str = "log flushes per 1000 writes, 4 TB";
 const SENT: &str = "sent by the resync, per write";
@@ -35,14 +34,8 @@ impl Load for VolumeMemory {
 
     fn metrics(&self) -> &'static [Metric] {
         &[
-            Metric {
-                name: PEAK,
-                unit: "MB",
-            },
-            Metric {
-                name: PEAK_SECONDARY,
-                unit: "MB",
-            },
+            PRIMARY_PEAK,
+            SECONDARY_PEAK,
             Metric {
                 name: FLUSHES_LOCAL,
                 unit: "",
@@ -69,12 +62,8 @@ impl Load for VolumeMemory {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Target::for_default_ack_mode(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Target::for_default_ack_mode(
-                    PEAK_SECONDARY,
-                    Reference::Itself,
-                    Bound::AtMost(250.0),
-                ),
+                build_peak_target(PRIMARY_PEAK),
+                build_peak_target(SECONDARY_PEAK),
             ]
         }
     }
@@ -137,8 +126,8 @@ impl Load for VolumeMemory {
         pair.run_verify(rig)?;
         let [primary, secondary] = pair.read_peak_memory()?;
         Ok(Readings::from([
-            (PEAK, primary),
-            (PEAK_SECONDARY, secondary.max(first_secondary)),
+            (PRIMARY_PEAK.name, primary),
+            (SECONDARY_PEAK.name, secondary.max(first_secondary)),
             (FLUSHES_LOCAL, flushes_local),
             (FLUSHES_SCATTERED, flushes_scattered),
             (SENT, sent / f64::from(count)),
