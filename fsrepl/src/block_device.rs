@@ -6,8 +6,10 @@
 use crate::sys;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{Mode, OFlags, Statx, fstat, major, makedev, minor, openat};
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
@@ -26,7 +28,16 @@ pub(crate) fn count_completed_requests(device: &str) -> Option<u64> {
     sum_counters(&sysfs_path(device).join("stat"), &[0, 4, 11])
 }
 
-fn sysfs_path(device: &str) -> PathBuf {
+/// Returns the file behind the loop device `device`, or `None` unless it is one and is attached. If
+/// the file's mount has been detached, the path is relative to that mount.
+pub(crate) fn read_backing_file(device: &str) -> Option<PathBuf> {
+    let line = fs::read(sysfs_path(device).join("loop/backing_file")).ok()?;
+    let path = line.strip_suffix(b"\n")?;
+    Some(OsStr::from_bytes(path.strip_suffix(b" (deleted)").unwrap_or(path)).into())
+}
+
+/// Returns the sysfs directory of `device`.
+pub(crate) fn sysfs_path(device: &str) -> PathBuf {
     Path::new("/sys/dev/block").join(device)
 }
 

@@ -192,6 +192,8 @@ pub const MAX_LISTED_HOLDERS: usize = 32;
 pub const HOLDER_DESCRIPTORS: usize = 65_536;
 /// Maximum bytes read from the memory map of one process.
 pub const HOLDER_MAPPINGS: u64 = 8 * 1024 * 1024;
+/// Maximum overlays and loop devices through which a nested mount is traced to its storage.
+pub const MOUNT_LAYER_DEPTH: usize = 4;
 /// Maximum stale mounts of killed engines that are removed from one directory at startup.
 pub const STALE_MOUNTS: usize = 32;
 /// Time within which an existing FUSE mount must respond at startup to count as having a running

@@ -23,6 +23,7 @@ use fsrepl_types::volume::{Filesystem, VolumeOptions, align_size, check_size, de
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -124,8 +125,21 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
     }
     let registry = Registry::new(&global.state);
     let is_replica = |path: &Path| {
-        (path.canonicalize()).is_ok_and(|path| matches!(registry.lookup(&path), Ok(Some(_))))
+        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        matches!(registry.lookup(&path), Ok(Some(_)))
     };
+    // The engine cannot tell a deleted image from a lost one, and would refuse to start.
+    if let Some(directory) = image
+        .parent()
+        .filter(|path| is_replica(path) && !image.exists())
+    {
+        let reason = format!(
+            "{} belonged to a volume whose image is missing",
+            directory.display()
+        );
+        let hint = "restore the image, or choose another name or --directory for an empty volume";
+        return Err(failure(FailureKind::Refused, reason, hint));
+    }
     let has_history = (addition.module.replicate.iter()).any(|one| is_replica(&one.directory));
     if let Some(path) = (addition.replaced_directory.as_ref()).filter(|path| is_replica(path))
         && !has_current_data(status)
@@ -138,15 +152,10 @@ fn create_volume(args: &VolumeCreateArgs, global: &Global) -> EngineResult {
         (addition.write()).map_err(|err| Failure::from_io(&operation, &err, ""))?;
     }
     let mut steps = vec!["config push".to_owned()];
-    match (has_history, &addition.replaced_directory) {
-        (false, _) => steps.push(format!("promote {module} --accept first")),
-        (true, None) => steps.push(format!("start {module}")),
-        // To the replica, this looks like a replaced disk.
-        (true, Some(_)) => steps.extend([
-            format!("start {module} --no-wait"),
-            format!("promote {module} --accept inconsistent"),
-        ]),
-    }
+    steps.push(match has_history {
+        true => format!("start {module}"),
+        false => format!("promote {module} --accept first"),
+    });
     let steps: Vec<_> = steps
         .iter()
         .map(|step| format!("understudy {step}"))
@@ -308,6 +317,7 @@ fn read_configured_volumes(name: &str, global: &Global) -> Vec<VolumeStatus> {
         let (options, device) = (one.volume.as_ref()?, device_path(name, &one.name));
         Some(VolumeStatus {
             size: one.read_image_size().unwrap_or(options.size),
+            allocated_bytes: (one.read_image_metadata()).map(|image| image.blocks() * 512),
             ..VolumeStatus::from_options(&one.name, device, options)
         })
     };
@@ -322,6 +332,7 @@ fn render_table(entries: &[VolumeEntry]) -> Vec<String> {
             entry.module.clone(),
             volume.name.clone(),
             format_bytes(volume.size),
+            volume.allocated_bytes.map_or("-".into(), format_bytes),
             volume.free_bytes.map_or("-".into(), format_bytes),
             (volume.filesystem).map_or("raw".into(), |kind| kind.to_string()),
             if volume.thin { "thin" } else { "thick" }.into(),
@@ -333,6 +344,7 @@ fn render_table(entries: &[VolumeEntry]) -> Vec<String> {
         "MODULE",
         "VOLUME",
         "SIZE",
+        "ALLOCATED",
         "FREE",
         "TYPE",
         "SPACE",

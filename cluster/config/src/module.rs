@@ -199,17 +199,18 @@ impl ReplicateConfig {
         std::iter::once(("directory", &*self.directory)).chain(mount.map(|path| ("mount", path)))
     }
 
-    /// Returns the size of the volume's local image. Returns `None` if there is none, or if an
+    /// Returns the attributes of the volume's local image. Returns `None` if there is none, or if an
     /// engine has mounted the directory, because reading through its mount could block.
-    pub fn read_image_size(&self) -> Option<u64> {
+    pub fn read_image_metadata(&self) -> Option<std::fs::Metadata> {
         if fsrepl::engine::mount::has_engine_mount(&self.directory) {
             return None;
         }
-        Some(
-            std::fs::metadata(self.directory.join(IMAGE_FILE))
-                .ok()?
-                .len(),
-        )
+        std::fs::metadata(self.directory.join(IMAGE_FILE)).ok()
+    }
+
+    /// Returns the size of the image that [`ReplicateConfig::read_image_metadata`] finds.
+    pub fn read_image_size(&self) -> Option<u64> {
+        self.read_image_metadata().map(|image| image.len())
     }
 
     /// Returns the directory whose files the first start would use.

@@ -88,6 +88,7 @@ pub enum HealthCode {
     RequestsBlocked,
     #[strum(serialize = "unreached")]
     ApplicationUnreachable,
+    UnreplicatedMount,
     WritesUnconfirmed,
 
     // Only in a test notification.
@@ -135,9 +136,11 @@ pub enum FindingCode {
     Drift,
     #[strum(serialize = "state_given_up")]
     SnapshotDiscarded,
+    StaleDevice,
     StateReadOnly,
     #[strum(serialize = "unreached")]
     ApplicationUnreachable,
+    UnreplicatedMount,
     Version,
 }
 

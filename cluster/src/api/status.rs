@@ -274,6 +274,12 @@ pub struct ModuleState {
     /// The virtual IPs that this node has but should not hold, each with the name of its interface.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub stray_addresses: BTreeMap<String, String>,
+    /// On a primary, the replicated paths that contain unreplicated mounts, each with its first ones.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unreplicated_mounts: BTreeMap<String, Vec<String>>,
+    /// The first loop devices that the module's volumes no longer use, but that are still attached.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stale_devices: Vec<String>,
     /// The program version of the running engine. It is empty if there is none or the version is
     /// unknown.
     pub engine_version: String,
@@ -446,6 +452,7 @@ impl ModuleStatus {
             if let Some(failure) = &mut state.resync_failure {
                 failure.path = None;
             }
+            state.unreplicated_mounts.values_mut().for_each(Vec::clear);
         }
     }
 

@@ -22,6 +22,7 @@ pub(super) fn describe_problem(code: HealthCode) -> Option<&'static str> {
         HealthCode::FarmFailure => "some clients may not be served",
         HealthCode::FlushFailed => "a flush of its disk has failed",
         HealthCode::RequestsBlocked => "its file system requests are blocked",
+        HealthCode::UnreplicatedMount => "some of its files are not replicated",
         HealthCode::WritesUnconfirmed => "its writes may be blocked",
         _ => return None,
     })

@@ -9,6 +9,7 @@ mod farm_evidence;
 mod farm_network;
 pub mod incidents;
 mod messages;
+mod mounts;
 pub mod notify;
 pub mod preview;
 pub mod snapshot;
@@ -67,7 +68,7 @@ pub fn evaluate_module_health(
     // These findings cast doubt on the data, so the summary must not state that it is complete.
     let is_data_in_doubt = matches!(
         finding.code.known(),
-        Some(FindingCode::FlushFailed | FindingCode::CopiesDiffer)
+        Some(FindingCode::FlushFailed | FindingCode::CopiesDiffer | FindingCode::UnreplicatedMount)
     );
     HealthSummary {
         level: finding.level,
@@ -710,6 +711,7 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
     warn_about_farm_settings(module, found);
     warn_about_engines_running_previous_version(module, found);
     warn_about_differing_unreplicated_settings(module, found);
+    found.found.extend(mounts::list_mount_problems(module));
     if !module.kept.is_empty() {
         let mut nodes: Vec<&str> = module
             .kept

@@ -44,7 +44,7 @@ impl OfflineReplica {
     pub fn open(directories: &[DirectoryOptions], state: &Path) -> Result<OfflineReplica, Failure> {
         let registry = Registry::new(state);
         let (mut trees, mut results) = (Vec::new(), Vec::new());
-        for directory @ DirectoryOptions { name, path, .. } in directories {
+        for directory @ DirectoryOptions { path, .. } in directories {
             let cleaned = remove_stale_mounts(path);
             if let Err(
                 failure @ Failure {
@@ -61,8 +61,12 @@ impl OfflineReplica {
                 let root = tree
                     .duplicate_root_fd()
                     .map_err(|err| mount::replication_failure(path, err))?;
-                let location =
-                    mount::read_replica_metadata_in_directory(name, tree.path(), root, &registry)?;
+                let location = mount::read_replica_metadata_in_directory(
+                    directory,
+                    tree.path(),
+                    root,
+                    &registry,
+                )?;
                 trees.push(tree);
                 Ok(location)
             }));
@@ -95,12 +99,7 @@ impl OfflineReplica {
             let failure = |err| mount::replication_failure(&directory.path, err);
             let path = directory.path.canonicalize().map_err(failure)?;
             let root = std::fs::File::open(&path).map_err(failure)?;
-            mount::read_replica_metadata_in_directory(
-                &directory.name,
-                &path,
-                root.into(),
-                &registry,
-            )
+            mount::read_replica_metadata_in_directory(directory, &path, root.into(), &registry)
         };
         let (locations, mut failures) =
             collect_locations(directories, directories.iter().map(read));

@@ -17,6 +17,8 @@ pub struct Location {
     pub root: Option<OwnedFd>,
     /// The directory's copy of the identity, if it has one.
     pub record: Option<Record>,
+    /// For a new volume, the copy of the identity in the directory whose files it receives.
+    pub source: Option<Record>,
 }
 
 impl Location {
@@ -30,6 +32,7 @@ impl Location {
             record: file::read_record(root.as_fd())
                 .map_err(|err| add_directory_to_error(&path, err))?,
             root: Some(root),
+            source: None,
             path,
         })
     }
@@ -41,6 +44,7 @@ impl Location {
             path,
             root: None,
             record: None,
+            source: None,
         }
     }
 

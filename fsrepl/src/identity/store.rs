@@ -80,11 +80,14 @@ impl IdentityStore {
         };
         if let Some(identity) = &mut identity {
             // Ignore a missing page cache marker on a newly added directory, which holds no
-            // replicated data yet.
-            let is_lost =
-                (locations.iter().zip(&identity.directories)).any(|(location, member)| {
-                    member.state != MemberState::Added && has_lost_cache(location)
-                });
+            // replicated data yet. The source of a new volume does.
+            let is_lost = (locations.iter().zip(&identity.directories)).any(
+                |(location, member)| match member.state {
+                    MemberState::Added => (location.source.as_ref())
+                        .is_some_and(|source| source.has_lost_cache_marker),
+                    _ => has_lost_cache(location),
+                },
+            );
             if is_lost {
                 identity.state = identity.state.mark_page_cache_lost();
             }
@@ -340,6 +343,15 @@ fn reconcile_metadata_with_configured_directories(
                 directories.extend(readded);
                 continue;
             }
+            // The volume takes the place of a directory, and receives its data at the next start.
+            (None, _)
+                if find_intact_source(location, members, placement).is_some_and(|source| {
+                    !is_present(source) && missing.is_none_or(|member| member == source)
+                }) =>
+            {
+                directories.push(Member::added(&location.name));
+                continue;
+            }
             // The directory cannot be examined, or a crash prevented its first write.
             (None, Some(member))
                 if location.root.is_none() || durable_revision(member).is_none() =>
@@ -375,6 +387,21 @@ fn reconcile_metadata_with_configured_directories(
         directories,
         ..identity
     })
+}
+
+/// Returns the member whose files the new volume in `location` receives, provided that its disk is
+/// present and has been neither replaced nor rolled back. `newest` describes the newest copy.
+fn find_intact_source<'a>(
+    location: &Location,
+    members: &'a [Member],
+    newest: &Placement,
+) -> Option<&'a Member> {
+    let source = location.source.as_ref()?.placement.as_ref()?;
+    let is_rolled_back =
+        (newest.durable.get(&source.directory)).is_some_and(|known| source.revision < *known);
+    (members.iter())
+        .find(|member| member.id == source.directory)
+        .filter(|member| member.state == MemberState::Current && !is_rolled_back)
 }
 
 /// Describes a directory that was removed from the module and added again, based on its own copy of

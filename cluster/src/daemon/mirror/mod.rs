@@ -14,6 +14,8 @@
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
 //! - `lease` describes the virtual IPs that the engine renews.
+//! - `mount_check` decides when the mount table is read again.
+//! - `mount_problems` finds unreplicated mounts and stale loop devices.
 //! - `pause` detects pauses after which the role must be confirmed.
 //! - `protection` keeps the directories read-only while no engine is running.
 //! - `scripted` handles addresses that are moved by scripts.
@@ -34,6 +36,8 @@ mod evidence;
 mod fence;
 mod lease;
 mod messages;
+mod mount_check;
+mod mount_problems;
 mod pause;
 mod protection;
 mod scripted;
@@ -76,9 +80,10 @@ use evidence::Evidence;
 use fsrepl::engine::control::api::EngineView;
 use fsrepl::engine::options::Ack;
 use fsrepl::wakeup::{align_delay, receive_without_spinning};
+use mount_check::MountCheck;
+use mount_problems::MountProblems;
 use parking_lot::Mutex;
 use pause::PauseDetector;
-use protection::ProtectionCheck;
 use scripted::ScriptedAddresses;
 use secondary_probe::SecondaryProbe;
 use stale::StaleGuard;
@@ -152,7 +157,8 @@ pub struct Mirror {
     /// True if the directory is protected by a read-only mount while the module is not running.
     guarded: bool,
     /// `None` while an engine is running or the write protection is switched off.
-    protection_check: Option<ProtectionCheck>,
+    protection_check: Option<MountCheck>,
+    mount_problems: MountProblems,
     /// A dependency of this module that is not serving.
     missing_dependency: Option<String>,
     last_published: Option<(Phase, ReasonCode, String)>,
@@ -267,6 +273,7 @@ impl Mirror {
             ))),
             guarded: node.status_store.desired_state(&module.name).guard,
             protection_check: None,
+            mount_problems: MountProblems::default(),
             missing_dependency: None,
             last_published: None,
             next_attempt: NextAttempt::default(),
@@ -342,6 +349,7 @@ impl Mirror {
         self.feed_input_to_controller(Input::Tick);
         self.poll_secondary_probe();
         self.reconcile_write_protection();
+        self.update_mount_problems();
         self.remove_stray_addresses();
         self.track_pauses();
         self.reconcile_address_withdrawal();
@@ -466,6 +474,7 @@ impl Mirror {
             && !matches!(self.withdrawal, Withdrawal::Withdrawn(_));
         self.add_address_conflicts_to_status(&mut snapshot);
         self.add_evidence_to_status(&mut snapshot);
+        self.mount_problems.add_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
         snapshot.drift_values = self.drift_values.clone();
         self.node.publish_module_status(

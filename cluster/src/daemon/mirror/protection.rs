@@ -2,40 +2,7 @@
 //! mounts itself.
 
 use super::Mirror;
-use cluster_core::failover::Phase;
-use fsrepl::engine::mount::mountinfo::MountTableWatch;
-use std::time::{Duration, Instant};
-
-/// The delay between a change of the mount table and the next check. It lets an operator's
-/// `umount --all-targets` remove both the read-only mount and the disk, and limits the checks while
-/// a failover of many modules changes the table continuously.
-const CHECK_DELAY: Duration = Duration::from_secs(1);
-/// The interval between checks while the mount table is unchanged, which retries a failed mount.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The most recent comparison of the write protection with the mount table.
-pub(super) struct ProtectionCheck {
-    at: Instant,
-    phase: Phase,
-    /// Reports later changes of the mount table. `None` if the table could not be opened.
-    watch: Option<MountTableWatch>,
-    /// The time at which the first such change was noticed.
-    changed_at: Option<Instant>,
-}
-
-impl ProtectionCheck {
-    /// Returns true if the comparison must be repeated. A new phase always requires it, because the
-    /// phase is about to be published, and `stop` returns as soon as it is.
-    fn is_outdated(&mut self, phase: Phase, now: Instant) -> bool {
-        if self.changed_at.is_none() && self.watch.as_ref().is_none_or(MountTableWatch::has_changed)
-        {
-            self.changed_at = Some(now);
-        }
-        phase != self.phase
-            || now >= self.at + MAX_CHECK_INTERVAL
-            || self.changed_at.is_some_and(|at| now >= at + CHECK_DELAY)
-    }
-}
+use super::mount_check::MountCheck;
 
 impl Mirror {
     /// Restores missing write protection. This makes no system call while an engine is running.
@@ -44,40 +11,9 @@ impl Mirror {
             self.protection_check = None;
             return;
         }
-        let (phase, now) = (
-            self.controller.failover_state_machine().phase(),
-            Instant::now(),
-        );
-        let last = self.protection_check.as_mut();
-        if last.is_none_or(|check| check.is_outdated(phase, now)) {
-            // Open the watch first, so that a change during the comparison causes another one.
-            self.protection_check = Some(ProtectionCheck {
-                at: now,
-                phase,
-                watch: MountTableWatch::open().ok(),
-                changed_at: None,
-            });
+        let phase = self.controller.failover_state_machine().phase();
+        if MountCheck::start_if_due(&mut self.protection_check, phase) {
             self.write_protect_directories_if_engine_stopped();
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Regression test: a stop in phase `Asking` left the directories writable.
-    #[test]
-    fn only_a_phase_change_bypasses_the_check_delay() {
-        let at = Instant::now();
-        let mut check = ProtectionCheck {
-            at,
-            phase: Phase::Asking,
-            watch: None,
-            changed_at: None,
-        };
-        assert!(check.is_outdated(Phase::Stopped, at));
-        assert!(!check.is_outdated(Phase::Asking, at));
-        assert!(check.is_outdated(Phase::Asking, at + CHECK_DELAY));
     }
 }

@@ -4,7 +4,8 @@
 use crate::module::process::{ProcessIdentity, signal_process};
 use cluster_config::Module;
 use fsrepl::engine::mount::holders::Holder;
-use fsrepl::engine::mount::{self, volume};
+use fsrepl::engine::mount::volume_users::find_users;
+use fsrepl::engine::mount::{self, attachments, volume};
 use fsrepl::engine::options::DirectoryOptions;
 use fsrepl_types::volume::device_path;
 use rustix::process::Signal;
@@ -49,7 +50,7 @@ impl AttachedVolumes {
     }
 
     pub fn find_users(&self) -> impl Iterator<Item = Holder> {
-        (self.iter_remaining()).flat_map(|(node, number)| volume::find_users(number, node))
+        (self.iter_remaining()).flat_map(|(node, number)| find_users(number, node))
     }
 }
 
@@ -65,9 +66,8 @@ impl VolumeLeftovers {
         let (mut nodes, mut users) = (Vec::new(), Vec::new());
         for directory in directories.iter().filter(|one| one.volume.is_some()) {
             let node = device_path(module, &directory.name);
-            let mounted = volume::find_mounted_device(directory);
-            if mounted.is_some() || mount::has_engine_mount(&directory.path) {
-                users.extend(volume::find_users(&mounted.unwrap_or_default(), &node));
+            for device in attachments::list_devices(directory) {
+                users.extend(find_users(&device, &node));
             }
             nodes.push(node);
         }

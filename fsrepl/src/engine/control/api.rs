@@ -163,6 +163,8 @@ pub struct VolumeStatus {
     pub mount: Option<PathBuf>,
     /// The free space in the volume's file system, while it is mounted.
     pub free_bytes: Option<u64>,
+    /// The space that the image occupies on its disk, or `None` if that is unknown.
+    pub allocated_bytes: Option<u64>,
 }
 
 impl VolumeStatus {
@@ -176,6 +178,7 @@ impl VolumeStatus {
             filesystem: options.filesystem,
             mount: options.mount.clone(),
             free_bytes: None,
+            allocated_bytes: None,
         }
     }
 }

@@ -7,7 +7,7 @@ use super::mountinfo::{self, Mount, is_within};
 use crate::block_device::format_device_of_file;
 use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, MAX_LISTED_HOLDERS};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::fs;
@@ -121,12 +121,6 @@ pub fn find_processes_using_device(device: &str, dir: &Path) -> Vec<Holder> {
     scan.find_processes()
 }
 
-/// Returns the other processes that use the file system `device` (`major:minor`) through any mount
-/// in any namespace.
-pub fn find_processes_using_mounts_of_device(device: &str) -> Vec<Holder> {
-    Scan::for_device(device).find_processes()
-}
-
 /// Returns the other processes that have files open through the mounts `ids` of the file system
 /// `device`. These mounts were detached while in use and no longer appear in any mount table or
 /// path.
@@ -173,6 +167,15 @@ pub(super) fn list_other_pids() -> impl Iterator<Item = u32> {
         .filter(|pid| *pid != std::process::id())
 }
 
+/// Returns the `/proc` directory of one process in each mount namespace, starting with this thread.
+pub(super) fn list_mount_namespaces() -> impl Iterator<Item = PathBuf> {
+    let others = list_other_pids().map(|pid| PathBuf::from(format!("/proc/{pid}")));
+    let mut visited = HashSet::new();
+    (std::iter::once("/proc/thread-self".into()).chain(others)).filter(move |process: &PathBuf| {
+        fs::read_link(process.join("ns/mnt")).is_ok_and(|id| visited.insert(id))
+    })
+}
+
 /// A directory identified by its file system: `(device, path within the file system)`.
 type DevicePath = (String, PathBuf);
 
@@ -186,7 +189,7 @@ struct Scan {
     device: Option<String>,
 }
 
-fn current_executable() -> Option<PathBuf> {
+pub(super) fn current_executable() -> Option<PathBuf> {
     fs::read_link("/proc/self/exe").ok()
 }
 
@@ -290,10 +293,6 @@ fn find_how_process_uses_dir(
     program: Option<&Path>,
     device: Option<&str>,
 ) -> Option<HeldBy> {
-    // Do not read the memory mappings of other engines: engines map nothing from any replicated
-    // directory, and there may be hundreds of engines.
-    let is_engine =
-        || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
     // Match the path first, so that unrelated files, which may be on an unresponsive server, are
     // never accessed.
     let is_on_device = |link: &Path| {
@@ -309,6 +308,23 @@ fn find_how_process_uses_dir(
             .filter(|path| is_under_any(path.as_os_str().as_bytes(), prefixes));
         path.filter(|_| is_on_device(&link))
     };
+    find_first_use(process, program, matching_target, |maps| {
+        find_memory_mapped_file(maps, prefixes, device)
+    })
+}
+
+/// Returns the first use that is found in the `/proc` directory `process`. `matching_target`
+/// examines a link and `search_maps` the file `maps`. `program` is this process's executable.
+pub(super) fn find_first_use(
+    process: &Path,
+    program: Option<&Path>,
+    matching_target: impl Fn(PathBuf) -> Option<PathBuf>,
+    search_maps: impl FnOnce(&Path) -> Option<PathBuf>,
+) -> Option<HeldBy> {
+    // Do not read the memory mappings of other engines: engines map nothing from any replicated
+    // directory, and there may be hundreds of engines.
+    let is_engine =
+        || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
     let check_link = |name: &str| matching_target(process.join(name));
     check_link("cwd")
         .map(HeldBy::WorkingDirectory)
@@ -321,14 +337,14 @@ fn find_how_process_uses_dir(
                 .take(HOLDER_DESCRIPTORS);
             descriptors
                 .map(|entry| entry.path())
-                .find_map(matching_target)
+                .find_map(&matching_target)
                 .map(HeldBy::Open)
         })
         .or_else(|| {
             if is_engine() {
                 None
             } else {
-                find_memory_mapped_file(&process.join("maps"), prefixes, device).map(HeldBy::Mapped)
+                search_maps(&process.join("maps")).map(HeldBy::Mapped)
             }
         })
 }
@@ -352,22 +368,28 @@ fn find_memory_mapped_file(
     prefixes: &[PathBuf],
     device: Option<&str>,
 ) -> Option<PathBuf> {
+    find_mapping(maps, |found, path| {
+        device.is_none_or(|device| found == device)
+            && is_under_any(path.as_os_str().as_bytes(), prefixes)
+    })
+}
+
+/// Returns the first file in `maps` whose device and path satisfy `predicate`.
+pub(super) fn find_mapping(
+    maps: &Path,
+    predicate: impl Fn(&str, &Path) -> bool,
+) -> Option<PathBuf> {
     let mut table = Vec::new();
     // A read error means that the process has exited. The lines read so far are still used.
     let _ = fs::File::open(maps)
         .ok()?
         .take(HOLDER_MAPPINGS)
         .read_to_end(&mut table);
-    let paths = table.split(|&byte| byte == b'\n').filter_map(|line| {
+    table.split(|&byte| byte == b'\n').find_map(|line| {
         let start = line.iter().position(|&byte| byte == b'/')?;
-        device
-            .is_none_or(|device| parse_maps_device(&line[..start]).as_deref() == Some(device))
-            .then_some(())?;
-        Some(mountinfo::unescape_path(&line[start..]))
-    });
-    paths
-        .into_iter()
-        .find(|path| is_under_any(path.as_os_str().as_bytes(), prefixes))
+        let path = mountinfo::unescape_path(&line[start..]);
+        predicate(&parse_maps_device(&line[..start])?, &path).then_some(path)
+    })
 }
 
 /// Parses the device from the fourth field of a `maps` line (hexadecimal, such as `fd:01`).

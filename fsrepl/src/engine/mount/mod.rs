@@ -1,11 +1,14 @@
 //! Prepares a directory for replication, which includes removing the mounts that a killed engine
 //! left on it, and unmounts it at shutdown, by force if necessary.
 
+pub mod attachments;
 pub mod guard;
 pub mod holders;
 pub mod mountinfo;
+pub mod nested;
 pub mod private;
 pub mod volume;
+pub mod volume_users;
 pub(super) mod writable;
 pub mod writeback;
 
@@ -15,7 +18,7 @@ use super::records::registry::Registry;
 use super::stop::StopSignal;
 use crate::apply::{Exclude, ReplicatedDir};
 use crate::fuse::{self, FuseMount};
-use crate::identity::{IdentityStore, Location, create_meta_dir};
+use crate::identity::{IdentityStore, Location, Record, create_meta_dir};
 use crate::limits::{
     FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT, LEAVE_TIMEOUT, MAX_DIRECTORIES,
     STALE_MOUNTS, STALE_PROBE, UNMOUNT_BACKOFF,
@@ -117,7 +120,7 @@ pub(super) fn load_replica_metadata(
         let root = tree
             .duplicate_root_fd()
             .map_err(|err| replication_failure(tree.path(), err))?;
-        read_replica_metadata_in_directory(&directory.name, tree.path(), root, registry)
+        read_replica_metadata_in_directory(directory, tree.path(), root, registry)
     };
     IdentityStore::open(
         directories
@@ -134,6 +137,40 @@ pub(super) fn load_replica_metadata(
 /// The copy is unreadable, or the directory is registered as a replica and the copy is missing or
 /// belongs to another replica.
 pub(super) fn read_replica_metadata_in_directory(
+    directory: &DirectoryOptions,
+    path: &Path,
+    root: OwnedFd,
+    registry: &Registry,
+) -> Result<Location, Failure> {
+    let mut location = read_registered_location(&directory.name, path, root, registry)?;
+    if location.record.is_none() {
+        // The source matters only on the node that creates the image, which reports this error.
+        location.source = read_metadata_of_volume_source(directory, registry).unwrap_or(None);
+    }
+    Ok(location)
+}
+
+/// Reads the copy of the identity in the directory from which the volume in `directory` is filled.
+/// Returns `None` unless that source used to be replicated.
+///
+/// # Errors
+/// See [`read_replica_metadata_in_directory`]. Typically, the source's disk is not mounted.
+pub(super) fn read_metadata_of_volume_source(
+    directory: &DirectoryOptions,
+    registry: &Registry,
+) -> Result<Option<Record>, Failure> {
+    let source = (directory.volume.as_ref()).and_then(|volume| volume.copy_from.as_ref());
+    let Some(path) = source.and_then(|source| source.canonicalize().ok()) else {
+        return Ok(None);
+    };
+    if registry.lookup(&path)?.is_none() {
+        return Ok(None);
+    }
+    let root = std::fs::File::open(&path).map_err(|err| replication_failure(&path, err))?;
+    Ok(read_registered_location(&directory.name, &path, root.into(), registry)?.record)
+}
+
+fn read_registered_location(
     name: &str,
     path: &Path,
     root: OwnedFd,

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// The file system type of an engine's mount in the mount table.
 pub const FUSE_FS_TYPE: &str = "fuse.understudy";
+/// The file system type of an overlay in the mount table.
+pub const OVERLAY_FS_TYPE: &str = "overlay";
 
 /// One line of `mountinfo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +34,33 @@ pub struct Mount {
     pub superblock_read_only: bool,
     /// The file system type, including the subtype (`fuse.understudy`).
     pub fs_type: String,
+    /// The layers of an overlay. It is empty for other file systems.
+    pub layers: OverlayLayers,
+}
+
+/// The directories of an overlay, as they were specified when it was mounted. They may be relative.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OverlayLayers {
+    /// The directory that receives all changes, or `None` for a read-only overlay.
+    pub upper: Option<PathBuf>,
+    pub lower: Vec<PathBuf>,
+}
+
+impl OverlayLayers {
+    fn parse(options: &[u8]) -> OverlayLayers {
+        let mut layers = OverlayLayers::default();
+        for option in options.split(|&byte| byte == b',') {
+            if let Some(path) = option.strip_prefix(b"upperdir=") {
+                layers.upper = Some(unescape_path(path));
+            } else if let Some(path) = option.strip_prefix(b"lowerdir+=") {
+                layers.lower.push(unescape_path(path));
+            } else if let Some(list) = option.strip_prefix(b"lowerdir=") {
+                let paths = list.split(|&byte| byte == b':');
+                (layers.lower).extend(paths.filter(|path| !path.is_empty()).map(unescape_path));
+            }
+        }
+        layers
+    }
 }
 
 /// Returns the mounts in the calling thread's namespace. `/proc/self` would show the main thread's
@@ -91,7 +120,7 @@ pub fn list_mounts_or_fail() -> Result<Vec<Mount>, Failure> {
     })
 }
 
-fn parse_line(line: &[u8]) -> Option<Mount> {
+pub(super) fn parse_line(line: &[u8]) -> Option<Mount> {
     let mut fields = line.split(|&byte| byte == b' ');
     let id = parse_number(fields.next()?)?;
     let parent = parse_number(fields.next()?)?;
@@ -106,9 +135,12 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     fields.by_ref().find(|field| *field == b"-")?;
     let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
     // The source precedes the superblock's options, which start with `ro` or `rw`.
-    let superblock_read_only = fields
-        .nth(1)
-        .is_some_and(|options| options == b"ro" || options.starts_with(b"ro,"));
+    let options = fields.nth(1).unwrap_or_default();
+    let superblock_read_only = options == b"ro" || options.starts_with(b"ro,");
+    let layers = match fs_type.as_str() {
+        OVERLAY_FS_TYPE => OverlayLayers::parse(options),
+        _ => OverlayLayers::default(),
+    };
     Some(Mount {
         id,
         parent,
@@ -118,6 +150,7 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
         read_only,
         superblock_read_only,
         fs_type,
+        layers,
     })
 }
 
@@ -181,6 +214,24 @@ pub fn mounts_stacked_on<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<
         stack.push(next);
     }
     Ok(stack)
+}
+
+/// Returns the topmost mount that contains `path`, judging by the mount table alone. Symbolic links
+/// are not followed, and a relative path is in no mount.
+pub fn find_containing_mount<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
+    let mut candidates: Vec<&Mount> = (mounts.iter())
+        .filter(|mount| path.starts_with(&mount.mount_point))
+        .collect();
+    // Like a path lookup, take the first mount on the way, which hides its siblings further down.
+    candidates.sort_by_key(|mount| mount.mount_point.as_os_str().len());
+    let find_child = |parent: &&Mount| {
+        (candidates.iter().copied())
+            .find(|child| child.parent == parent.id && child.id != parent.id)
+    };
+    let root = candidates.iter().copied().find(|mount| {
+        (candidates.iter()).all(|other| other.id != mount.parent || other.id == mount.id)
+    });
+    (std::iter::successors(root, find_child).take(candidates.len())).last()
 }
 
 /// Lazily unmounts exactly the mount `id` from `dir`. Succeeds if it is no longer on top.

@@ -5,9 +5,11 @@ use super::loop_device::LoopDevice;
 use super::protocol::{ProbeReport, VolumeSpec};
 use super::{filesystem, image};
 use crate::engine::control::api::{GrowRequest, GrowResponse, SCHEMA, VolumeStatus};
+use crate::engine::mount::attachments;
 use crate::engine::mount::guard::{MountGuard, ReadOnlyCover};
 use crate::engine::mount::private::clone_mount;
 use crate::engine::mount::volume as mounts;
+use crate::engine::mount::volume_users::find_users;
 use crate::engine::mount::writable::set_superblock_flag;
 use crate::free_space::{count_free_bytes, is_file_system_full};
 use crate::limits::VOLUME_PENDING_NOTICES;
@@ -93,6 +95,16 @@ impl ActiveVolume {
             Failure::new(FailureKind::Failed, &operation, reason, hint)
         };
         let io_failure = |err: io::Error| Failure::from_io(&operation, &err, "");
+        // The mount would hide the other volume, and two guards would keep displacing each other.
+        if let Some(other) = attachments::find_mounted_volume(path)
+            && other != spec.directory
+        {
+            let (other, path) = (other.display(), path.display());
+            return Err(failure(
+                format!("the volume in {other} is mounted on {path}"),
+                &format!("choose another mount point, or stop that volume and run `umount {path}`"),
+            ));
+        }
         if !filesystem::has_signature(kind, device.file()).map_err(io_failure)? {
             return Err(failure(
                 format!("it contains no {kind} file system"),
@@ -307,7 +319,7 @@ impl ActiveVolume {
     }
 
     pub fn is_in_use(&self) -> bool {
-        !mounts::find_users(&self.device.number(), &self.spec.device).is_empty()
+        !find_users(&self.device.number(), &self.spec.device).is_empty()
     }
 
     pub fn remove_node(&self) {
@@ -331,6 +343,7 @@ fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
         .custom_flags(libc::O_DIRECT | libc::O_NOFOLLOW)
         .open(spec.directory.join(IMAGE_FILE))?;
     let device = LoopDevice::attach(&image, &spec.device)?;
+    attachments::record(&device.number(), &spec.directory)?;
     if !spec.options.thin {
         // If /sys is read-only, discards reach the engine, which keeps the space reserved.
         let _ = device.set_attribute("queue/discard_max_bytes", "0");

@@ -9,6 +9,7 @@ use super::image;
 use super::protocol::{COMMAND, HelperRequest, VolumeSpec};
 use crate::engine::control::ControlServer;
 use crate::engine::control::api::encode_response;
+use crate::engine::mount::volume_users::HELPER_PROCESS_NAME;
 use crate::limits::{LOOP_DETACH_POLL_INTERVAL, VOLUME_HELPER_EXIT_TIMEOUT};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::RwLock;
@@ -40,7 +41,7 @@ struct VolumeServer {
 
 fn serve_engine() -> io::Result<()> {
     // The process name would otherwise be `exe`, from `/proc/self/exe`.
-    let _ = rustix::thread::set_name(c"understudy-vol");
+    let _ = rustix::thread::set_name(HELPER_PROCESS_NAME);
     // A service manager signals all processes at once, but the engine needs this one to unmount.
     for signal in [SIGTERM, SIGINT, SIGHUP] {
         signal_hook::flag::register(signal, Arc::default())?;

@@ -18,19 +18,23 @@ pub use image::{ensure_space, has_user_files};
 use super::control::api::{GrowRequest, GrowResponse, VolumeStatus};
 use super::mount::holders::describe_processes;
 use super::mount::private::PrivateTree;
-use super::mount::volume as mounts;
+use super::mount::read_metadata_of_volume_source;
+use super::mount::volume_users::find_users;
 use super::options::{EngineResult, MountOptions};
+use super::records::registry::Registry;
 use super::stop::{StopReason, StopSignal};
 use crate::block_device::count_completed_requests;
 use crate::limits::{
     SYNC_TIMEOUT, UNMOUNT_BACKOFF, VOLUME_PROBE_INTERVAL, VOLUME_REQUEST_TIMEOUT,
     VOLUME_STALL_TIMEOUT,
 };
+use crate::objects::image::stat_image;
 use client::HelperClient;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
 use parking_lot::Mutex;
 use protocol::{HelperRequest, ProbeReport, VolumeSpec};
+use rustix::fd::OwnedFd;
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;
@@ -50,6 +54,8 @@ pub fn find_missing_prerequisite(volume: &VolumeOptions) -> Option<String> {
 /// One volume of a primary.
 pub(crate) struct Volume {
     helper: Arc<HelperClient>,
+    /// The backing directory of the image.
+    root: OwnedFd,
     /// The latest probe and the time of its response. It is `None` unless the volume is active.
     last_probe: Mutex<Option<(ProbeReport, Instant)>>,
     /// If the engine is the last process of a killed container, its exit unmounts the volume. This
@@ -89,6 +95,9 @@ impl Volume {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
             Err(_) if !is_new => Err(io::Error::other("it is missing")),
             Err(_) => {
+                // The mount point of a missing disk must not pass for an empty source.
+                let registry = Registry::new(&options.dirs.state);
+                read_metadata_of_volume_source(&options.directories[index], &registry)?;
                 tracing::info!(volume = helper.spec.name, "creating the image");
                 let request = HelperRequest::Create {};
                 helper.call_while::<()>(request, || fail_if_stopped(&helper, stop))?;
@@ -102,6 +111,7 @@ impl Volume {
         })?;
         let namespace = File::open("/proc/self/ns/mnt").map_err(|err| helper.build_failure(err))?;
         Ok(Some(Arc::new(Volume {
+            root: (tree.duplicate_root_fd()).map_err(|err| helper.build_failure(err))?,
             helper,
             last_probe: Mutex::default(),
             _mount_namespace: namespace,
@@ -119,6 +129,7 @@ impl Volume {
         let report: ProbeReport = helper
             .call_while(HelperRequest::Activate {}, || fail_if_stopped(helper, stop))
             .inspect_err(|_| self.abandon(stop))?;
+        let report = self.add_allocation(report);
         (report.notices.iter()).for_each(|text| on_event(Ok(text.clone())));
         *self.last_probe.lock() = Some((report, Instant::now()));
         let volume = self.clone();
@@ -131,8 +142,9 @@ impl Volume {
     fn probe_while_active(&self, on_event: impl Fn(Result<String, Failure>)) {
         loop {
             std::thread::sleep(VOLUME_PROBE_INTERVAL);
-            let result: Result<ProbeReport, Failure> =
-                (self.helper).call(&HelperRequest::Probe {}, VOLUME_REQUEST_TIMEOUT);
+            let result = (self.helper)
+                .call(&HelperRequest::Probe {}, VOLUME_REQUEST_TIMEOUT)
+                .map(|report| self.add_allocation(report));
             match (self.last_probe.lock().as_mut(), &result) {
                 (None, _) => return,
                 (Some(last), Ok(report)) => *last = (report.clone(), Instant::now()),
@@ -143,6 +155,13 @@ impl Volume {
                 Err(failure) => return on_event(Err(failure)),
             }
         }
+    }
+
+    /// Adds the space that the image occupies. The helper could measure it only through FUSE.
+    fn add_allocation(&self, mut report: ProbeReport) -> ProbeReport {
+        let image = stat_image(&self.root).ok().flatten();
+        report.status.allocated_bytes = image.map(|image| image.st_blocks as u64 * 512);
+        report
     }
 
     /// Returns the state at the latest probe, or `None` if the volume is not active. Never blocks.
@@ -207,7 +226,7 @@ impl Volume {
     fn wait_until_unused(&self, device: &str, stop: &StopSignal, report: &Reporter) {
         let (spec, mut reported) = (&self.helper.spec, Vec::new());
         loop {
-            let users = mounts::find_users(device, &spec.device);
+            let users = find_users(device, &spec.device);
             if users.is_empty() || stop.wait_for_force_stop_signal(UNMOUNT_BACKOFF.1) {
                 return;
             }

@@ -233,6 +233,37 @@ fn empty_directory_cannot_replace_replicated_one_on_last_primary() {
 }
 
 #[test]
+fn volume_replaces_a_directory_only_if_that_is_intact() {
+    for name in ["logs", "disk"] {
+        let load = |disks: &Disks, source: &Disks| {
+            let volume = Location {
+                source: source.location("logs", "logs").record,
+                ..disks.location(name, "images")
+            };
+            let [data, wal] = ["data", "wal"].map(|name| disks.location(name, name));
+            let (_, identity) = IdentityStore::open(vec![data, wal, volume]).unwrap();
+            identity.unwrap().data_state()
+        };
+        let (disks, other) = (Disks::in_sync(Side::Primary), Disks::in_sync(Side::Primary));
+        assert_eq!(load(&disks, &disks), DataState::Uptodate);
+        assert_eq!(load(&disks, &other), DataState::Inconsistent);
+
+        let [.., older] = disks.read_files();
+        let (store, identity) = disks.open(&ALL).unwrap();
+        let identity = identity.unwrap();
+        store.store(&identity).unwrap();
+        store.advance_revision(&identity);
+        fs::write(disks.identity_file("logs"), older).unwrap();
+        assert_eq!(load(&disks, &disks), DataState::Inconsistent);
+        fs::remove_file(disks.identity_file("logs")).unwrap();
+        assert_eq!(load(&disks, &disks), DataState::Inconsistent);
+
+        let secondary = Disks::in_sync(Side::Secondary);
+        assert_eq!(load(&secondary, &secondary), DataState::Inconsistent);
+    }
+}
+
+#[test]
 fn directories_can_be_renamed_and_reordered() {
     let disks = Disks::in_sync(Side::Secondary);
     let before = disks.load(&ALL);

@@ -1,0 +1,100 @@
+//! Finds the unreplicated mounts inside a module's data, and the loop devices that its volumes have
+//! left behind (ADR 81). Both are only reported.
+
+use super::Mirror;
+use super::mount_check::MountCheck;
+use crate::api::status::ModuleState;
+use cluster_core::failover::Phase;
+use fsrepl::engine::mount::{attachments, mountinfo, nested, volume};
+use fsrepl::engine::options::DirectoryOptions;
+use fsrepl_types::volume::device_path;
+use std::collections::BTreeMap;
+
+/// The maximum number of paths in each list, because the status is sent to the other nodes.
+const MAX_LISTED_PATHS: usize = 3;
+
+/// The result of the last inspection.
+#[derive(Default)]
+pub(super) struct MountProblems {
+    check: Option<MountCheck>,
+    unreplicated_mounts: BTreeMap<String, Vec<String>>,
+    stale_devices: Vec<String>,
+}
+
+impl MountProblems {
+    pub fn add_to_status(&self, status: &mut ModuleState) {
+        (status.unreplicated_mounts).clone_from(&self.unreplicated_mounts);
+        status.stale_devices.clone_from(&self.stale_devices);
+    }
+}
+
+impl Mirror {
+    /// Repeats the inspection if the phase or the mount table has changed.
+    pub(super) fn update_mount_problems(&mut self) {
+        let phase = self.controller.failover_state_machine().phase();
+        let is_serving = matches!(phase, Phase::Alone | Phase::Prim);
+        // A primary that is starting or stopping has devices without a node.
+        let may_be_primary =
+            self.engine.is_some() && self.view.as_ref().is_none_or(|view| view.is_primary());
+        let has_volumes = self.module.replicate.iter().any(|one| one.volume.is_some());
+        let problems = &mut self.mount_problems;
+        if !is_serving && (may_be_primary || !has_volumes) {
+            *problems = MountProblems::default();
+            return;
+        }
+        if !MountCheck::start_if_due(&mut problems.check, phase) {
+            return;
+        }
+        let directories = self.module.directory_options();
+        problems.unreplicated_mounts = match is_serving {
+            true => find_unreplicated_mounts(&directories),
+            false => BTreeMap::new(),
+        };
+        problems.stale_devices = find_stale_devices(&self.module.name, &directories, is_serving);
+        // The exit of a device's last user causes no event.
+        if let Some(check) = &mut problems.check
+            && !problems.stale_devices.is_empty()
+        {
+            check.schedule_repetition();
+        }
+    }
+}
+
+fn find_unreplicated_mounts(directories: &[DirectoryOptions]) -> BTreeMap<String, Vec<String>> {
+    let table = mountinfo::list_mounts().unwrap_or_default();
+    let inspect = |directory: &DirectoryOptions| {
+        let mounts: Vec<String> = (nested::list_unreplicated_mounts(&table, directory).iter())
+            .take(MAX_LISTED_PATHS)
+            .map(|path| path.display().to_string())
+            .collect();
+        let path = nested::find_application_path(directory)?;
+        (!mounts.is_empty()).then(|| (path.display().to_string(), mounts))
+    };
+    directories.iter().filter_map(inspect).collect()
+}
+
+fn find_stale_devices(
+    module: &str,
+    directories: &[DirectoryOptions],
+    is_serving: bool,
+) -> Vec<String> {
+    let list_stale = |directory: &DirectoryOptions| {
+        let mut devices = attachments::list_devices(directory);
+        if is_serving && !devices.is_empty() {
+            let active = volume::read_device_number(&device_path(module, &directory.name));
+            // Without its node, which the helper restores, the active device is unknown.
+            devices.retain(|device| active.as_ref().is_some_and(|active| active != device));
+        }
+        devices
+    };
+    (directories.iter().flat_map(list_stale))
+        .filter_map(|device| {
+            Some(
+                attachments::find_kernel_node(&device)?
+                    .display()
+                    .to_string(),
+            )
+        })
+        .take(MAX_LISTED_PATHS)
+        .collect()
+}

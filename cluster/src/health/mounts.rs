@@ -1,0 +1,43 @@
+//! The findings about unreplicated mounts and stale loop devices.
+
+use crate::api::codes::FindingCode;
+use crate::api::status::{Finding, Level, ModuleStatus};
+
+/// Returns a warning for each such problem on a reachable node.
+pub(super) fn list_mount_problems(module: &ModuleStatus) -> Vec<Finding> {
+    let name = &module.name;
+    let mut findings = Vec::new();
+    let mut add_warning = |code: FindingCode, text| {
+        findings.push(Finding {
+            level: Level::Warning,
+            code: code.into(),
+            module: name.clone(),
+            text,
+        });
+    };
+    for status in module.nodes.iter().filter(|status| status.reachable) {
+        let node = &status.node;
+        for (directory, mounts) in &status.unreplicated_mounts {
+            // The mount points are file names, which only administrators see.
+            let location = match mounts.as_slice() {
+                [] => format!("inside {directory}"),
+                _ => format!("on {}", mounts.join(" and ")),
+            };
+            let text = format!(
+                "on {node}, another file system is mounted {location}, so {name} would lack its \
+                 files after a failover; unmount it and move the files into {directory}, or mount \
+                 it elsewhere"
+            );
+            add_warning(FindingCode::UnreplicatedMount, text);
+        }
+        for device in &status.stale_devices {
+            let text = format!(
+                "{device} on {node} no longer reaches its volume of {name}, but is still in use; \
+                 stop the container or remove the mount that holds it (`grep -l {device} \
+                 /proc/*/mountinfo`, `findmnt -t overlay`, `lsblk {device}`)"
+            );
+            add_warning(FindingCode::StaleDevice, text);
+        }
+    }
+    findings
+}

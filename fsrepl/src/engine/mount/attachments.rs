@@ -1,0 +1,79 @@
+//! Records the volume to which each loop device belongs, so that it is still recognised after its
+//! engine and its device node are gone.
+//!
+//! The kernel does not show this: once the engine's mount is detached, the backing file of every
+//! volume is `/image`. A record is never deleted. It is valid only for the attachment that it
+//! describes, and the next one with the same device number overwrites it.
+
+use super::mountinfo;
+use crate::block_device::{read_backing_file, sysfs_path};
+use crate::engine::options::DirectoryOptions;
+use fsrepl_types::volume::IMAGE_FILE;
+use rustix::fs::{Mode, OFlags};
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// The directory with one record per device. No module name begins with a dot.
+const RECORDS: &str = "/dev/understudy/.attachments";
+
+/// Records that `device` (`major:minor`) has been attached to the image in `directory`, which must
+/// be a canonical path.
+pub(crate) fn record(device: &str, directory: &Path) -> io::Result<()> {
+    fs::create_dir_all(RECORDS)?;
+    let header = identify_attachment(device)?;
+    let content = [header.as_bytes(), directory.as_os_str().as_bytes()].concat();
+    fs::write(Path::new(RECORDS).join(device), content)
+}
+
+/// Returns the first line of a record. Nodes that share `/dev` have different mount namespaces.
+fn identify_attachment(device: &str) -> io::Result<String> {
+    let namespace = fs::read_link("/proc/thread-self/ns/mnt")?;
+    // Every attachment has a new sequence number, since Linux 5.15.
+    let sequence = fs::read_to_string(sysfs_path(device).join("diskseq")).unwrap_or_default();
+    Ok(format!("{} {}\n", namespace.display(), sequence.trim()))
+}
+
+/// Returns the directory of the image to which `device` is attached, or `None` if it is no volume.
+pub(super) fn find_image_directory(device: &str) -> Option<PathBuf> {
+    read_backing_file(device).filter(|file| file.ends_with(IMAGE_FILE))?;
+    let content = fs::read(Path::new(RECORDS).join(device)).ok()?;
+    let directory = content.strip_prefix(identify_attachment(device).ok()?.as_bytes())?;
+    Some(OsStr::from_bytes(directory).into())
+}
+
+/// Returns the numbers of the devices that are attached to the volume in `directory`, including
+/// those of earlier engines. No request is sent to a file system.
+pub fn list_devices(directory: &DirectoryOptions) -> Vec<String> {
+    if directory.volume.is_none() {
+        return Vec::new();
+    }
+    let path = Some(resolve_path(&directory.path));
+    (fs::read_dir(RECORDS).into_iter().flatten().flatten())
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(|device| find_image_directory(device) == path)
+        .collect()
+}
+
+/// Returns the canonical form of `path`, or `path` itself if it cannot be opened. realpath(3) may
+/// check the access to a directory, which would wait for an engine that is stopped.
+fn resolve_path(path: &Path) -> PathBuf {
+    (rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok())
+        .and_then(|opened| fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd())).ok())
+        .unwrap_or_else(|| path.to_owned())
+}
+
+/// Returns the image directory of the volume that is the topmost mount on `mount_point`, if any.
+pub(crate) fn find_mounted_volume(mount_point: &Path) -> Option<PathBuf> {
+    let table = mountinfo::list_mounts().ok()?;
+    let stack = mountinfo::mounts_stacked_on(&table, &resolve_path(mount_point)).ok()?;
+    find_image_directory(&stack.last()?.device)
+}
+
+/// Returns the kernel's node of `device`, such as `/dev/loop1234`.
+pub fn find_kernel_node(device: &str) -> Option<PathBuf> {
+    Some(Path::new("/dev").join(fs::read_link(sysfs_path(device)).ok()?.file_name()?))
+}
