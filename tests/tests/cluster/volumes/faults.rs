@@ -245,3 +245,33 @@ fn xfs_survives_faults_on_linux_6_1() {
 fn xfs_survives_faults_on_linux_6_12() {
     run_faults(Kernel::Linux6_12, "xfs", "--size 300MiB");
 }
+
+/// A failed XFS is the hardest case for finding its users, because it rejects even stat(2).
+#[test]
+fn killed_engine_releases_indirect_users_and_no_other_volume() {
+    run_volume_scenario_in_guest("v-killed", Kernel::Linux6_1, MEMORY_MIB, LIMIT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let a = &site.nodes[0];
+        move_directory_into_volume(&site, "--filesystem xfs --size 300MiB --thin");
+        let (attachment, dir) = (Attachment::find(a, "data"), a.data[0].display());
+        let mut users = ["", IN_USER_NAMESPACE]
+            .map(|wrapper| IdleProcess::start(a, wrapper, &format!("cd {dir}")));
+        let bystander = IdleProcess::start(a, IN_USER_NAMESPACE, "true");
+        run_shell(a, &format!("umount --lazy {dir}"));
+        wait_for_text_in_log(a, "has been mounted again");
+
+        a.kill_named_process("engine");
+        users
+            .iter_mut()
+            .for_each(IdleProcess::wait_until_terminated);
+        let primary = site.wait_for_primary();
+        site.wait_in_sync_with_primary(primary);
+        a.send_local_module_request("reset");
+        if primary == 0 {
+            swap(&site, 1);
+        }
+        mounts::promote_beside_stale_device(&site, &attachment, bystander);
+        stop_and_check_images(&site, "data", "xfs");
+        mounts::share_mount_point(a, true);
+    });
+}

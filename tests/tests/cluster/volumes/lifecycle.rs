@@ -17,17 +17,6 @@ fn allocated_bytes(node: &Node, volume: &str) -> u64 {
         * 512
 }
 
-fn swap(site: &Site, new_primary: usize) {
-    run(&site.nodes[0], &format!("swap {MODULE}"));
-    site.wait_in_sync_with_primary(new_primary);
-}
-
-fn wait_for_text_in_log(node: &Node, text: &str) {
-    let read_log = || run(node, &format!("log {MODULE}"));
-    let found = poll_until_some(REACTION_TIMEOUT, || read_log().contains(text).then_some(()));
-    assert!(found.is_some(), "{}", read_log());
-}
-
 #[test]
 fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
     run_scenario("v-swap", SCENARIO_TIMEOUT, |lab| {
@@ -123,6 +112,17 @@ fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
         run(b, &format!("sync {MODULE}"));
         // The file may reuse a few blocks that mkfs has written.
         assert!(allocated_bytes(b, "data") >= empty + 15 * MIB);
+        let read_listed = || {
+            let list: Value = serde_json::from_str(&run(b, "volume list --json")).unwrap();
+            list["volumes"][0]["allocated_bytes"].as_u64()
+        };
+        let wait_until_listed = |node: &Node| {
+            let is_listed = || read_listed() == Some(allocated_bytes(node, "data"));
+            poll_until_some(REACTION_TIMEOUT, || is_listed().then_some(()))
+                .expect("the allocated size is listed");
+        };
+        wait_until_listed(a);
+        assert!(run(b, "volume list").contains(" ALLOCATED "));
         let before = [a, b].map(|node| allocated_bytes(node, "data"));
         fs::remove_file(file).unwrap();
         let is_freed = || {
@@ -133,6 +133,7 @@ fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
         poll_until_some(REACTION_TIMEOUT, || is_freed().then_some(())).expect("space is freed");
 
         run(a, &format!("stop {MODULE}"));
+        wait_until_listed(b);
         let thick = fs::read_to_string(module_file(a))
             .unwrap()
             .replace("thin = true", "");
@@ -347,8 +348,9 @@ fn one_of_two_directories_moves_into_a_volume_only_once() {
         fs::write(a.mounted_dir().join("file"), "text").unwrap();
         run(a, &format!("stop {MODULE}"));
         let original = fs::read_to_string(module_file(a)).unwrap();
+        // The volume also takes over the directory's name.
         let create = format!(
-            "volume create {MODULE} disk --size 16MiB --from {}",
+            "volume create {MODULE} data --size 16MiB --from {}",
             a.data[0].display()
         );
         let output = run(a, &create);
@@ -356,6 +358,7 @@ fn one_of_two_directories_moves_into_a_volume_only_once() {
             .lines()
             .filter_map(|line| line.strip_prefix("  understudy ")))
         .collect();
+        assert_eq!(steps, ["config push", &format!("start {MODULE}")]);
         steps.iter().for_each(|step| drop(run(a, step)));
         site.wait_in_sync_with_primary(0);
         swap(&site, 1);
@@ -364,15 +367,94 @@ fn one_of_two_directories_moves_into_a_volume_only_once() {
         run(a, &format!("stop {MODULE}"));
         let renamed = fs::read_to_string(module_file(b))
             .unwrap()
-            .replace("\"disk\"", "\"new\"");
+            .replace("name = \"data\"", "name = \"new\"");
         fs::write(module_file(b), original).unwrap();
         assert_fails(b, &create, 3, "already exists");
         fs::write(module_file(b), renamed).unwrap();
-        run(b, steps[0]);
-        run(b, steps[1]);
-        run(b, &format!("{} --no-wait", steps[2]));
+        run(b, "config push");
+        run(b, &format!("start {MODULE} --no-wait"));
+        run(
+            b,
+            &format!("promote {MODULE} --accept inconsistent --no-wait"),
+        );
         wait_for_text_in_log(b, "belongs to no volume");
         site.stop_module_on_both_nodes();
+    });
+}
+
+/// Regression test: the empty mount point of a missing disk was copied into the new volume.
+#[test]
+fn directory_without_its_disk_is_not_moved_into_a_volume() {
+    run_scenario("v-no-disk", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            directories: 2,
+            ..Setup::DEFAULT
+        };
+        let site = create_site(lab, setup);
+        let a = &site.nodes[0];
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        run(a, &format!("stop {MODULE}"));
+        let dir = a.data[0].display();
+        run(
+            a,
+            &format!("volume create {MODULE} disk --size 16MiB --from {dir}"),
+        );
+        run_shell(a, &format!("mount -t tmpfs none {dir}"));
+        run(a, "config push");
+        run(a, &format!("start {MODULE} --no-wait"));
+        a.wait_for_status("the replaced disk", REACTION_TIMEOUT, |status| {
+            status["data"] == "inconsistent" && status["state"] == "WAIT"
+        });
+        run(
+            a,
+            &format!("promote {MODULE} --accept inconsistent --no-wait"),
+        );
+        wait_for_text_in_log(a, "mount the disk that contains it");
+        assert!(!image_path(a, "disk").exists());
+        site.stop_module_on_both_nodes();
+    });
+}
+
+#[test]
+fn removed_volume_leaves_a_plain_image_and_a_working_module() {
+    run_scenario("v-remove", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        let original = fs::read_to_string(module_file(a)).unwrap();
+        let mount = lab.dir.join("mnt");
+        let mount = mount.display();
+        let create = format!("volume create {MODULE} disk --size 16MiB --mount {mount}");
+        run(a, &create);
+        run(a, "config push");
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        run_shell(a, &format!("echo precious > {mount}/file"));
+        let attachment = Attachment::find(a, "disk");
+
+        run(a, &format!("stop {MODULE}"));
+        run(a, &format!("unguard {MODULE}"));
+        fs::write(module_file(a), original).unwrap();
+        run(a, "config push");
+        run(a, &format!("start {MODULE}"));
+        site.wait_in_sync_with_primary(0);
+        wait_for_check(b, 0, "OK");
+        attachment.wait_until_detached();
+        assert!(run(a, "volume list").contains("no volume"));
+        for node in [a, b] {
+            assert!(!device_path(node, "disk").exists());
+            let image = image_path(node, "disk");
+            let image = image.display();
+            let script = format!(
+                "touch {mount}; mount -o loop {image} {mount}; cat {mount}/file; umount {mount}; \
+                 rm {image}"
+            );
+            assert_eq!(run_shell(node, &script), "precious\n");
+        }
+
+        // Regression test: this succeeded, and the module then failed to start on both nodes.
+        run(a, &format!("stop {MODULE}"));
+        assert_fails(a, &create, 3, "whose image is missing");
     });
 }
 

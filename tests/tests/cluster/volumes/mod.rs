@@ -1,12 +1,16 @@
 //! Block volumes. `lifecycle` runs the procedures of `docs/volumes.md`. `faults` runs in guests,
 //! because a deadlock between a loop device and its engine would hang the kernel.
 
+mod disk_errors;
 mod faults;
 mod lifecycle;
+mod mounts;
 
 use std::fs;
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
 use std::sync::Arc;
 use tests::cluster::{MODULE, Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
@@ -26,6 +30,63 @@ fn assert_fails(node: &Node, command: &str, code: i32, text: &str) {
 
 fn run_shell(node: &Node, script: &str) -> String {
     node.host.run(["sh", "-ec", script])
+}
+
+fn swap(site: &Site, new_primary: usize) {
+    run(&site.nodes[0], &format!("swap {MODULE}"));
+    site.wait_in_sync_with_primary(new_primary);
+}
+
+fn wait_for_text_in_log(node: &Node, text: &str) {
+    let read_log = || run(node, &format!("log {MODULE}"));
+    let found = poll_until_some(REACTION_TIMEOUT, || read_log().contains(text).then_some(()));
+    assert!(found.is_some(), "{}", read_log());
+}
+
+/// Waits until `status --check` exits with `code` and prints `text`, and returns its output.
+#[track_caller]
+fn wait_for_check(node: &Node, code: i32, text: &str) -> String {
+    let check = || node.try_run_cli(["status", "--check"]);
+    let find = || Some(check()).filter(|(found, line)| *found == Some(code) && line.contains(text));
+    match poll_until_some(REACTION_TIMEOUT, find) {
+        Some((_, line)) => line,
+        None => panic!("expected {code} and `{text}`: {:?}", check()),
+    }
+}
+
+/// The command that enters a user namespace, whose copies of all mounts are locked in place.
+const IN_USER_NAMESPACE: &str = "unshare --map-root-user --mount";
+
+/// A process that does nothing until its standard input is closed.
+struct IdleProcess(Child);
+
+impl IdleProcess {
+    /// Runs `script` in a shell that is started by the command `wrapper`, and then idles.
+    fn start(node: &Node, wrapper: &str, script: &str) -> IdleProcess {
+        let script = format!("exec {wrapper} sh -ec '{script}; echo; exec cat'");
+        let mut shell = node.host.command("sh");
+        (shell.args(["-c", &script]).stdin(Stdio::piped())).stdout(Stdio::piped());
+        let mut child = shell.spawn().expect("start a shell");
+        let output = child.stdout.as_mut().expect("the output is piped");
+        output.read_exact(&mut [0]).expect(&script);
+        IdleProcess(child)
+    }
+
+    fn has_exited(&mut self) -> bool {
+        self.0.try_wait().expect("poll the process").is_some()
+    }
+
+    #[track_caller]
+    fn wait_until_terminated(&mut self) {
+        poll_until_some(REACTION_TIMEOUT, || self.has_exited().then_some(()))
+            .expect("the process is terminated");
+    }
+}
+
+impl Drop for IdleProcess {
+    fn drop(&mut self) {
+        drop(self.0.stdin.take());
+    }
 }
 
 /// Gives a node its own device nodes. All hosts share `/dev`.

@@ -1,0 +1,189 @@
+//! Mounts inside replicated data, indirect users of a volume, and the mounts of other volumes.
+
+use super::*;
+use crate::SCENARIO_TIMEOUT;
+use std::io::{BufRead, BufReader};
+use tests::lab::{run_scenario, understudy_binary};
+
+/// Regression test: the status was OK although the files in such a mount were not replicated.
+#[test]
+fn unreplicated_mount_inside_a_volume_or_directory_is_reported() {
+    run_scenario("v-nested", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            directories: 2,
+            ..Setup::DEFAULT
+        };
+        let site = create_site(lab, setup);
+        let [a, b] = &site.nodes;
+        move_directory_into_volume(&site, "--size 16MiB");
+        let local = lab.dir.join("local");
+        fs::create_dir(&local).unwrap();
+        let local = local.display();
+        for dir in a.data.iter().map(|dir| dir.display()) {
+            let shell = |script: &str| run_shell(a, &format!("cd {dir}; {script}"));
+            shell(&format!(
+                "mkdir shm merged upper work disk; mount -t tmpfs none shm; \
+                 mount -t overlay -o lowerdir={local},upperdir={dir}/upper,workdir={dir}/work x merged; \
+                 mount --bind {local} disk"
+            ));
+            wait_for_check(b, 1, &format!("mounted on {dir}/disk, so"));
+            assert_eq!(b.module_status()["verdict"]["code"], "unreplicated_mount");
+            shell("umount disk");
+            wait_for_check(b, 0, "OK");
+            shell("umount shm merged");
+        }
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}
+
+/// Regression test: these processes survived a switchover, and kept the loop device attached.
+#[test]
+fn swap_terminates_indirect_users_of_a_volume() {
+    run_scenario("v-indirect", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        move_directory_into_volume(&site, "--size 16MiB");
+        let attachment = Attachment::find(a, "data");
+        let (dir, lab) = (a.data[0].display(), lab.dir.display());
+        run_shell(
+            a,
+            &format!(
+                "cd {lab}; mkdir lower merged other upper work data/upper data/work; \
+                 mount -t overlay -o lowerdir={lab}/lower,upperdir={dir}/upper,workdir={dir}/work x merged; \
+                 mount -t overlay -o lowerdir={lab}/lower,upperdir={lab}/upper,workdir={lab}/work x other"
+            ),
+        );
+        let mut users = [
+            ("", format!("cd {dir}")),
+            ("", format!("exec 5> {dir}/open")),
+            ("", format!("exec 5> {lab}/merged/file; echo text >&5")),
+            ("unshare --mount", format!("cd {lab}/merged")),
+            (IN_USER_NAMESPACE, format!("cd {dir}")),
+        ]
+        .map(|(wrapper, script)| IdleProcess::start(a, wrapper, &script));
+        let mut bystander = IdleProcess::start(a, "", &format!("cd {lab}/other"));
+        run_shell(a, &format!("umount --lazy {dir}"));
+        wait_for_text_in_log(a, "has been mounted again");
+
+        swap(&site, 1);
+        users
+            .iter_mut()
+            .for_each(IdleProcess::wait_until_terminated);
+        attachment.wait_until_detached();
+        assert!(!bystander.has_exited());
+        assert_eq!(
+            fs::read(b.mounted_dir().join("upper/file")).unwrap(),
+            b"text\n"
+        );
+        wait_for_check(b, 0, "OK");
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}
+
+#[test]
+fn stale_device_is_reported_and_does_not_affect_a_promotion() {
+    run_scenario("v-stale", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        move_directory_into_volume(&site, "--size 16MiB");
+        let attachment = Attachment::find(&site.nodes[0], "data");
+        let bystander = IdleProcess::start(&site.nodes[0], IN_USER_NAMESPACE, "true");
+        swap(&site, 1);
+        promote_beside_stale_device(&site, &attachment, bystander);
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}
+
+/// Moves the module back to node 0, on which `bystander` keeps `stale` attached, and then releases
+/// that device.
+pub(super) fn promote_beside_stale_device(
+    site: &Site,
+    stale: &Attachment,
+    mut bystander: IdleProcess,
+) {
+    let b = &site.nodes[1];
+    let name = fs::read_link(&stale.sysfs).expect("the device remains");
+    let name = name.file_name().expect("the device has a name").display();
+    let warning = format!("/dev/{name} on a no longer reaches");
+    wait_for_check(b, 1, &warning);
+    fs::write(b.mounted_dir().join("newer"), "text").expect("write a file");
+    swap(site, 0);
+    wait_for_check(b, 1, &warning);
+    assert!(!bystander.has_exited());
+    drop(bystander);
+    stale.wait_until_detached();
+    wait_for_check(b, 0, "OK");
+    swap(site, 1);
+    let content = fs::read(b.mounted_dir().join("newer")).expect("read the file");
+    assert_eq!(content, b"text");
+}
+
+/// Regression test: a volume was unmounted by the start of another one with the same mount point.
+#[test]
+fn mount_of_another_volume_is_left_alone() {
+    run_scenario("v-foreign", SCENARIO_TIMEOUT, |lab| {
+        let node = Node::new("a", lab.start_host("a"), &[], 1);
+        isolate_device_nodes(&node);
+        share_mount_point(&node, false);
+    });
+}
+
+/// Starts a volume on the mount point of another one, whose engine is running unless `is_killed`.
+pub(super) fn share_mount_point(node: &Node, is_killed: bool) {
+    let dir = node.host.dir.display();
+    run_shell(node, &format!("cd {dir}; mkdir one two"));
+    let build_command = |name: &str| {
+        format!(
+            "{} --state {dir}/state --run {dir}/run mount {dir}/{name} --name {name} --alone \
+             --insecure --to 127.0.0.1:1 --volume 16MiB --mount-point {dir}/mnt",
+            understudy_binary().display()
+        )
+    };
+    let start = |name: &str| {
+        let script = format!("echo $$ > {dir}/pid; exec {}", build_command(name));
+        let mut shell = node.host.command("sh");
+        shell.args(["-c", &script]).stdout(Stdio::piped());
+        let mut engine = shell.spawn().expect("start the engine");
+        let output = BufReader::new(engine.stdout.as_mut().expect("the output is piped"));
+        assert!(
+            output
+                .lines()
+                .map_while(Result::ok)
+                .any(|line| line == "ready")
+        );
+        engine
+    };
+    let stop = |mut engine: Child, signal: &str| {
+        run_shell(node, &format!("kill -{signal} $(cat {dir}/pid)"));
+        let output = engine.stdout.as_mut().expect("the output is piped");
+        std::io::copy(output, &mut std::io::sink()).expect("read the output");
+        engine.wait().expect("wait for the engine");
+    };
+    let read_source = || run_shell(node, &format!("findmnt -no SOURCE {dir}/mnt"));
+
+    stop(start("two"), "TERM");
+    let mut engine = start("one");
+    run_shell(
+        node,
+        &format!("echo text > {dir}/mnt/file; sync {dir}/mnt/file {dir}/mnt"),
+    );
+    let user = IdleProcess::start(node, "", &format!("cd {dir}/mnt"));
+    let source = read_source();
+    // From now on, the kernel shows the image as `/image`, which could belong to any volume.
+    run_shell(node, &format!("umount --lazy {dir}/one"));
+    let assert_refused = || {
+        let output = (node.host).try_run(["sh", "-c", &build_command("two")]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains("/one is mounted on"), "{error}");
+        assert_eq!(read_source(), source);
+    };
+    if is_killed {
+        stop(engine, "KILL");
+        assert_refused();
+        engine = start("one");
+    } else {
+        assert_refused();
+    }
+    assert_eq!(run_shell(node, &format!("cat {dir}/mnt/file")), "text\n");
+    drop(user);
+    stop(engine, "TERM");
+}
