@@ -23,6 +23,7 @@ pub mod invite;
 pub mod io_queue;
 pub mod module;
 pub mod net;
+pub mod redaction;
 pub mod support;
 mod watchdog;
 pub mod witness;

@@ -1,16 +1,20 @@
 //! Collects the files of a node's support bundle, for the daemon and for `understudy support`.
 //!
 //! It reads only the node's directories, so it works without a daemon and includes modules that
-//! failed to load. The result contains no secrets: no keys, module variables or application data.
+//! failed to load. The result contains no secrets: configuration values are included only if they
+//! are on an allowlist, and all others are masked in the logs (ADR 89).
 
 use crate::api::TextFile;
+use crate::redaction::{mask_json, mask_log};
+use cluster_config::secrets::{SecretSources, Secrets, redact_config};
+use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 /// The maximum number of bytes taken from the end of one file.
 const MAX_TAIL_BYTES: u64 = 1 << 20;
-/// The maximum number of logs or modules that are collected from one directory.
+/// The maximum number of logs that are collected from one directory.
 const MAX_FILES: usize = 1024;
 /// The system files that are included.
 const SYSTEM_FILES: [&str; 5] = [
@@ -28,17 +32,12 @@ pub fn collect_files(
     state: &Path,
     run: &Path,
     max_total_bytes: u64,
+    secrets: &Secrets,
 ) -> Vec<TextFile> {
     let mut files = Vec::new();
-    let modules = list_by_suffix(&config.join("modules"), "");
-    let module_files = modules
-        .iter()
-        .map(|(module, _)| format!("modules/{module}/module.toml"));
-    for name in std::iter::once("cluster.toml".to_owned()).chain(module_files) {
-        if let Ok(text) = fs::read_to_string(config.join(&name)) {
-            let text = redact_secrets(&text);
-            files.push(TextFile { name, text });
-        }
+    for (name, text) in SecretSources::read(config).settings {
+        let text = redact_config(&text);
+        files.push(TextFile { name, text });
     }
     let mut tails = Vec::new();
     for (module, path) in list_by_suffix(&state.join("log"), ".log") {
@@ -51,9 +50,21 @@ pub fn collect_files(
     let max_bytes = (max_total_bytes / tails.len() as u64).min(MAX_TAIL_BYTES);
     files.extend(tails.into_iter().map(|(name, path)| TextFile {
         name,
-        text: read_tail(&path, max_bytes).unwrap_or_else(|err| format!("cannot be read: {err}")),
+        text: match read_tail(&path, max_bytes) {
+            Ok(text) => mask_log(secrets, &text),
+            Err(err) => format!("cannot be read: {err}"),
+        },
     }));
     files
+}
+
+/// Returns a file with the JSON `value`, in which `secrets` are masked.
+pub fn build_json_file(name: &str, mut value: Value, secrets: &Secrets) -> TextFile {
+    mask_json(secrets, &mut value);
+    TextFile {
+        name: name.to_owned(),
+        text: format!("{value:#}"),
+    }
 }
 
 /// Returns the entries of `directory` whose names end with `suffix`, sorted, each as its name
@@ -80,30 +91,12 @@ fn read_tail(path: &Path, max_bytes: u64) -> io::Result<String> {
     }
     let mut bytes = Vec::new();
     file.take(max_bytes).read_to_end(&mut bytes)?;
+    if size > max_bytes {
+        // The rest of a secret that was cut in two would not be recognised, so drop the first line.
+        let end = bytes.iter().position(|byte| *byte == b'\n');
+        bytes.drain(..end.map_or(bytes.len(), |at| at + 1));
+    }
     Ok(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-/// Removes values that may be secret: module variables, keys whose names suggest a secret, and URLs
-/// that may contain credentials.
-fn redact_secrets(text: &str) -> String {
-    let mut variables = false;
-    let line = |line: &str| {
-        let trimmed = line.trim_start();
-        if trimmed.starts_with('[') {
-            variables = trimmed.starts_with("[variables]");
-        }
-        let key = trimmed.split('=').next().unwrap_or_default().to_lowercase();
-        let secret = ["password", "secret", "token", "webhook", "mail_server"]
-            .iter()
-            .any(|word| key.contains(word));
-        match line.split_once('=') {
-            Some((key, _)) if (variables || secret) && !trimmed.starts_with('#') => {
-                format!("{key}= \"(removed)\"")
-            }
-            _ => line.to_owned(),
-        }
-    };
-    text.lines().map(line).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]
@@ -111,23 +104,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redaction_removes_only_secrets() {
-        let text = "[application]\n\
-             start = \"start\"\n\
-             [variables]\n\
-             PORT = \"5432\"\n\
-             [notify]\n\
-             webhook = \"http://u:p@h\"\n\
-             command = [\"c\"]";
-        let redacted = redact_secrets(text);
-        assert!(!redacted.contains("5432") && !redacted.contains("u:p"));
-        assert!(redacted.contains("start = \"start\"") && redacted.contains("command"));
-    }
-
-    #[test]
     fn collects_redacted_configuration_and_bounded_log_tails() {
         let dir = tempfile::tempdir().unwrap();
-        let log = "x".repeat(1000) + "last line";
+        let log = "x".repeat(1000) + "\n{\"reason\":\"hunter2\"}\nhunter2 is in the last line";
         for (name, text) in [
             ("config/cluster.toml", "schema = 1"),
             ("config/cluster.key", "hunter2"),
@@ -144,7 +123,8 @@ mod tests {
             fs::write(path, text).unwrap();
         }
         let [config, state, run] = ["config", "state", "run"].map(|name| dir.path().join(name));
-        let files = collect_files(&config, &state, &run, 700);
+        let secrets = SecretSources::read(&config).extract_secrets();
+        let files = collect_files(&config, &state, &run, 700, &secrets);
         let names: Vec<&str> = files.iter().map(|file| file.name.as_str()).collect();
         assert_eq!(
             names[..5],

@@ -28,11 +28,13 @@ pub struct Address {
 
 /// Describes how a virtual address is added.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AddOptions {
+pub(crate) struct AddOptions<'a> {
     /// True if the address gets the lifetime of a [lease](crate::lease). Otherwise it is permanent.
     pub(crate) is_leased: bool,
     /// True if the node gets a route to the address's subnet, because it has no address there.
     pub(crate) needs_subnet_route: bool,
+    /// The label of an IPv4 address. The kernel does not change that of an existing address.
+    pub(crate) label: Option<&'a str>,
 }
 
 impl Address {
@@ -66,7 +68,7 @@ impl Address {
         netlink: &Netlink,
         index: u32,
         snapshot: &Snapshot,
-        options: AddOptions,
+        options: AddOptions<'_>,
     ) -> Result<(), AddressError> {
         // The kernel does not remove an IPv6 route together with its source address, so such an
         // address brings its own prefix route. IPv6 has no primary addresses that others depend on.
@@ -99,6 +101,9 @@ impl Address {
             INFINITE_LIFETIME
         };
         attributes.push(AddressAttribute::CacheInfo(lifetime));
+        if let Some(label) = options.label.filter(|_| self.ip.is_ipv4()) {
+            attributes.push(AddressAttribute::Label(label.to_owned()));
+        }
         if self.ip.is_ipv6() {
             let mut flags = AddressFlags::Nodad;
             flags.set(AddressFlags::Noprefixroute, !has_prefix_route);
@@ -136,7 +141,7 @@ impl Address {
         &self,
         netlink: &Netlink,
         index: u32,
-        options: AddOptions,
+        options: AddOptions<'_>,
     ) -> Result<(), AddressError> {
         let message = self.build_netlink_message(index, host_prefix_len(self.ip));
         match netlink.handle.address().del(message).execute().await {

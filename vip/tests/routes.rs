@@ -262,3 +262,28 @@ fn removed_subnet_route_is_restored() {
         });
     });
 }
+
+#[test]
+fn label_survives_a_restore_and_leaves_with_its_address() {
+    run_test_in_network_namespace(
+        "label_survives_a_restore_and_leaves_with_its_address",
+        || {
+            let net = Net::new(1);
+            let node = &net.nodes[0];
+            let expected = configure_and_describe_routing(node);
+            let started = node.start_manager();
+            let address = DesiredAddress {
+                label: Some("eth0:web".into()),
+                ..parse_desired_address("10.0.0.100/24")
+            };
+            started.manager.acquire_addresses("pg", &[address]).unwrap();
+            let has_label = || node.run_ip("address show label eth0:web").contains(V4);
+            assert!(has_label());
+            node.run_ip("address del 10.0.0.100/32 dev eth0");
+            wait_until("the address is restored", has_label);
+            started.manager.release_addresses("pg").unwrap();
+            assert!(!node.run_ip("address show").contains(V4));
+            assert_eq!(describe_routing(node), expected);
+        },
+    );
+}

@@ -77,6 +77,7 @@ impl App {
                 path: "module.toml".into(),
                 bytes: render_ledger_module(paths).into_bytes(),
                 executable: false,
+                access: None,
             }]),
             App::Sql(database) => render_database_module(database, paths),
         }

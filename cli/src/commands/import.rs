@@ -4,9 +4,11 @@
 use super::module::{print_files, usage_error, validate_module};
 use crate::args::{Global, ImportArgs, ImportFrom, ImportOptions, SafekitArgs};
 use crate::output;
+use cluster_config::access::LocalAccess;
 use cluster_config::create::write_module;
 use cluster_config::import::{self, Import, ImportContext, Note, Source, keepalived, safekit};
 use cluster_config::templates::RenderedFile;
+use cluster_config::writers::WriterPolicy;
 use cluster_config::{ModuleKind, check, limits, load};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::Failure;
@@ -26,14 +28,15 @@ pub fn run_import_command(args: &ImportArgs, global: &Global) -> EngineResult {
         }
         ImportFrom::Keepalived(args) => {
             let mut source = Source::default();
-            append_file_expanding_includes(&args.file, 0, &mut source)?;
+            let access = append_file_expanding_includes(&args.file, 0, &mut source)?;
             let context = build_import_context(&args.options, global, Vec::new());
-            let import = keepalived::import_module(
+            let mut import = keepalived::import_module(
                 &display_name(&args.file),
                 source,
                 args.instance.as_deref(),
                 &context,
             )?;
+            import.restrict_generated_files(access);
             write_module_and_report(import, None, &args.options, global)
         }
     }
@@ -64,7 +67,7 @@ fn import_safekit(
     } else {
         parent_dir
     };
-    let (names, notes) = match &args.cluster {
+    let (names, mut notes): (_, Vec<Note>) = match &args.cluster {
         Some(cluster) => {
             safekit::import_cluster(&display_name(cluster), &read_config_text(cluster)?)?
         }
@@ -74,17 +77,50 @@ fn import_safekit(
     let text = read_config_text(&file)?;
     let scripts = module_dir.join("bin");
     let scripts = if scripts.is_dir() {
-        Some(read_scripts(&scripts)?)
+        let files = read_scripts(&scripts)?;
+        notes.extend(list_skipped_scripts(&scripts, Path::new("")));
+        Some(files)
     } else {
         None
     };
     let name = module_dir
         .file_name()
         .map(|name| name.to_string_lossy().into_owned());
-    Ok((
-        safekit::import_module(&display_name(&file), &text, scripts, notes, &context)?,
-        name,
-    ))
+    let mut import = safekit::import_module(&display_name(&file), &text, scripts, notes, &context)?;
+    import.restrict_generated_files(read_access(&file));
+    Ok((import, name))
+}
+
+/// Returns the access that a copy of `path` may have. If it is unknown, the copy is private.
+fn read_access(path: &Path) -> LocalAccess {
+    LocalAccess::read_for_copy(path).unwrap_or(LocalAccess::from_mode(0o600))
+}
+
+/// Returns a note for each hidden file and editor backup below `relative` in `dir`, which
+/// [`read_scripts`] has accepted and therefore has a limited depth.
+fn list_skipped_scripts(dir: &Path, relative: &Path) -> Vec<Note> {
+    let mut notes = Vec::new();
+    for entry in std::fs::read_dir(dir.join(relative))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let path = relative.join(entry.file_name());
+        if load::is_local_file_name(&entry.file_name()) {
+            notes.push(Note {
+                todo: true,
+                file: "bin".into(),
+                line: 0,
+                about: path.display().to_string(),
+                text: "hidden files and backups are neither imported nor pushed: if a script \
+                       needs it, copy it on each node"
+                    .into(),
+            });
+        } else if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            notes.extend(list_skipped_scripts(dir, &path));
+        }
+    }
+    notes
 }
 
 /// Returns the name under which a file appears in the notes that the import prints for the
@@ -120,6 +156,10 @@ fn build_import_context(
         }),
         prefix_of: check::find_local_prefix_length,
         file_exists: |path| Path::new(path).exists(),
+        user_exists: check::has_user,
+        is_writable_by_others: |path| {
+            !(WriterPolicy::default().check_files([path.into()])).is_empty()
+        },
         directories: options.directory.clone(),
     }
 }
@@ -162,8 +202,13 @@ const MAX_INCLUDE_DEPTH: usize = 8;
 const MAX_LINES: usize = 100_000;
 
 /// Appends a keepalived file to `source`, expanding its `include` lines. A line that matches no
-/// file is left in place.
-fn append_file_expanding_includes(path: &Path, depth: usize, source: &mut Source) -> EngineResult {
+/// file is left in place. Returns the access that all of the files grant.
+fn append_file_expanding_includes(
+    path: &Path,
+    depth: usize,
+    source: &mut Source,
+) -> Result<LocalAccess, Failure> {
+    let mut access = read_access(path);
     for (line, number) in read_config_text(path)?.lines().zip(1..) {
         let mut words = line.split_whitespace();
         let pattern = words
@@ -186,11 +231,11 @@ fn append_file_expanding_includes(path: &Path, depth: usize, source: &mut Source
                 "copy the vrrp_instance block to a separate file, and import that file",
             ));
         }
-        files
-            .iter()
-            .try_for_each(|file| append_file_expanding_includes(file, depth + 1, source))?;
+        for file in &files {
+            access = access.intersect(append_file_expanding_includes(file, depth + 1, source)?);
+        }
     }
-    Ok(())
+    Ok(access)
 }
 
 /// Returns the files that match an include pattern. It is relative to `file`, and only its last
@@ -261,6 +306,7 @@ fn read_scripts(dir: &Path) -> Result<Vec<RenderedFile>, Failure> {
             path: path.to_string_lossy().into_owned(),
             bytes,
             executable,
+            access: Some(read_access(&full)),
         })
     };
     load::list_module_files(dir)

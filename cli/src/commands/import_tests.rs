@@ -7,6 +7,7 @@ use clap::Parser;
 use cluster_config::{Boot, CheckKind, FailurePolicy, Module};
 use fsrepl::engine::options::Ack;
 use std::fs;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -493,6 +494,8 @@ fn corrupted_input_does_not_panic() {
         local_node: None,
         prefix_of: |_| None,
         file_exists: |_| false,
+        user_exists: |_| false,
+        is_writable_by_others: |_| false,
         directories: vec!["/srv/x".into()],
     };
     let content = fs::read_to_string(example_path("crm/conf/userconfig.xml")).expect("there");
@@ -526,4 +529,70 @@ fn corrupted_input_does_not_panic() {
         }
         let _ = keepalived::import_module("f", source(content[..end].to_owned()), None, &site);
     }
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set the mode");
+}
+
+fn assert_modes(dir: &Path, expected: &[(&str, u32)]) {
+    for (path, mode) in expected {
+        let found = fs::metadata(dir.join(path)).expect("the file exists");
+        assert_eq!(found.mode() & 0o7777, *mode, "{path}");
+    }
+}
+
+/// Regression test: every imported file was readable by all users.
+#[test]
+fn safekit_import_never_widens_modes() {
+    let dir = create_temp_config_dir();
+    // Unlike the configured temporary directory, /tmp is known to be open to all users.
+    let source = tempfile::tempdir_in("/tmp").expect("create a temporary directory");
+    set_mode(source.path(), 0o755);
+    let xml = fs::read_to_string(example_path("crm/conf/userconfig.xml")).expect("read");
+    for (path, text, mode) in [
+        ("userconfig.xml", xml.as_str(), 0o640),
+        ("bin/start_prim", "#!/bin/sh\n", 0o600),
+        ("bin/stop_prim", "#!/bin/sh\n", 0o777),
+        ("bin/password", "x", 0o600),
+        ("bin/private/password", "x", 0o644),
+        ("bin/.env", "x", 0o600),
+    ] {
+        let path = source.path().join(path);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+        fs::write(&path, text).expect("written");
+        set_mode(&path, mode);
+    }
+    set_mode(&source.path().join("bin"), 0o755);
+    set_mode(&source.path().join("bin/private"), 0o700);
+    let path = source.path().display().to_string();
+    run_import(dir.path(), &["safekit", &path, "--name", "m"]).expect("imported");
+    assert_modes(
+        &dir.path().join("modules/m"),
+        &[
+            ("module.toml", 0o640),
+            ("README.md", 0o640),
+            ("bin/start_prim", 0o700),
+            ("bin/stop_prim", 0o755),
+            ("bin/password", 0o600),
+            ("bin/private", 0o700),
+            ("bin/private/password", 0o600),
+        ],
+    );
+    let (_, notes) = load_imported_module(dir.path(), "m");
+    assert_notes_contain(&notes, &["to do: bin: .env: "]);
+}
+
+#[test]
+fn keepalived_import_is_as_private_as_its_most_private_file() {
+    let dir = create_temp_config_dir();
+    let (main, included) = (dir.path().join("k.conf"), dir.path().join("db.conf"));
+    fs::write(&main, "include db.conf\n").expect("written");
+    let text = "vrrp_instance db {\nnotify \"/bin/true password\"\n}\n";
+    fs::write(&included, text).expect("written");
+    set_mode(&included, 0o600);
+    let path = main.display().to_string();
+    run_import(dir.path(), &["keepalived", &path, "--directory", "/srv/db"]).expect("imported");
+    let expected = [("", 0o700), ("module.toml", 0o600), ("start", 0o700)];
+    assert_modes(&dir.path().join("modules/db"), &expected);
 }

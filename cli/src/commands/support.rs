@@ -3,8 +3,10 @@
 
 use crate::args::{Global, SupportArgs};
 use crate::{engine, node, output};
-use cluster::api::{Request, SupportBundle};
+use cluster::api::{Request, SupportBundle, TextFile};
+use cluster::redaction::SecretStore;
 use cluster::support;
+use cluster_config::secrets::Secrets;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::Failure;
 use serde_json::{Value, json};
@@ -21,12 +23,13 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn create_support_bundle(args: &SupportArgs, global: &Global) -> EngineResult {
     let mut file = create_bundle_file(&args.file)?;
     let (mut nodes, mut missing) = (vec![], vec![]);
-    let mut local_files = collect_local_files(global);
+    let secrets = SecretStore::new(&global.config).refresh();
+    let mut local_files = collect_local_files(global, &secrets);
     match node::fetch_cluster_status(global, None) {
         Ok(cluster) => {
             local_files.insert(
                 0,
-                bundle_file_to_json("status.json", to_pretty_json(&json!(cluster))),
+                support::build_json_file("status.json", json!(cluster), &secrets),
             );
             nodes.push(json!({ "node": cluster.node, "files": local_files }));
             for other in cluster
@@ -99,11 +102,16 @@ fn print_support_bundle_summary(path: &Path, nodes: &[Value], missing: &[Value],
 }
 
 /// Collects this node's data from its directories and its engines.
-fn collect_local_files(global: &Global) -> Vec<Value> {
+fn collect_local_files(global: &Global, secrets: &Secrets) -> Vec<TextFile> {
     // Use no total size limit: unlike files from other nodes, these do not have to fit into a
     // response on the control socket.
-    let files = support::collect_files(&global.config, &global.state, &global.run, u64::MAX);
-    let mut all: Vec<Value> = files.iter().map(|file| json!(file)).collect();
+    let mut all = support::collect_files(
+        &global.config,
+        &global.state,
+        &global.run,
+        u64::MAX,
+        secrets,
+    );
     for name in engine::list_running_engines(&global.run).unwrap_or_default() {
         let status = engine::call_engine::<Value>(
             &global.run,
@@ -111,20 +119,11 @@ fn collect_local_files(global: &Global) -> Vec<Value> {
             &engine::Request::Status {},
             ENGINE_TIMEOUT,
         );
-        let text = status.map_or_else(
-            |failure| failure.to_string(),
-            |status| to_pretty_json(&status),
-        );
-        all.push(bundle_file_to_json(
-            &format!("engine/{name}/status.json"),
-            text,
-        ));
+        let status = status.unwrap_or_else(|failure| json!({ "error": failure.to_string() }));
+        let name = format!("engine/{name}/status.json");
+        all.push(support::build_json_file(&name, status, secrets));
     }
     all
-}
-
-fn bundle_file_to_json(name: &str, text: String) -> Value {
-    json!({ "name": name, "text": text })
 }
 
 fn to_pretty_json(value: &Value) -> String {

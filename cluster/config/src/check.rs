@@ -4,10 +4,12 @@
 use super::system::{self, Interface, PortUsage};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
+use crate::writers::{UnsafeFile, WriterPolicy};
 use cluster_core::quorum::fence::longest_io_suspension;
 use fsrepl_net::wire::keys::{KeyError, KeyRing};
 use fsrepl_types::report::format_bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -107,6 +109,11 @@ pub fn find_local_prefix_length(address: IpAddr) -> Option<u8> {
         .max()
 }
 
+/// Returns true if this machine has a user with this name.
+pub fn has_user(name: &str) -> bool {
+    system::lookup_account_id("passwd", name).is_some()
+}
+
 /// Checks this machine as `node`, for the cluster and for the modules that run on it.
 ///
 /// The checks read files and bind ports, but change nothing. A directory that a running engine has
@@ -144,6 +151,39 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
     check_directories(module, &mut findings);
     check_virtual_ips(module, &system::list_interfaces(), &mut findings);
     check_application(module, &mut findings);
+    for file in crate::push::list_private_keys(&module.dir) {
+        findings.add(
+            Severity::Note,
+            format!(
+                "{} contains a private key, so it is never sent to other nodes",
+                file.display()
+            ),
+            "install it on each node",
+        );
+    }
+    all
+}
+
+/// Checks that only root can change the configuration in `dir`, and the programs that it runs.
+pub fn check_writers(cluster: &Cluster, modules: &[Module], dir: &Path) -> Vec<ConfigFinding> {
+    let (mut all, policy) = (Vec::new(), WriterPolicy::default());
+    let mut findings = ConfigFindings {
+        subject: "cluster".into(),
+        all: &mut all,
+    };
+    let mut causes = BTreeSet::new();
+    let mut add = |findings: &mut ConfigFindings<'_>, files: Vec<UnsafeFile>| {
+        for file in files {
+            if causes.insert(file.cause) {
+                findings.add_error(file.text, file.hint);
+            }
+        }
+    };
+    add(&mut findings, policy.check_cluster(cluster, dir));
+    for module in modules {
+        findings.subject = format!("module {}", module.name);
+        add(&mut findings, policy.check_module(module));
+    }
     all
 }
 
@@ -473,6 +513,16 @@ fn probe_file_handle_support(directory: &Path) -> std::io::Result<()> {
 
 fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut ConfigFindings<'_>) {
     for ip in &module.virtual_ips {
+        if module.kind == crate::ModuleKind::Service {
+            findings.add(
+                Severity::Warning,
+                format!(
+                    "a `service` module never adds its virtual IP {}",
+                    ip.address
+                ),
+                "configure the address on the node, or use a `mirror` or `farm` module",
+            );
+        }
         if let Some(script) = &ip.script {
             check_executable(&script.file, findings);
             continue;

@@ -1,12 +1,14 @@
 //! Creates the directory of a new module, for the command line and the console, and detects default
 //! values for its template.
 
+use crate::access::{LocalAccess, create_private_dir};
 use crate::templates::{Key, RenderedFile, Template, Values};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
-use std::fs::{self, Permissions};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 fn usage_error(reason: &str, hint: &str) -> Failure {
@@ -162,7 +164,11 @@ pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
         return Err(creation_error(io::ErrorKind::AlreadyExists.into()));
     }
     let modules = dir_path.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(modules).map_err(creation_error)?;
+    (fs::DirBuilder::new()
+        .mode(0o755)
+        .recursive(true)
+        .create(modules))
+    .map_err(creation_error)?;
     // Write the new directory next to the other modules first. A name that starts with a dot is
     // never loaded as a module.
     let new = modules.join(format!(".new-{}", uuid::Uuid::new_v4()));
@@ -173,23 +179,32 @@ pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
 }
 
 fn write_files(dir_path: &Path, files: &[RenderedFile]) -> io::Result<()> {
-    fs::DirBuilder::new().mode(0o700).create(dir_path)?;
+    create_private_dir(dir_path)?;
+    // A directory is open only to those who may read a file in it.
+    let mut directories = BTreeMap::new();
     for file in files {
-        let path = dir_path.join(&file.path);
+        let (path, access) = (dir_path.join(&file.path), file.effective_access());
         fs::create_dir_all(path.parent().unwrap_or(dir_path))?;
         fs::write(&path, &file.bytes)?;
-        fs::set_permissions(
-            &path,
-            Permissions::from_mode(if file.executable { 0o755 } else { 0o644 }),
-        )?;
+        access.apply(&File::open(&path)?)?;
+        let readers = access.mode & 0o044;
+        for parent in Path::new(&file.path).ancestors().skip(1) {
+            let directory = (directories.entry(parent)).or_insert(LocalAccess::from_mode(0o700));
+            directory.mode |= readers | readers >> 2;
+            if readers == 0o040 {
+                directory.gid = access.gid;
+            }
+        }
     }
-    fs::set_permissions(dir_path, Permissions::from_mode(0o755))
+    (directories.iter().rev())
+        .try_for_each(|(path, access)| access.apply(&File::open(dir_path.join(path))?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::templates::find_template;
+    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn module_is_created_atomically_and_never_replaced() {
@@ -199,6 +214,7 @@ mod tests {
             path: path.into(),
             bytes: b"x".to_vec(),
             executable,
+            access: None,
         };
         write_module(
             &dir_path,

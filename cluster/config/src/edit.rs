@@ -4,6 +4,7 @@
 //! serial number, add a node or add a witness. They preserve the rest of the operator's file,
 //! including comments.
 
+use super::access::LocalAccess;
 use super::load::{CLUSTER_FILE, load_cluster_file};
 use super::parse::quote_toml_string;
 use super::{Cluster, Network, Problem, Quorum};
@@ -11,6 +12,7 @@ use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Table, Value, value};
 
@@ -82,8 +84,9 @@ fn edit_file(
     // Write the edited copy next to the original, so that relative paths in it resolve identically
     // when it is validated.
     let next = dir.join(format!(".{CLUSTER_FILE}.next"));
-    let mut file = File::create(&next)?;
-    file.set_permissions(fs::metadata(&path)?.permissions())?;
+    let _ = fs::remove_file(&next);
+    let mut file = (File::options().write(true).create_new(true).mode(0o600)).open(&next)?;
+    LocalAccess::read(&path)?.apply(&file)?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())?;
     let result = match load_cluster_file(&next) {

@@ -7,6 +7,7 @@
 //! [`templates`] and [`import`] generate module files, from the built-in templates and from the
 //! configuration of other products.
 
+pub mod access;
 pub mod add_volume;
 pub mod check;
 mod cluster;
@@ -22,10 +23,12 @@ mod parse;
 pub mod push;
 mod read;
 pub mod reload;
+pub mod secrets;
 mod system;
 pub mod templates;
 #[cfg(test)]
 mod tests;
+pub mod writers;
 
 pub use cluster::{
     Cluster, ConsoleCertificate, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum,

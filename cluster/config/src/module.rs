@@ -247,6 +247,8 @@ pub struct VirtualIp {
     pub prefix: u8,
     /// The interface, or `None` to select it by subnet.
     pub interface: Option<String>,
+    /// The label of an IPv4 address, such as `eth0:1`.
+    pub label: Option<String>,
     /// The policy if the address is removed from the interface.
     pub on_loss: AddressLossPolicy,
     /// Whether TCP connections to the address are reset when it is released.

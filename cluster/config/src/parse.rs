@@ -42,6 +42,14 @@ pub(super) fn is_valid_interface_name(text: &str) -> bool {
         && text != ".."
 }
 
+/// Returns true if `label` is a valid address label on `interface`. Programs that use the C library
+/// find an address's interface only if its label has this form.
+pub(super) fn is_valid_address_label(label: &str, interface: &str) -> bool {
+    let parts = label.split_once(':');
+    label.len() <= limits::MAX_INTERFACE_NAME_LEN
+        && parts.is_some_and(|(name, alias)| name == interface && is_valid_interface_name(alias))
+}
+
 /// Parses a duration of at most [`limits::MAX_DURATION`], so that adding it to a clock cannot
 /// overflow.
 pub fn parse_duration(text: &str) -> Option<Duration> {

@@ -3,34 +3,66 @@
 //!
 //! A received configuration replaces the previous one atomically. It is written to a new directory
 //! next to the old one, validated like any other configuration, and then exchanged with it. Files
-//! that are never transferred (keys, certificates and any other files) are preserved.
+//! that are never transferred (keys, hidden files and everything next to `cluster.toml`) are
+//! preserved. Modes and owners are transferred, but never widen the access to a file (ADR 88).
 
-use super::load::{self, CLUSTER_FILE, MODULES_DIR, list_module_files, list_module_names};
+mod in_place;
+mod private_key;
+mod staging;
+
+use super::access::{Access, Accounts, LocalAccess, Owner};
+use super::load::{
+    self, CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_files, list_module_names,
+};
 use super::{Cluster, Problem, Quorum, limits, parse};
+use private_key::contains_private_key;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
+use staging::{Staging, set_dir_access};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
-/// The prefix of an `understudy` key file, in every version.
-const KEY_FILE_PREFIX: &[u8] = b"understudy-keys ";
-/// The end of the PEM header of a private key.
-const PEM_PRIVATE_KEY: &[u8] = b"PRIVATE KEY-----";
+/// Serialises installations, which share their staging directory.
+static INSTALL_LOCK: Mutex<()> = Mutex::new(());
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A file of the configuration, as it is sent to another node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileImage {
     /// The path relative to the configuration directory.
     pub path: String,
-    /// The permission bits: 0755 for executables and 0644 otherwise, or 0700 and 0600 for files
-    /// that only the owner may read.
+    /// The permission bits.
     pub mode: u32,
     /// The file's content.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
+    /// The owner. Without one, the file belongs to the user who installs it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
+    /// The access to the directories above the file, from its parent to the configuration
+    /// directory. Missing entries count as mode 0755.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parents: Vec<Access>,
+}
+
+impl FileImage {
+    /// Returns the access to the file and to each directory above it. The last path is empty.
+    fn list_access(&self) -> Vec<(&Path, Access)> {
+        let file = Access {
+            mode: self.mode,
+            owner: self.owner.clone(),
+        };
+        let unstated = std::iter::repeat(Access {
+            mode: 0o755,
+            owner: None,
+        });
+        let stated = std::iter::once(file).chain(self.parents.iter().cloned());
+        let paths = Path::new(&self.path).ancestors();
+        paths.zip(stated.chain(unstated)).collect()
+    }
 }
 
 /// The reason why a configuration cannot be sent or installed.
@@ -76,68 +108,89 @@ fn file_refused_error(path: impl AsRef<Path>, reason: impl Into<String>) -> Push
 
 /// Returns the transferable files of a configuration directory, sorted by path. Hidden files,
 /// editor backups and files with private keys are omitted.
+///
+/// # Errors
+/// Also fails if `cluster.toml` or a `module.toml` contains a private key.
 pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
-    let mut images = vec![read_file_for_transfer(dir, Path::new(CLUSTER_FILE), false)?];
-    for name in list_module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
-        let directory = Path::new(MODULES_DIR).join(name);
-        for (path, executable) in list_module_files(&dir.join(&directory))
-            .map_err(|err| file_refused_error(&directory, format!("found {err}")))?
-        {
-            images.push(read_file_for_transfer(
-                dir,
-                &directory.join(path),
-                executable,
-            )?);
+    let (mut images, mut accounts) = (Vec::new(), Accounts::default());
+    for path in list_config_files(dir)? {
+        let image = read_file_for_transfer(dir, &path, &mut accounts)?;
+        if !contains_private_key(&image.bytes) {
+            images.push(image);
+        } else if is_settings_file(&path) {
+            return Err(file_refused_error(
+                path,
+                "it contains a private key, which is never sent: move the key to a separate file, \
+                 and install that on each node",
+            ));
         }
     }
-    images.retain(|image| !is_private_key(&image.bytes));
     images.sort_by(|a, b| a.path.cmp(&b.path));
     check_size_limits(&images)?;
     Ok(images)
 }
 
+/// Returns the files in a module's directory that are not sent because they contain a private key.
+/// Unreadable files are skipped.
+pub fn list_private_keys(module_dir: &Path) -> Vec<PathBuf> {
+    let files = list_module_files(module_dir).unwrap_or_default();
+    (files.into_iter())
+        .map(|(path, _)| module_dir.join(path))
+        .filter(|path| read_limited(path).is_ok_and(|bytes| contains_private_key(&bytes)))
+        .collect()
+}
+
+/// Returns the relative paths of `cluster.toml` and the files of all modules.
+fn list_config_files(dir: &Path) -> Result<Vec<PathBuf>, PushError> {
+    let mut paths = vec![PathBuf::from(CLUSTER_FILE)];
+    for name in list_module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
+        let directory = Path::new(MODULES_DIR).join(name);
+        let files = list_module_files(&dir.join(&directory))
+            .map_err(|err| file_refused_error(&directory, format!("found {err}")))?;
+        paths.extend(files.into_iter().map(|(path, _)| directory.join(path)));
+    }
+    Ok(paths)
+}
+
+/// Returns true if the relative `path` is `cluster.toml` or a module's `module.toml`.
+fn is_settings_file(path: &Path) -> bool {
+    path == Path::new(CLUSTER_FILE)
+        || (path.ends_with(MODULE_FILE) && path.components().count() == 3)
+}
+
+/// Reads a file, up to one byte more than can be pushed.
+fn read_limited(path: &Path) -> Result<Vec<u8>, PushError> {
+    let mut bytes = Vec::new();
+    let file = File::open(path).map_err(io_error("open", path))?;
+    file.take(limits::MAX_PUSH_FILE_BYTES + 1)
+        .read_to_end(&mut bytes)
+        .map_err(io_error("read", path))?;
+    Ok(bytes)
+}
+
 fn read_file_for_transfer(
     dir: &Path,
     path: &Path,
-    executable: bool,
+    accounts: &mut Accounts,
 ) -> Result<FileImage, PushError> {
     let name = path
         .to_str()
         .ok_or_else(|| file_refused_error(path, "the name is not valid UTF-8: rename the file"))?;
-    let mut bytes = Vec::new();
-    let file = File::open(dir.join(path)).map_err(io_error("open", path))?;
-    // Preserve owner-only permissions, because a file may contain a secret such as a webhook URL.
-    let private = file
-        .metadata()
-        .map_err(io_error("stat", path))?
-        .permissions()
-        .mode()
-        & 0o044
-        == 0;
-    file.take(limits::MAX_PUSH_FILE_BYTES + 1)
-        .read_to_end(&mut bytes)
-        .map_err(io_error("read", path))?;
+    let bytes = read_limited(&dir.join(path))?;
+    let mut read_access = |path: &Path| {
+        let path = dir.join(path);
+        let access = LocalAccess::read(&path).map_err(io_error("stat", &path))?;
+        Ok::<_, PushError>(accounts.describe(access))
+    };
+    let Access { mode, owner } = read_access(path)?;
+    let parents = path.ancestors().skip(1).map(read_access);
     Ok(FileImage {
         path: name.into(),
-        mode: compute_file_mode(executable, private),
+        mode,
         bytes,
+        owner,
+        parents: parents.collect::<Result<_, _>>()?,
     })
-}
-
-fn compute_file_mode(executable: bool, private: bool) -> u32 {
-    let base_mode = if executable { 0o755 } else { 0o644 };
-    base_mode & if private { 0o700 } else { 0o777 }
-}
-
-fn is_private_key(bytes: &[u8]) -> bool {
-    let first = bytes
-        .split(|byte| *byte == b'\n')
-        .find(|line| !line.is_empty() && line[0] != b'#')
-        .unwrap_or_default();
-    first.starts_with(KEY_FILE_PREFIX)
-        || first
-            .windows(PEM_PRIVATE_KEY.len())
-            .any(|window| window == PEM_PRIVATE_KEY)
 }
 
 fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
@@ -175,6 +228,9 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
 /// Replaces the transferable files in `dir` with `images`, and preserves all others. The previous
 /// directory is kept as `NAME.previous`, replacing an older backup. If any step up to the atomic
 /// swap of the old and new directory fails, nothing is changed.
+///
+/// If `dir` is a mount point, the backup is `.previous` inside it, and an installation that a crash
+/// interrupts is completed by [`finish_interrupted_install`].
 pub fn install_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
     install_config_with_keys(dir, images, &[])
 }
@@ -191,12 +247,17 @@ pub fn install_config_with_keys(
     validate_paths(images)?;
     validate_key_files(keys)?;
     let dir = dir.canonicalize().map_err(io_error("find", dir))?;
+    let _guard = INSTALL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    in_place::finish_commit(&dir)?;
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
         return Err(file_refused_error(
             &dir,
             "the root directory cannot be replaced: use a dedicated configuration directory",
         ));
     };
+    if in_place::is_mount_point(&dir) {
+        return in_place::install(&dir, images, keys);
+    }
     let beside = |before: &str, after: &str| {
         let mut sibling = OsString::from(before);
         sibling.push(name);
@@ -209,22 +270,26 @@ pub fn install_config_with_keys(
         .and_then(|()| validate_config(&dir, &next))
         .and_then(|()| {
             let exchanged = renameat_with(CWD, &next, CWD, &dir, RenameFlags::EXCHANGE);
-            exchanged.map_err(|error| {
-                io_error(
-                    "atomically replace the directory (it must not be a mount point)",
-                    &dir,
-                )(error.into())
-            })
+            exchanged.map_err(|error| io_error("atomically replace", &dir)(error.into()))
         });
     if let Err(error) = result {
         let _ = fs::remove_dir_all(&next);
         return Err(error);
     }
     flush_dir(parent)?;
+    // The backup must not expose files whose access the new configuration restricts.
+    set_dir_access(&next, LocalAccess::from_mode(0o700))?;
     remove_dir_if_exists(&previous)?;
     fs::rename(&next, &previous)
         .map_err(io_error("save the previous configuration as", &previous))?;
     flush_dir(parent)
+}
+
+/// Completes an installation in a mount point that a crash has interrupted. Call this before loading
+/// the configuration at startup.
+pub fn finish_interrupted_install(dir: &Path) -> Result<(), PushError> {
+    let _guard = INSTALL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    in_place::finish_commit(dir)
 }
 
 /// Accepts only paths that [`pack_config_dir`] can produce, each at most once.
@@ -266,7 +331,7 @@ fn validate_key_files(keys: &[FileImage]) -> Result<(), PushError> {
         |name: &str| parse::is_valid_name(name) && name != CLUSTER_FILE && name != MODULES_DIR;
     match keys.iter().enumerate().find(|(at, key)| {
         !beside(&key.path)
-            || !is_private_key(&key.bytes)
+            || !contains_private_key(&key.bytes)
             || keys[..*at].iter().any(|one| one.path == key.path)
     }) {
         Some((_, key)) => Err(file_refused_error(
@@ -296,8 +361,10 @@ pub fn read_key_file_for_transfer(dir: &Path, path: &Path) -> Result<FileImage, 
         .map_err(|reason| file_refused_error(path, reason.to_string()))?;
     drop(ring);
     Ok(FileImage {
+        path: name.into(),
         mode: 0o600,
-        ..read_file_for_transfer(&dir, Path::new(name), false)?
+        bytes: read_limited(path)?,
+        ..FileImage::default()
     })
 }
 
@@ -336,166 +403,23 @@ fn populate_new_config_dir(
     images: &[FileImage],
     keys: &[FileImage],
 ) -> Result<(), PushError> {
-    let dir_mode = fs::metadata(dir)
-        .map_err(io_error("stat", dir))?
-        .permissions()
-        .mode()
-        & 0o777;
-    DirBuilder::new()
-        .mode(dir_mode)
-        .create(next)
-        .map_err(io_error("create", next))?;
-    create_dirs(&next.join(MODULES_DIR))?;
-    hard_link_unpushed_files_into_new_dir(dir, next, images, keys)?;
-    for key in keys {
-        let path = next.join(&key.path);
-        write_file(&path, &key.bytes, 0o600)?;
-        fsrepl_net::wire::KeyRing::load(&path)
-            .map_err(|reason| file_refused_error(&key.path, reason.to_string()))?;
-    }
-    let mut directories = BTreeSet::from([next.to_owned(), next.join(MODULES_DIR)]);
-    for image in images {
-        let path = next.join(&image.path);
-        if let Some(above) = path.parent() {
-            create_dirs(above)?;
-            directories.extend(
-                above
-                    .ancestors()
-                    .take_while(|at| *at != next)
-                    .map(Path::to_owned),
-            );
-        }
-        write_file(
-            &path,
-            &image.bytes,
-            compute_file_mode(image.mode & 0o100 != 0, image.mode & 0o044 == 0),
-        )?;
-    }
-    directories
-        .iter()
-        .try_for_each(|directory| flush_dir(directory))
-}
-
-fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PushError> {
-    let mut file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path)
-        .map_err(io_error("create", path))?;
-    // Override the umask, so that all nodes get the same mode.
-    file.set_permissions(fs::Permissions::from_mode(mode))
-        .map_err(io_error("set the mode of", path))?;
-    file.write_all(bytes)
-        .and_then(|()| file.sync_all())
-        .map_err(io_error("write", path))
-}
-
-fn create_dirs(path: &Path) -> Result<(), PushError> {
-    DirBuilder::new()
-        .mode(0o755)
-        .recursive(true)
-        .create(path)
-        .map_err(io_error("create", path))
-}
-
-/// Hard-links the node-local files, which a push never transfers, into the new configuration
-/// directory `next`. This preserves their owner, mode and content. In the module directories, these
-/// files are the private keys of modules that still exist. Files replaced by `keys` are skipped.
-fn hard_link_unpushed_files_into_new_dir(
-    dir: &Path,
-    next: &Path,
-    images: &[FileImage],
-    keys: &[FileImage],
-) -> Result<(), PushError> {
-    for name in list_dir_names(dir)? {
-        if name != CLUSTER_FILE && name != MODULES_DIR && !keys.iter().any(|key| name == *key.path)
-        {
-            hard_link_tree(&dir.join(&name), &next.join(&name), false, 0)?;
-        }
-    }
-    let (from, to) = (dir.join(MODULES_DIR), next.join(MODULES_DIR));
-    if !from.is_dir() {
-        return Ok(());
-    }
-    let still_exists = |module: &OsString| {
-        images
-            .iter()
-            .any(|image| Path::new(&image.path).starts_with(Path::new(MODULES_DIR).join(module)))
-    };
-    list_dir_names(&from)?
-        .iter()
-        .filter(|module| still_exists(module))
-        .try_for_each(|module| hard_link_tree(&from.join(module), &to.join(module), true, 1))
-}
-
-fn list_dir_names(directory: &Path) -> Result<Vec<OsString>, PushError> {
-    let entries = fs::read_dir(directory).map_err(io_error("read", directory))?;
-    entries
-        .map(|entry| {
-            entry
-                .map(|entry| entry.file_name())
-                .map_err(io_error("read", directory))
-        })
-        .collect()
-}
-
-fn hard_link_tree(
-    from: &Path,
-    to: &Path,
-    only_secrets: bool,
-    depth: usize,
-) -> Result<(), PushError> {
-    if depth > limits::MAX_DEPTH {
-        return Err(file_refused_error(
-            from,
-            "nested too deeply: move files that are not configuration elsewhere",
-        ));
-    }
-    let metadata = fs::symlink_metadata(from).map_err(io_error("stat", from))?;
-    if !metadata.is_dir() {
-        if only_secrets && !(metadata.is_file() && file_contains_private_key(from)?) {
-            return Ok(());
-        }
-        if let Some(above) = to.parent() {
-            create_dirs(above)?;
-        }
-        return fs::hard_link(from, to).map_err(io_error("preserve the existing file", from));
-    }
-    if !only_secrets {
-        DirBuilder::new()
-            .mode(metadata.permissions().mode() & 0o777)
-            .create(to)
-            .map_err(io_error("create", to))?;
-        std::os::unix::fs::chown(to, Some(uid(&metadata)), Some(gid(&metadata)))
-            .map_err(io_error("set the owner of", to))?;
-    }
-    list_dir_names(from)?.iter().try_for_each(|name| {
-        hard_link_tree(&from.join(name), &to.join(name), only_secrets, depth + 1)
-    })
-}
-
-fn uid(metadata: &fs::Metadata) -> u32 {
-    std::os::unix::fs::MetadataExt::uid(metadata)
-}
-
-fn gid(metadata: &fs::Metadata) -> u32 {
-    std::os::unix::fs::MetadataExt::gid(metadata)
-}
-
-fn file_contains_private_key(path: &Path) -> Result<bool, PushError> {
-    let mut head = Vec::new();
-    let file = File::open(path).map_err(io_error("open", path))?;
-    file.take(4096)
-        .read_to_end(&mut head)
-        .map_err(io_error("read", path))?;
-    Ok(is_private_key(&head))
+    let mut staging = Staging::create(dir, next, images, keys)?;
+    staging.link_top_level_files(keys)?;
+    set_dir_access(next, staging.finish()?)
 }
 
 /// Returns the reason to reject a configuration that would break this node's quorum. Omitting
 /// `[quorum]` must not silently remove it. Keys are not transferred, so a newly configured witness
 /// needs its key file to be present already.
-fn reason_to_reject_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
+fn reason_to_reject_quorum_change(
+    dir: &Path,
+    staged: &Path,
+    next: &Cluster,
+) -> Option<&'static str> {
+    // In a mount point, the local files stay in `dir`.
+    let exists = |file: &Path| {
+        file.exists() || (file.strip_prefix(staged)).is_ok_and(|path| dir.join(path).exists())
+    };
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
@@ -503,7 +427,7 @@ fn reason_to_reject_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static
              instead. To remove the quorum, push a [quorum] table with `kind = \"none\"`",
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
-        (_, Some(Quorum::Witness { key_file, .. })) if !key_file.exists() => Some(
+        (_, Some(Quorum::Witness { key_file, .. })) if !exists(key_file) => Some(
             "the pushed configuration uses a witness whose key this node lacks, so the daemon \
              would not start: run `understudy invite` on the node that has the key, and \
              `understudy join ADDRESS CODE --replace` on this node",
@@ -518,7 +442,7 @@ fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
     let problems: Vec<Problem> = match load::load_cluster_and_modules(next) {
         Err(problems) => problems,
         Ok((cluster, modules)) => {
-            if let Some(reason) = reason_to_reject_quorum_change(dir, &cluster) {
+            if let Some(reason) = reason_to_reject_quorum_change(dir, next, &cluster) {
                 return Err(file_refused_error(CLUSTER_FILE, reason));
             }
             modules
@@ -568,10 +492,35 @@ pub fn diff_configs(local: &[FileImage], remote: &[FileImage]) -> String {
     };
     let (local_files, remote_files) = (by_path(local), by_path(remote));
     let paths: BTreeSet<&String> = local_files.keys().chain(remote_files.keys()).collect();
-    paths
+    let mut text: String = paths
         .into_iter()
         .map(|path| diff_file(path, local_files.get(path), remote_files.get(path)))
-        .collect()
+        .collect();
+    for (path, here, there) in list_access_differences(local, remote) {
+        // `diff_file` has reported a difference in the owner's execute permission.
+        if (here.mode ^ there.mode) & 0o100 == 0 {
+            text += &format!("{path}: {here} here, {there} there\n");
+        }
+    }
+    text
+}
+
+/// Returns the files and subdirectories that exist in both configurations with a different mode or
+/// owner, each with its access in `first` and in `second`.
+pub fn list_access_differences(
+    first: &[FileImage],
+    second: &[FileImage],
+) -> Vec<(String, Access, Access)> {
+    let [first, mut second] = [first, second].map(|images| {
+        let all = images.iter().flat_map(FileImage::list_access);
+        all.collect::<BTreeMap<&Path, Access>>()
+    });
+    second.remove(Path::new(""));
+    let compare = |(path, one): (&Path, Access)| {
+        let other = second.remove(path).filter(|other| *other != one)?;
+        Some((path.display().to_string(), one, other))
+    };
+    first.into_iter().filter_map(compare).collect()
 }
 
 fn diff_file(

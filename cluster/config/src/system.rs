@@ -243,16 +243,26 @@ pub(super) fn lookup_group_name(gid: u32) -> Option<String> {
     lookup_account_name("group", Gid::from_raw(gid).as_raw())
 }
 
-fn lookup_account_name(table: &str, id: u32) -> Option<String> {
+/// Returns the name of the account with this ID in `table`, which is `passwd` or `group`.
+pub(super) fn lookup_account_name(table: &str, id: u32) -> Option<String> {
+    find_account(table, &id.to_string(), |(_, other)| *other == id).map(|(name, _)| name)
+}
+
+/// Returns the ID of the account with this name in `table`, which is `passwd` or `group`.
+pub(super) fn lookup_account_id(table: &str, name: &str) -> Option<u32> {
+    find_account(table, name, |(other, _)| other == name).map(|(_, id)| id)
+}
+
+fn find_account(
+    table: &str,
+    key: &str,
+    is_match: impl Fn(&(String, u32)) -> bool,
+) -> Option<(String, u32)> {
     let local = fs::read_to_string(format!("/etc/{table}")).unwrap_or_default();
-    let find = |text: &str| {
-        parse_accounts(text)
-            .find(|(_, other)| *other == id)
-            .map(|(name, _)| name)
-    };
+    let find = |text: &str| parse_accounts(text).find(&is_match);
     find(&local).or_else(|| {
         let output = Command::new("getent")
-            .args([table, &id.to_string()])
+            .args(["--", table, key])
             .stdin(Stdio::null())
             .stderr(Stdio::null())
             .output()

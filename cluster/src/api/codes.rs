@@ -141,6 +141,7 @@ pub enum FindingCode {
     #[strum(serialize = "unreached")]
     ApplicationUnreachable,
     UnreplicatedMount,
+    UnsafeScript,
     Version,
 }
 

@@ -13,6 +13,7 @@ use crate::api::setup::{ModuleCheckResult, NewModule};
 use crate::api::status::ClusterStatus;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;
+use crate::redaction::{mask_failure, mask_json};
 use cluster_config::{Cluster, Module, NodeConfig};
 use cluster_core::NodeId;
 use fsrepl::engine::control::api::{Confirmed, Lag};
@@ -106,12 +107,39 @@ impl DaemonHandle {
 /// asynchronous tasks.
 impl DaemonHandle {
     /// Executes a request as if it came from the local command line, and returns the response that
-    /// the request's variant documents.
+    /// the request's variant documents. Secrets are masked, except in the differences between
+    /// configuration files, which only administrators may request.
     ///
     /// # Errors
     /// Returns the failure that the command line would print.
     pub fn execute(&self, request: Request) -> Result<Value, Failure> {
-        operator::dispatch_request(&self.node, request)
+        self.execute_and_mask(request, |request| {
+            operator::dispatch_request(&self.node, request)
+        })
+    }
+
+    fn execute_and_mask(
+        &self,
+        request: Request,
+        execute: impl FnOnce(Request) -> Result<Value, Failure>,
+    ) -> Result<Value, Failure> {
+        // A support bundle has already been masked by its node.
+        let is_verbatim = matches!(
+            request,
+            Request::ConfigDiff { .. } | Request::Support { .. }
+        );
+        let result = execute(request);
+        let secrets = self.node.secrets.refresh();
+        let mut response = result.map_err(|failure| mask_failure(&secrets, failure))?;
+        if !is_verbatim {
+            mask_json(&secrets, &mut response);
+        }
+        Ok(response)
+    }
+
+    /// Returns `text` without the secrets of the configuration.
+    pub fn mask_secrets(&self, text: &str) -> String {
+        self.node.secrets.refresh().mask(text)
     }
 
     /// Executes a request on the node `id`, which may be this one. Waits at most `timeout` for
@@ -126,10 +154,12 @@ impl DaemonHandle {
         request: Request,
         timeout: Duration,
     ) -> Result<Value, Failure> {
-        if id == self.node.config.local_id {
-            return operator::execute_request_locally(&self.node, request);
-        }
-        operator::call_node_with_timeout(&self.node, id, &request, timeout)
+        self.execute_and_mask(request, |request| {
+            if id == self.node.config.local_id {
+                return operator::execute_request_locally(&self.node, request);
+            }
+            operator::call_node_with_timeout(&self.node, id, &request, timeout)
+        })
     }
 
     /// Sends a request that returns [`Confirmed`] to each other node in turn. Returns the names of
@@ -163,9 +193,12 @@ impl DaemonHandle {
         operator::status::query_primary_lag(&self.node, module)
     }
 
-    /// Returns the status without querying engines or other nodes.
+    /// Returns the status without querying engines or other nodes. Secrets are masked.
     pub fn cached_status(&self) -> ClusterStatus {
-        operator::status::cached_status(&self.node)
+        let mut status = serde_json::json!(operator::status::cached_status(&self.node));
+        mask_json(&self.node.secrets.refresh(), &mut status);
+        // Masking changes only free text, so the result has the same structure.
+        serde_json::from_value(status).unwrap_or_default()
     }
 
     /// Returns a cheap value that changes whenever [`DaemonHandle::cached_status`] does.

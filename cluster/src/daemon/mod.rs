@@ -18,11 +18,13 @@
 //! - `node`: the shared state, divided into configuration, peers, quorum and modules
 //! - `warnings`: warnings about free space and outdated programs
 //! - `auxiliary`: warnings about features that have failed without affecting failover
+//! - `audit`: warnings about scripts that another user can change
 //! - `quorum_poller`: monitoring of the quorum during normal operation
 //! - `client_network`: monitoring of the interfaces through which clients reach this node
 //! - `replaced`: handling of a server that has been replaced by another of the same name
 
 mod admission;
+mod audit;
 pub mod auxiliary;
 mod client_network;
 pub mod console;
@@ -199,6 +201,9 @@ pub fn run(
     node.modules.mark_loaded();
     let network_monitor = client_network::spawn_monitor(&node).map_err(build_startup_failure)?;
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
+    if let Err(err) = audit::spawn_monitor(&node) {
+        tracing::warn!(%err, "failed to start the thread that checks the modes of scripts");
+    }
     evidence_expiry::spawn_monitor(&node).map_err(build_startup_failure)?;
     let report_start_failure = |feature, err| {
         let cause = format!("cannot start a thread ({err}); restart the daemon");
@@ -229,6 +234,9 @@ pub fn run(
 
 /// Loads `cluster.toml`, without the tables of auxiliary features that are invalid.
 fn load_config(directory: &Path, faults: &AuxiliaryFaults) -> Result<Cluster, Failure> {
+    if let Err(err) = cluster_config::push::finish_interrupted_install(directory) {
+        tracing::error!(%err, "failed to complete an interrupted configuration push; push again");
+    }
     let (cluster, skipped) = load_cluster_for_startup(directory).map_err(|problems| {
         let hint = "correct the configuration; `understudy config check` lists all problems";
         Failure::new(
@@ -396,6 +404,8 @@ fn build_node(
             handle: quorum_handle,
             poller: quorum_poller,
         },
+        secrets: crate::redaction::SecretStore::new(&options.config),
+        unsafe_scripts: parking_lot::Mutex::default(),
         started_at: Instant::now(),
     };
     let node = Arc::new(node);

@@ -721,6 +721,7 @@ fn read_console_authority_key(dir: &Path) -> Option<FileImage> {
         path: name.to_owned(),
         mode: 0o600,
         bytes,
+        ..FileImage::default()
     })
 }
 

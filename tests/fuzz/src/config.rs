@@ -132,6 +132,7 @@ fn fuzz_config_push(input: &[u8]) -> bool {
             path: path.into(),
             mode: 0o755,
             bytes: content.into(),
+            ..FileImage::default()
         })
     };
     let images: Vec<_> = split_records(input).into_iter().filter_map(image).collect();
@@ -165,6 +166,8 @@ fn build_import_context() -> ImportContext {
         local_node: Some("node1".into()),
         prefix_of: |_| Some(24),
         file_exists: |_| true,
+        user_exists: |name| name == "root",
+        is_writable_by_others: |path| path.starts_with("/home"),
         directories: Vec::new(),
     }
 }
@@ -232,6 +235,7 @@ fn fuzz_safekit_import(input: &[u8]) -> bool {
         path: name.into(),
         bytes: bytes.to_vec(),
         executable: true,
+        access: None,
     };
     let scripts = names.into_iter().zip(&records[1..]).map(script).collect();
     assert_module_valid_if_import_succeeded(safekit::import_module(

@@ -3,6 +3,7 @@
 //!
 //! `tests/README.md` explains how to run a scenario and diagnose a failure.
 
+mod access;
 mod ack_async;
 mod address_conflict;
 mod address_lease;

@@ -34,6 +34,8 @@ pub struct DesiredAddress {
     pub prefix: u8,
     /// The interface, or `None` to use the one that has an address in the same network.
     pub interface: Option<String>,
+    /// The label of an IPv4 address, such as `eth0:1`.
+    pub label: Option<String>,
     /// The policy if the address is lost.
     pub on_loss: LossPolicy,
     /// Whether to reset the address's TCP connections when it is released, so that clients notice.
@@ -156,6 +158,7 @@ impl FromStr for DesiredAddress {
             ip,
             prefix,
             interface: None,
+            label: None,
             on_loss: LossPolicy::default(),
             reset_connections: false,
         };

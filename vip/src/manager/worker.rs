@@ -60,6 +60,7 @@ pub(super) enum Command {
 struct HeldAddress {
     module: String,
     address: Address,
+    label: Option<String>,
     reset_connections: bool,
     announced: bool,
     watched: WatchState,
@@ -148,10 +149,11 @@ struct Placement {
 }
 
 impl HeldAddress {
-    fn add_options(&self) -> AddOptions {
+    fn add_options(&self) -> AddOptions<'_> {
         AddOptions {
             is_leased: self.lease.is_some(),
             needs_subnet_route: self.needs_subnet_route,
+            label: self.label.as_deref(),
         }
     }
 
@@ -426,6 +428,7 @@ impl Worker {
                 prefix: desired.prefix,
                 interface: interface.name.clone(),
             },
+            label: desired.label.clone(),
             reset_connections: desired.reset_connections,
             announced: interface.mac.is_some(),
             watched,

@@ -50,6 +50,7 @@ pub(super) struct VirtualIp {
     /// The address with its prefix length.
     pub(super) address: String,
     pub(super) interface: Option<String>,
+    pub(super) label: Option<String>,
     pub(super) on_loss: Option<&'static str>,
     pub(super) reset_connections: Option<bool>,
 }

@@ -2,14 +2,17 @@
 //! everything that the operator must review.
 //!
 //! This module does no I/O, which is left to `commands/import.rs`. Nothing is dropped silently,
-//! because every element that an importer does not recognise becomes a note.
+//! because the readers record what an importer has consumed, and turn everything else into a note.
 
 mod draft;
 pub mod keepalived;
 pub mod safekit;
+#[cfg(test)]
+mod tests;
 pub mod unit;
 
 use crate::ModuleKind;
+use crate::access::LocalAccess;
 use crate::templates::RenderedFile;
 use draft::Draft;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -124,6 +127,10 @@ pub struct ImportContext {
     pub prefix_of: fn(IpAddr) -> Option<u8>,
     /// Returns true if the file exists on this machine.
     pub file_exists: fn(&str) -> bool,
+    /// Returns true if the user exists on this machine.
+    pub user_exists: fn(&str) -> bool,
+    /// Returns true if a user other than root can write or replace the file.
+    pub is_writable_by_others: fn(&str) -> bool,
     /// The directories that the user specified.
     pub directories: Vec<String>,
 }
@@ -186,6 +193,14 @@ impl Import {
             notes,
         }
     }
+
+    /// Restricts the generated files to `access`, that of the configuration which they quote.
+    /// Copied files keep the access to their originals.
+    pub fn restrict_generated_files(&mut self, access: LocalAccess) {
+        for file in &mut self.files {
+            file.access.get_or_insert(access);
+        }
+    }
 }
 
 /// Renders the notes as a README, which stays with the module until they are resolved.
@@ -206,6 +221,7 @@ fn make_rendered_file(path: &str, text: impl Into<String>, executable: bool) -> 
         path: path.into(),
         bytes: text.into().into_bytes(),
         executable,
+        access: None,
     }
 }
 

@@ -81,6 +81,20 @@ fn read_virtual_ip(
         .get("interface")
         .inspect(reject_with_script)
         .map(|value| value.read_validated_text(parse::INTERFACE, parse::is_valid_interface_name));
+    let label = section.get("label").and_then(|value| {
+        if context.kind == ModuleKind::Farm || address.is_some_and(|(ip, _)| ip.is_ipv6()) {
+            value.reject_key("in a farm or for an IPv6 address", "remove it");
+        }
+        let Some(interface) = &interface else {
+            value.reject_key("without `interface`", "set `interface` too");
+            return None;
+        };
+        let interface = interface.as_deref()?;
+        value.read_validated_text(
+            &format!("a label of at most 15 characters, such as \"{interface}:1\""),
+            |label| parse::is_valid_address_label(label, interface),
+        )
+    });
     let choices = [
         ("restore", AddressLossPolicy::Restore),
         ("failover", AddressLossPolicy::Failover),
@@ -113,6 +127,7 @@ fn read_virtual_ip(
         address,
         prefix,
         interface: interface.unwrap_or_default(),
+        label,
         on_loss: on_loss?,
         reset_connections: reset_connections?,
         script,

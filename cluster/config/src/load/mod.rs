@@ -14,6 +14,7 @@ use super::read::{self, Document, Section};
 use super::{Cluster, Module, ModuleKind, Problem, limits, parse};
 use crate::read::Value;
 use cluster_core::NodeId;
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::net::IpAddr;
@@ -415,6 +416,11 @@ pub fn list_module_files(module_dir: &Path) -> Result<Vec<(PathBuf, bool)>, Modu
     Ok(files)
 }
 
+/// Returns true for hidden files and editor backups, which are not part of a module.
+pub fn is_local_file_name(name: &OsStr) -> bool {
+    matches!(name.as_encoded_bytes(), [b'.', ..] | [.., b'~'])
+}
+
 fn collect_module_files(
     module_dir: &Path,
     relative: &Path,
@@ -432,8 +438,7 @@ fn collect_module_files(
     for entry in std::fs::read_dir(&at).map_err(read_error)? {
         let entry = entry.map_err(read_error)?;
         let name = entry.file_name();
-        let shown = name.to_string_lossy();
-        if shown.starts_with('.') || shown.ends_with('~') {
+        if is_local_file_name(&name) {
             continue;
         }
         let metadata = entry.metadata().map_err(read_error)?;

@@ -12,6 +12,7 @@
 mod tests;
 
 use crate::ModuleKind;
+use crate::access::LocalAccess;
 use fsrepl_types::report::OpenEnum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -79,8 +80,23 @@ pub struct RenderedFile {
     pub path: String,
     /// The file's content.
     pub bytes: Vec<u8>,
-    /// True for mode 0755, false for 0644.
+    /// True if the file is a program.
     pub executable: bool,
+    /// The access to the file from which the content comes. `None` means that it is public.
+    pub access: Option<LocalAccess>,
+}
+
+impl RenderedFile {
+    /// Returns the access that the file is created with: at most mode 0755 or 0644.
+    pub fn effective_access(&self) -> LocalAccess {
+        let mut access = self.access.unwrap_or(LocalAccess::from_mode(0o644));
+        if !self.executable {
+            access.mode &= 0o644;
+        } else if access.mode & 0o100 == 0 {
+            access.mode |= (access.mode & 0o444) >> 2;
+        }
+        access
+    }
 }
 
 /// The reason why a template cannot be rendered. Each message states what is expected.
@@ -189,11 +205,13 @@ pub fn render_template(template: &Template, values: &Values) -> Result<Vec<Rende
         path: "module.toml".to_owned(),
         bytes: module.into_bytes(),
         executable: false,
+        access: None,
     }];
     let file = |path: String, text: &str| RenderedFile {
         executable: is_executable(&path),
         path,
         bytes: text.as_bytes().to_vec(),
+        access: None,
     };
     files.extend(
         template
@@ -209,6 +227,21 @@ pub fn render_template(template: &Template, values: &Values) -> Result<Vec<Rende
         files.extend(unshared.map(|(name, text)| file(format!("{}-{name}", part.name), text)));
     }
     Ok(files)
+}
+
+/// Returns true if a template defines the variable `name` as a path, name or number. Its variables
+/// for free text, which may contain a secret, are recognisable by their suffix.
+pub(crate) fn is_plain_template_variable(name: &str) -> bool {
+    static NAMES: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
+        let tables = (all_templates().iter())
+            .filter_map(|template| template.module.split_once("\n[variables]"));
+        let lines = tables.flat_map(|(_, variables)| variables.lines());
+        // A line may start with conditions such as `{{?port}}`.
+        let names = lines.filter_map(|line| line.split_once(" = ")?.0.rsplit('}').next());
+        names.collect()
+    });
+    let free_text = ["_COMMAND", "_OPTIONS", "_QUERY", "_URL"];
+    NAMES.contains(name) && !free_text.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// By convention, executables have no dot in their name, whereas libraries and documents do.

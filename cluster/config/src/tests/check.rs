@@ -280,3 +280,18 @@ fn unsupported_file_systems_are_reported() {
         assert!(!system::is_unsupported_file_system(kind), "{kind}");
     }
 }
+
+#[test]
+fn virtual_ip_of_a_service_is_reported_as_unused() {
+    let dir = TempConfigDir::new();
+    let text = "schema = 1\nkind = \"service\"\nnodes = [\"node1\"]\n\
+         [[virtual_ip]]\naddress = \"10.0.0.100/24\"\n\
+         [application]\nstart = \"start\"\nstop = \"stop\"\n";
+    dir.write_module("app", text);
+    let module = crate::load_module(dir.path(), "app", &dir.load_cluster_config()).unwrap();
+    let findings = check_module(&module);
+    assert!(
+        (findings.iter()).any(|found| found.text.contains("never adds its virtual IP")),
+        "{findings:?}"
+    );
+}

@@ -105,6 +105,7 @@ fn reference_module_loads() {
             address: "10.0.0.100".parse().unwrap(),
             prefix: 24,
             interface: Some("eth0".into()),
+            label: None,
             on_loss: AddressLossPolicy::Restore,
             reset_connections: true,
             script: None,

@@ -3,7 +3,7 @@
 use super::*;
 use crate::load_cluster_and_modules;
 use crate::tests::{CLUSTER, MODULE, TempConfigDir};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 /// Returns the configuration directory. It is nested in the temporary directory, so that tests can
 /// see what is created beside it.
@@ -122,7 +122,7 @@ fn empty_transferred_file(path: &str) -> FileImage {
     FileImage {
         path: path.into(),
         mode: 0o644,
-        bytes: Vec::new(),
+        ..FileImage::default()
     }
 }
 
@@ -228,6 +228,7 @@ fn size_limits_are_enforced() {
         path: format!("modules/a/{n}"),
         mode: 0,
         bytes: vec![0; limits::MAX_PUSH_FILE_BYTES as usize],
+        ..FileImage::default()
     };
     let images: Vec<FileImage> = (0..17).map(full).collect();
     assert!(
@@ -244,6 +245,7 @@ fn diff_uses_unified_format() {
         path: path.into(),
         mode,
         bytes: text.into(),
+        ..FileImage::default()
     };
     let local = [
         text("a", 0o644, "1\n2\n3\n"),
@@ -269,6 +271,7 @@ fn diff_uses_unified_format() {
         path: "a".into(),
         mode: 0,
         bytes: vec![0xff],
+        ..FileImage::default()
     }];
     assert_eq!(
         diff_configs(&binary, &[text("a", 0, "x")]),
@@ -310,4 +313,171 @@ fn push_is_rejected_if_it_omits_quorum_or_adds_witness_without_key() {
         ),
         (String::new(), String::new())
     );
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+fn read_mode(path: &Path) -> u32 {
+    path.metadata().unwrap().mode() & 0o7777
+}
+
+fn push(source: &TempConfigDir, target: &TempConfigDir) -> Result<(), PushError> {
+    install_config(&config_dir(target), &pack_config_dir(source.path())?)
+}
+
+/// Regression test: 0640 became 0644, and every directory got 0755.
+#[test]
+fn push_never_widens_modes() {
+    let (source, target) = (create_source_config(), create_target_config());
+    source.write_file("modules/db/open", "x");
+    source.write_script("modules/db/check");
+    target.write_file("etc/modules/db/check", "not executable yet");
+    set_mode(&config_dir(&target).join("modules/db/stop"), 0o700);
+    let cases = [
+        ("cluster.toml", 0o640, 0o640),
+        ("modules/db/module.toml", 0o400, 0o400),
+        ("modules/db/start", 0o6750, 0o750),
+        ("modules/db/stop", 0o755, 0o700),
+        ("modules/db/check", 0o755, 0o755),
+        ("modules/db/open", 0o666, 0o664),
+        ("modules/db/sql", 0o700, 0o700),
+        ("modules/db", 0o750, 0o750),
+        ("", 0o711, 0o711),
+    ];
+    for (path, mode, _) in cases {
+        set_mode(&source.path().join(path), mode);
+    }
+    push(&source, &target).unwrap();
+    for (path, _, mode) in cases {
+        assert_eq!(read_mode(&config_dir(&target).join(path)), mode, "{path}");
+    }
+    assert_eq!(read_mode(&target.path().join("etc.previous")), 0o700);
+    let [here, there] =
+        [source.path(), &config_dir(&target)].map(|dir| pack_config_dir(dir).unwrap());
+    let diff = diff_configs(&here, &there);
+    assert!(diff.contains("modules/db/stop: mode 0755 "), "{diff}");
+}
+
+#[test]
+fn push_transfers_owners_and_denies_an_unknown_group() {
+    testbed::require_root();
+    let (source, target) = (create_source_config(), create_target_config());
+    for (path, mode) in [
+        ("modules/db/sql", 0o750),
+        ("modules/db/sql/look.sql", 0o640),
+    ] {
+        std::os::unix::fs::chown(source.path().join(path), Some(1), Some(2)).unwrap();
+        set_mode(&source.path().join(path), mode);
+    }
+    let read = |path: &str| {
+        let found = config_dir(&target).join(path).metadata().unwrap();
+        (found.uid(), found.gid(), found.mode() & 0o777)
+    };
+    push(&source, &target).unwrap();
+    assert_eq!(read("modules/db/sql"), (1, 2, 0o750));
+    assert_eq!(read("modules/db/sql/look.sql"), (1, 2, 0o640));
+    let mut images = pack_config_dir(source.path()).unwrap();
+    for owner in images.iter_mut().flat_map(|image| &mut image.owner) {
+        (owner.user, owner.group) = ("no-such-user".into(), "no-such-group".into());
+    }
+    install_config(&config_dir(&target), &images).unwrap();
+    assert_eq!(read("modules/db/sql/look.sql"), (0, 0, 0o600));
+}
+
+#[test]
+fn stricter_mode_on_the_receiver_does_not_expose_a_file_to_its_previous_group() {
+    testbed::require_root();
+    let (source, target) = (create_source_config(), create_target_config());
+    let dir = config_dir(&target);
+    for (dir, gid, mode) in [(source.path(), 1, 0o660), (dir.as_path(), 2, 0o640)] {
+        std::os::unix::fs::chown(dir.join(CLUSTER_FILE), None, Some(gid)).unwrap();
+        set_mode(&dir.join(CLUSTER_FILE), mode);
+    }
+    push(&source, &target).unwrap();
+    assert_eq!(read_mode(&dir.join(CLUSTER_FILE)), 0o600);
+}
+
+const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nabc\n-----END CERTIFICATE-----\n";
+const KEY: &str = "-----BEGIN EC PRIVATE KEY-----\nabc\n-----END EC PRIVATE KEY-----\n";
+
+/// Regression test: only a key at the start of a file was recognised.
+#[test]
+fn key_after_a_certificate_is_neither_sent_nor_overwritten() {
+    let (source, target) = (create_source_config(), create_target_config());
+    let combined = CERTIFICATE.repeat(100) + KEY;
+    let path = source.write_file("modules/db/site.pem", &combined);
+    push(&source, &target).unwrap();
+    assert!(!config_dir(&target).join("modules/db/site.pem").exists());
+    assert!(list_private_keys(&source.path().join("modules/db")).contains(&path));
+
+    source.write_file("modules/db/site.pem", CERTIFICATE);
+    let local = target.write_file("etc/modules/db/site.pem", &combined);
+    let message = push(&source, &target).unwrap_err().to_string();
+    assert!(message.contains("site.pem: a received file"), "{message}");
+    assert_eq!(fs::read_to_string(local).unwrap(), combined);
+
+    source.write_module(
+        "db",
+        &format!("{MODULE}[variables]\nKEY = \'\'\'\n{KEY}\'\'\'"),
+    );
+    let message = pack_config_dir(source.path()).unwrap_err().to_string();
+    assert!(message.contains("module.toml: it contains"), "{message}");
+}
+
+/// Regression test: a push deleted the receiver's `.env`.
+#[test]
+fn local_files_survive_pushes_and_the_removal_of_their_module() {
+    let (source, target) = (create_source_config(), create_target_config());
+    let paths = [
+        "db/.env",
+        "db/.ssh/config",
+        "db/sql/.pgpass",
+        "db/private/.token",
+        "db/start~",
+        ".git/HEAD",
+        "README",
+    ]
+    .map(|path| target.write_file(&format!("etc/modules/{path}"), "local"));
+    let private = config_dir(&target).join("modules/db/private");
+    set_mode(&private, 0o700);
+    let without_modules = TempConfigDir::new();
+    for source in [&source, &without_modules, &without_modules, &source] {
+        push(source, &target).unwrap();
+    }
+    for path in paths {
+        assert_eq!(fs::read_to_string(&path).unwrap(), "local");
+    }
+    assert_eq!(read_mode(&private), 0o700);
+    for key in ["modules/db/tls.key", "modules/.old.removed/tls.key"] {
+        assert!(config_dir(&target).join(key).exists(), "{key}");
+    }
+}
+
+#[test]
+fn installation_in_a_mount_point_is_completed_after_a_crash_at_any_step() {
+    for completed_steps in 0..=4 {
+        let (source, target) = (create_source_config(), create_target_config());
+        source.write_file("cluster.toml", &format!("{CLUSTER}# new\n"));
+        let (dir, images) = (config_dir(&target), pack_config_dir(source.path()).unwrap());
+        in_place::stage_and_commit(&dir, &images, &[]).unwrap();
+        let rename = |from: &str, to: &str, flags| {
+            renameat_with(CWD, dir.join(from), CWD, dir.join(to), flags).unwrap();
+        };
+        let steps: [&dyn Fn(); 4] = [
+            &|| rename(".commit/modules", "modules", RenameFlags::EXCHANGE),
+            &|| fs::remove_file(dir.join("modules/.incoming")).unwrap(),
+            &|| rename(".commit/modules", ".previous/modules", RenameFlags::empty()),
+            &|| rename(".commit/cluster.toml", "cluster.toml", RenameFlags::empty()),
+        ];
+        steps[..completed_steps].iter().for_each(|step| step());
+        finish_interrupted_install(&dir).unwrap();
+        assert_eq!(pack_config_dir(&dir).unwrap(), images);
+        assert!(dir.join("modules/db/tls.key").exists() && dir.join("cluster.key").exists());
+        assert!(!dir.join(".commit").exists() && !dir.join("modules/.incoming").exists());
+        assert!(dir.join(".previous/modules/old/module.toml").exists());
+        let previous = fs::read_to_string(dir.join(".previous/cluster.toml"));
+        assert_eq!(previous.unwrap(), CLUSTER);
+    }
 }

@@ -94,20 +94,22 @@ pub async fn send_test_notifications(
 ) -> Result<NotifyTestResponse, HttpFailure> {
     let results = console
         .run_blocking(Workload::Read, |daemon| {
-            cluster::health::notify::send_test_notification(
+            let outcomes = cluster::health::notify::send_test_notification(
                 &daemon.cluster().notify,
                 &daemon.cluster().name,
                 daemon.node_name(),
-            )
+            );
+            outcomes
+                .into_iter()
+                .map(|(channel, outcome)| ChannelResult {
+                    channel: channel.into(),
+                    error: outcome
+                        .err()
+                        .map(|err| daemon.mask_secrets(&err.to_string())),
+                })
+                .collect()
         })
         .await?;
-    let results = results
-        .into_iter()
-        .map(|(principal, outcome)| ChannelResult {
-            channel: principal.into(),
-            error: outcome.err().map(|err| err.to_string()),
-        })
-        .collect();
     Ok(NotifyTestResponse {
         schema: SCHEMA,
         results,

@@ -664,6 +664,7 @@ pub fn to_address_manager_config(address: &cluster_config::VirtualIp) -> Desired
         ip: address.address,
         prefix: address.prefix,
         interface: address.interface.clone(),
+        label: address.label.clone(),
         on_loss: match address.on_loss {
             AddressLossPolicy::Restore => LossPolicy::Restore,
             AddressLossPolicy::Failover => LossPolicy::Fail,

@@ -165,6 +165,7 @@ mod tests {
             address: "192.0.2.7".parse().unwrap(),
             prefix: 32,
             interface: None,
+            label: None,
             on_loss: cluster_config::AddressLossPolicy::Restore,
             reset_connections: true,
             script: Some(AddressScript {

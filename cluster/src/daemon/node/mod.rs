@@ -16,11 +16,14 @@ pub use quorum::QuorumAccess;
 use super::auxiliary::AuxiliaryFaults;
 use super::mailbox::ModuleSnapshot;
 use super::status_store::StatusStore;
+use crate::api::status::Warning;
 use crate::arbiter::{ArbiterSettings, ClusterArbiter};
 use crate::health::notify::Notifier;
 use crate::module::events::{EventKind, LogEvent};
+use crate::redaction::SecretStore;
 use cluster_core::failover::{AdvertisedState, ReasonCode, State};
 use cluster_core::{Moment, NodeId};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vip::manager::Manager;
@@ -45,6 +48,10 @@ pub struct Node {
     pub peers: Peers,
     /// The connection to the quorum.
     pub quorum: QuorumAccess,
+    /// The secrets that are masked in the console and in support bundles.
+    pub secrets: SecretStore,
+    /// The warnings about scripts that another user can change.
+    pub unsafe_scripts: Mutex<Vec<Warning>>,
     /// The time at which this daemon started.
     pub started_at: Instant,
 }

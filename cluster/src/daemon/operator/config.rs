@@ -49,10 +49,15 @@ pub fn collect_config_files(config: &LocalConfig) -> Result<ConfigFiles, Failure
 pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
     cluster_config::push::install_config(&node.config.dir, files)
         .map_err(|err| build_config_failure("cannot install the configuration", err))?;
-    reload_config(node).map_err(|failure| Failure {
+    let mut applied = reload_config(node).map_err(|failure| Failure {
         operation: format!("installed the files, but {}", failure.operation),
         ..failure
-    })
+    })?;
+    (applied.changes).extend(super::push_notes::list_restricted_files(
+        &node.config.dir,
+        files,
+    ));
+    Ok(applied)
 }
 
 /// Returns all other nodes, or only the named one.
@@ -75,7 +80,9 @@ pub fn push_config(
     let here = if dry_run {
         None
     } else {
-        Some(reload_config(node)?)
+        let mut applied = reload_config(node)?;
+        (applied.changes).extend(super::push_notes::list_withheld_files(&node.config.dir));
+        Some(applied)
     };
     let packed = collect_config_files(&node.config)?.files;
     let (mut nodes, mut failures, mut updated) = (Vec::new(), Vec::new(), Vec::new());

@@ -7,6 +7,7 @@ mod engine;
 mod farm_checks;
 mod first_start;
 mod push_failure;
+mod push_notes;
 pub mod status;
 
 pub(super) use engine::query_engine_status as engine_status;
@@ -97,14 +98,17 @@ fn to_json(response: impl Serialize) -> Result<Value, Failure> {
     Ok(json!(response))
 }
 
-/// Returns the status of all modules for a client that may not see the names of replicated files.
+/// Returns the status of all modules for a client that may see neither secrets nor the names of
+/// replicated files.
 pub fn query_status_without_file_names(node: &Arc<Node>) -> Result<Value, Failure> {
     wait_until_modules_loaded(node, &Request::Status { module: None })?;
     let mut cluster_status = status::query_full_status(node, None);
     for module in &mut cluster_status.modules {
         module.remove_file_names();
     }
-    to_json(cluster_status)
+    let mut response = json!(cluster_status);
+    crate::redaction::mask_json(&node.secrets.refresh(), &mut response);
+    Ok(response)
 }
 
 /// Handles a request on this node, whatever its origin.

@@ -6,7 +6,7 @@
 use super::super::node::{LocalConfig, ModuleHandle, Node};
 use crate::api::codes::FailoverReason;
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
-use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, TextFile, status as api};
+use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::daemon::{packet_loss, warnings};
 use crate::health::incidents::IncidentDebouncer;
@@ -99,6 +99,7 @@ fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
         warnings::collect_read_only_warnings(&config.paths.state),
         node.faults.collect_warnings(),
         node.notify.collect_warnings(),
+        node.unsafe_scripts.lock().clone(),
     ]
     .concat()
 }
@@ -669,15 +670,15 @@ const MAX_TOTAL_TAIL_BYTES: u64 = 512 * 1024;
 
 /// Collects this node's support bundle.
 pub fn collect_support_bundle(node: &Node) -> SupportBundle {
-    let mut files = vec![TextFile {
-        name: "status.json".into(),
-        text: serde_json::to_string_pretty(&query_full_status(node, None)).unwrap_or_default(),
-    }];
+    let secrets = node.secrets.refresh();
+    let status = serde_json::json!(query_full_status(node, None));
+    let mut files = vec![support::build_json_file("status.json", status, &secrets)];
     files.extend(support::collect_files(
         &node.config.dir,
         &node.config.paths.state,
         &node.config.paths.run,
         MAX_TOTAL_TAIL_BYTES,
+        &secrets,
     ));
     SupportBundle {
         schema: SCHEMA,

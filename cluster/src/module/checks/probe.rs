@@ -8,6 +8,7 @@ use crate::module::process::{CommandError, ProcessStat, all_processes, summarize
 use crate::module::systemd::{SystemdError, UnitState};
 use crate::net::ping::{open_icmp_socket, send_echo};
 use cluster_config::CheckKind;
+use cluster_config::secrets::redact_url;
 use humantime::format_duration;
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -113,7 +114,8 @@ pub enum InterfaceError {
     NotOperational { name: String, state: String },
 }
 
-/// The reason why an `http` probe failed.
+/// The reason why an `http` probe failed. `url` has no credentials or query, because the message
+/// becomes part of the status and of notifications.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     #[error("request to {url} failed: {source}")]
@@ -133,12 +135,8 @@ pub enum HttpError {
         status: u16,
         source: io::Error,
     },
-    #[error("{url} returned {status} without {expected:?}")]
-    MissingText {
-        url: String,
-        status: u16,
-        expected: String,
-    },
+    #[error("{url} returned {status} without the text in `contains`")]
+    MissingText { url: String, status: u16 },
 }
 
 /// Runs one probe. `history` is shared by the probes of one check.
@@ -309,13 +307,12 @@ fn probe_http(
         .proxy(None)
         .user_agent("understudy-check")
         .build();
-    let mut response = ureq::Agent::new_with_config(config)
-        .get(url)
-        .call()
-        .map_err(|source| HttpError::Request {
-            url: url.into(),
-            source,
-        })?;
+    let result = ureq::Agent::new_with_config(config).get(url).call();
+    let url = &redact_url(url);
+    let mut response = result.map_err(|source| HttpError::Request {
+        url: url.into(),
+        source,
+    })?;
     let actual = response.status().as_u16();
     match status {
         Some(expected) if actual != expected => {
@@ -349,12 +346,13 @@ fn probe_http(
         .any(|part| part == expected.as_bytes())
         || expected.is_empty();
     if found {
-        Ok(format!("{url} returned {actual} with {expected:?}"))
+        Ok(format!(
+            "{url} returned {actual} with the text in `contains`"
+        ))
     } else {
         Err(HttpError::MissingText {
             url: url.into(),
             status: actual,
-            expected: expected.into(),
         })
     }
 }
@@ -593,7 +591,7 @@ mod tests {
             probe_http(&serve_one_response(PAGE), None, Some("ill"), LONG)
                 .unwrap_err()
                 .to_string()
-                .contains("without \"ill\"")
+                .contains("without the text in `contains`")
         );
         assert!(
             probe_http(&serve_one_response(BROKEN), None, None, LONG)

@@ -67,7 +67,6 @@ pub(super) fn read_process_checks<'a>(
 ) {
     let mut attrs = reader.read_attributes(node);
     let poll = reader.take_duration(&mut attrs, "polltimer", "s");
-    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         if child.tag_name().name() == "proc" {
             read_process_check(reader, child, draft, poll);
@@ -107,7 +106,6 @@ fn read_process_check<'a>(
         &["restart_services"],
         "a restart always applies to the whole application",
     );
-    reader.report_unused_attributes(attrs);
     if !validate_check_when_attribute(reader, class, line, element) {
         return;
     }
@@ -122,7 +120,8 @@ fn read_process_check<'a>(
         );
     }
     if min_count < 1 {
-        return;
+        let text = format!("{name}: no check was created, because no process is required");
+        return reader.notes.add_info(line, element, text);
     }
     if !selectors.is_empty() {
         let text = format!(
@@ -159,11 +158,8 @@ fn read_process_check<'a>(
 }
 
 pub(super) fn read_checks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    for child in child_elements(node) {
-        let name = child.tag_name().name();
-        let element = format!("<{name}>");
-        let line = reader.line_number(child);
-        match name {
+    for child in reader.read_children(node) {
+        match child.tag_name().name() {
             "tcp" | "ping" => read_network_check(reader, child, draft),
             "custom" => add_note_for_custom_check(reader, child),
             "intf" | "ip" => add_notes_for_local_address_check(reader, child, draft),
@@ -172,7 +168,7 @@ pub(super) fn read_checks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft
                 let text = "the quorum is configured for the whole cluster: `understudy invite \
                      --witness` adds a witness, which records which node it allowed to continue. \
                      To only ping a router, set [quorum] kind = \"tiebreaker\" in cluster.toml";
-                reader.notes.add_action_required_note(line, element, text);
+                reader.report_element(child, text);
             }
             _ => reader.report_unknown_element(child),
         }
@@ -199,7 +195,6 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
         "restart"
     };
     let on_failure = read_failure_policy(reader, &mut attrs, fallback, &element);
-    reader.report_unused_attributes(attrs);
     if !validate_check_when_attribute(reader, when, line, &element) {
         return;
     }
@@ -219,7 +214,6 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
             reader.take_duration(&mut attrs, "interval", "s"),
             reader.take_duration(&mut attrs, "timeout", "s"),
         );
-        reader.report_unused_attributes(attrs);
         let host = if given == "localhost" {
             Some(IpAddr::V4(Ipv4Addr::LOCALHOST))
         } else {
@@ -269,7 +263,6 @@ fn add_note_for_custom_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
         .unwrap_or_default();
     attrs.ignore_attributes(&["ident", "when"]);
     let on_failure = read_failure_policy(reader, &mut attrs, "noaction", "<custom>");
-    reader.report_unused_attributes(attrs);
     let text = format!(
         "bin/{program} runs continuously and reports to SafeKit. A check script instead runs \
          once and exits with 0 on success: write one{arguments}, then add [[check]] with kind = \
@@ -290,7 +283,6 @@ fn add_notes_for_local_address_check<'a>(
     let mut attrs = reader.read_attributes(node);
     attrs.ignore_attributes(&["ident", "when"]);
     let line = attrs.line;
-    reader.report_unused_attributes(attrs);
     for to in child_elements(node) {
         let mut attrs = reader.read_attributes(to);
         let address = attrs
@@ -298,13 +290,14 @@ fn add_notes_for_local_address_check<'a>(
             .or_else(|| attrs.take("local_addr"))
             .unwrap_or_default();
         attrs.ignore_attributes(&["interval"]);
-        reader.report_unused_attributes(attrs);
         // No check is needed for the module's own virtual addresses, which are always monitored.
         if draft
             .virtual_ip
             .iter()
             .any(|ip| ip.address.split('/').next() == Some(&*address))
         {
+            let text = format!("{address} is a virtual IP, which is always monitored");
+            reader.notes.add_info(line, format!("<{name}>"), text);
             continue;
         }
         let text = format!(
@@ -319,10 +312,10 @@ fn add_notes_for_local_address_check<'a>(
 
 /// Adds a note for `<module>`, which checks a module on this or another server.
 fn add_note_for_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
-    let mut attrs = reader.read_attributes(node);
-    let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
-    attrs.ignore_attributes(&["ident"]);
-    reader.report_unused_attributes(attrs);
+    let name = reader
+        .read_attributes(node)
+        .take("name")
+        .unwrap_or_default();
     let remote_addresses: Vec<&str> = child_elements(node)
         .filter_map(|to| to.attribute("addr"))
         .filter(|address| *address != "127.0.0.1")
@@ -338,7 +331,5 @@ fn add_note_for_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
              on_failure = \"wait\""
         ),
     };
-    reader
-        .notes
-        .add_action_required_note(line, "<module>", text);
+    reader.report_element(node, text);
 }

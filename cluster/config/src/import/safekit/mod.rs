@@ -36,7 +36,7 @@ pub fn import_module(
     let document = parse_xml(file, text, "safe")?;
     let mut reader = Reader::new(file, &document);
     let mut services = Vec::new();
-    for child in child_elements(document.root_element()) {
+    for child in reader.read_children(document.root_element()) {
         match child.tag_name().name() {
             "macro" => reader.define_macro(child),
             "service" => services.push(child),
@@ -70,9 +70,15 @@ pub fn import_module(
     draft.replace_unsupported_on_failure_actions();
     let files = match draft.application {
         Some(_) => convert_scripts(scripts, draft.kind, &mut notes),
-        None => Vec::new(),
+        None => {
+            if scripts.is_some() {
+                let text = "the scripts in bin/ were not imported, because there is no <user>";
+                reader.notes.add_info(line, "<service>", text);
+            }
+            Vec::new()
+        }
     };
-    notes.splice(0..0, reader.notes.notes);
+    notes.splice(0..0, reader.finish());
     Ok(Import::new(None, &draft, files, notes))
 }
 
@@ -120,7 +126,6 @@ fn read_service<'a>(
             .take_duration(&mut attrs, "loop_interval", "h")
             .map(format_duration),
     );
-    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         match child.tag_name().name() {
             "heart" => read_heartbeat_networks(reader, child, "heartbeat"),
@@ -133,24 +138,21 @@ fn read_service<'a>(
             "failover" => {
                 let text = "its rules were not imported: express them with the `on_failure` \
                      setting of each check";
-                reader.notes.add_action_required_note(
-                    reader.line_number(child),
-                    "<failover>",
-                    text,
-                );
+                reader.report_element(child, text);
             }
             "vhost" => {
                 let text = "virtual host names are not supported: if the application writes the \
                      host name into its files, set it in `start`";
-                reader
-                    .notes
-                    .add_action_required_note(reader.line_number(child), "<vhost>", text);
+                reader.report_element(child, text);
             }
             _ => reader.report_unknown_element(child),
         }
     }
     if let Some(application) = &mut draft.application {
         (application.max_restarts, application.restart_window) = (max_restarts, restart_window);
+    } else if max_restarts.is_some() || restart_window.is_some() {
+        let text = "maxloop, loop_interval: the module has no application to restart";
+        reader.notes.add_info(attrs.line, "<service>", text);
     }
     Ok(draft)
 }
@@ -209,7 +211,6 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
         ],
         timing_note,
     );
-    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         if child.tag_name().name() != network {
             reader.report_unknown_element(child);
@@ -225,15 +226,17 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
             reader
                 .notes
                 .add_action_required_note(attrs.line, format!("<{network}>"), text);
+        } else {
+            let text = format!("{name}: heartbeats use the networks in cluster.toml");
+            reader
+                .notes
+                .add_info(attrs.line, format!("<{network}>"), text);
         }
         reader.report_unsupported_attributes_with_hint(
             &mut attrs,
             &["pulse", "timeout"],
             timing_note,
         );
-        reader.report_unused_attributes(attrs);
-        // SafeKit versions before 7.2 listed the server addresses as children of this element.
-        reader.report_children_as_unknown(child);
     }
 }
 
@@ -250,7 +253,6 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
          forced stop",
     );
     attrs.ignore_attributes(&["logging", "userlogsize"]);
-    reader.report_unused_attributes(attrs);
     draft.application = Some(Application {
         start: "start",
         stop: "stop",
@@ -279,7 +281,6 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
         } else {
             draft.variables.insert(name, value);
         }
-        reader.report_unused_attributes(attrs);
     }
 }
 
@@ -293,8 +294,15 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
     let document = parse_xml(file, text, "cluster")?;
     let mut reader = Reader::new(file, &document);
     let mut nodes: Vec<(String, Vec<String>)> = Vec::new();
-    for lans in child_elements(document.root_element()) {
+    let root = reader.read_children(document.root_element());
+    for lans in root
+        .into_iter()
+        .filter(|lans| lans.tag_name().name() == "lans")
+    {
+        reader.read_attributes(lans).ignore_attributes(&["port"]);
         for lan in child_elements(lans).filter(|lan| lan.tag_name().name() == "lan") {
+            let ignored = ["name", "command", "console", "framework"];
+            reader.read_attributes(lan).ignore_attributes(&ignored);
             for node in child_elements(lan).filter(|node| node.tag_name().name() == "node") {
                 let mut attrs = reader.read_attributes(node);
                 let (name, address) = (
@@ -310,7 +318,6 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
                         .notes
                         .add_action_required_note(attrs.line, "<node>", text);
                 }
-                reader.report_unused_attributes(attrs);
                 let address = match parse_ip(&address) {
                     Some(address) => address.to_string(),
                     None => {
@@ -345,7 +352,7 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
     reader.notes.add_info(0, "<cluster>", text);
     Ok((
         nodes.into_iter().map(|(name, _)| name).collect(),
-        reader.notes.notes,
+        reader.finish(),
     ))
 }
 
@@ -403,16 +410,13 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
         "nbremconn",
     ]);
     attrs.ignore_attributes(&["checktime", "checkintv", "nfsbox_options"]);
-    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         match child.tag_name().name() {
             "replicated" => read_replicated_directory(reader, child, draft),
             "flow" => {
                 let text = "select the replication networks in cluster.toml, with the `roles` of \
                      the nodes' addresses";
-                reader
-                    .notes
-                    .add_action_required_note(reader.line_number(child), "<flow>", text);
+                reader.report_element(child, text);
             }
             _ => reader.report_unknown_element(child),
         }
@@ -421,18 +425,15 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
 
 fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut attrs = reader.read_attributes(node);
-    let (line, directory) = (attrs.line, attrs.take("dir").unwrap_or_default());
+    let directory = attrs.take("dir").unwrap_or_default();
     // Ignore `mode`, because in understudy the secondary's copy is always read-only.
     attrs.ignore_attributes(&["mode"]);
-    reader.report_unused_attributes(attrs);
     if !directory.starts_with('/') {
         let text = format!(
             "`{directory}` is not a Linux directory: add [[replicate]] with the application's \
              data directory (for Windows, see docs/windows.md)"
         );
-        return reader
-            .notes
-            .add_action_required_note(line, "<replicated>", text);
+        return reader.report_element(node, text);
     }
     let mut replicate = Replicate {
         directory: directory.trim_end_matches('/').to_owned(),
@@ -469,7 +470,6 @@ fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
                 continue;
             }
         }
-        reader.report_unused_attributes(attrs);
     }
     draft.add_directory(replicate);
 }

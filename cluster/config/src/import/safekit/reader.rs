@@ -1,10 +1,13 @@
-//! Reads the elements of SafeKit's XML. It expands macros and reports every attribute and element
-//! that the importer does not use.
+//! Reads the elements of SafeKit's XML. It expands macros, and records which elements and
+//! attributes the importer has consumed. [`Reader::finish`] adds a note for all others, so nothing
+//! can be dropped by omission.
 
-use crate::import::{Notes, import_error};
+use crate::import::{Note, Notes, import_error};
 use fsrepl_types::report::Failure;
-use roxmltree::{Document, Node, ParsingOptions};
-use std::collections::BTreeMap;
+use roxmltree::{Document, Node, NodeId, ParsingOptions};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The maximum number of XML nodes in a file. A real file has about a hundred.
@@ -58,7 +61,11 @@ pub(super) fn child_elements<'a>(node: Node<'a, 'a>) -> impl Iterator<Item = Nod
 /// far.
 pub(super) struct Reader<'a> {
     document: &'a Document<'a>,
-    macros: BTreeMap<&'a str, String>,
+    macros: BTreeMap<String, String>,
+    /// The elements that have been read, each with its unconsumed attributes.
+    visited: HashMap<NodeId, Rc<RefCell<Unconsumed>>>,
+    /// The elements that a note covers, including their content.
+    reported: HashSet<NodeId>,
     pub(super) notes: Notes,
 }
 
@@ -66,28 +73,40 @@ pub(super) struct Reader<'a> {
 pub(super) struct Attributes {
     pub(super) line: u32,
     element: String,
-    remaining: BTreeMap<String, String>,
+    unconsumed: Rc<RefCell<Unconsumed>>,
+}
+
+#[derive(Default)]
+struct Unconsumed {
+    values: BTreeMap<String, String>,
+    /// The attributes that need no equivalent.
+    ignored: Vec<String>,
 }
 
 impl Attributes {
     /// Consumes an attribute and returns its trimmed value, or `None` if it is absent or empty.
     pub(super) fn take(&mut self, name: &str) -> Option<String> {
-        self.remaining
-            .remove(name)
+        self.take_verbatim(name)
             .map(|value| value.trim().to_owned())
             .filter(|value| !value.is_empty())
+    }
+
+    fn take_verbatim(&mut self, name: &str) -> Option<String> {
+        self.unconsumed.borrow_mut().values.remove(name)
     }
 
     pub(super) fn consume_attribute_and_compare(&mut self, name: &str, word: &str) -> bool {
         self.take(name).is_some_and(|value| value == word)
     }
 
-    /// Consumes attributes without adding an import note, because understudy has their behaviour
-    /// built in or detects it automatically.
+    /// Marks attributes whose behaviour understudy has built in or detects automatically. Their
+    /// note requires no action.
     pub(super) fn ignore_attributes(&mut self, names: &[&str]) {
-        names
-            .iter()
-            .for_each(|name| drop(self.remaining.remove(*name)));
+        for name in names {
+            if self.take_verbatim(name).is_some() {
+                self.unconsumed.borrow_mut().ignored.push((*name).into());
+            }
+        }
     }
 }
 
@@ -96,6 +115,8 @@ impl<'a> Reader<'a> {
         Reader {
             document,
             macros: BTreeMap::new(),
+            visited: HashMap::new(),
+            reported: HashSet::new(),
             notes: Notes::new(file),
         }
     }
@@ -106,11 +127,9 @@ impl<'a> Reader<'a> {
 
     /// Reads a `<macro>`, which applies to everything after it.
     pub(super) fn define_macro(&mut self, node: Node<'a, 'a>) {
-        let (name, value) = (
-            node.attribute("name").unwrap_or_default(),
-            node.attribute("value").unwrap_or_default(),
-        );
-        let value = self.expand_macros(self.line_number(node), "<macro>", value);
+        let mut attrs = self.read_attributes(node);
+        let [name, value] =
+            ["name", "value"].map(|key| attrs.take_verbatim(key).unwrap_or_default());
         self.macros.insert(name, value);
     }
 
@@ -152,12 +171,13 @@ impl<'a> Reader<'a> {
         full_text
     }
 
+    /// Marks an element as read, and returns its attributes.
     pub(super) fn read_attributes(&mut self, node: Node<'a, 'a>) -> Attributes {
         let (line, element) = (
             self.line_number(node),
             format!("<{}>", node.tag_name().name()),
         );
-        let remaining = node
+        let values = node
             .attributes()
             .map(|one| {
                 (
@@ -166,31 +186,60 @@ impl<'a> Reader<'a> {
                 )
             })
             .collect();
+        let unconsumed = Rc::new(RefCell::new(Unconsumed {
+            values,
+            ..Unconsumed::default()
+        }));
+        self.visited.insert(node.id(), unconsumed.clone());
         Attributes {
             line,
             element,
-            remaining,
+            unconsumed,
         }
     }
 
-    /// Reports the attributes that were not consumed. Call this after taking all known ones.
-    pub(super) fn report_unused_attributes(&mut self, attributes: Attributes) {
-        let Attributes {
-            line,
-            element,
-            remaining,
-        } = attributes;
-        if !remaining.is_empty() {
-            let names: Vec<String> = remaining.into_keys().collect();
-            self.notes.add_action_required_note(
-                line,
-                element,
-                format!(
-                    "not imported: {}. Check what this does and whether you need it",
-                    names.join(", ")
-                ),
+    /// Marks an element as read that only groups others, and returns these.
+    pub(super) fn read_children(&mut self, node: Node<'a, 'a>) -> Vec<Node<'a, 'a>> {
+        self.read_attributes(node);
+        child_elements(node).collect()
+    }
+
+    /// Adds a note for everything that has not been consumed, and returns all notes.
+    pub(super) fn finish(mut self) -> Vec<Note> {
+        const ADVICE: &str = "Check what this does and whether you need it";
+        let mut pending = vec![self.document.root_element()];
+        while let Some(node) = pending.pop() {
+            if self.reported.contains(&node.id()) {
+                continue;
+            }
+            let Some(unconsumed) = self.visited.remove(&node.id()) else {
+                self.report_element(node, format!("it was not imported. {ADVICE}"));
+                continue;
+            };
+            let Unconsumed { values, ignored } = unconsumed.take();
+            let (line, element) = (
+                self.line_number(node),
+                format!("<{}>", node.tag_name().name()),
             );
+            let mut names: Vec<String> = values.into_keys().collect();
+            let mut texts = node
+                .children()
+                .filter(Node::is_text)
+                .filter_map(|text| text.text());
+            if texts.any(|text| !text.trim().is_empty()) {
+                names.push("its text".into());
+            }
+            if !names.is_empty() {
+                let text = format!("not imported: {}. {ADVICE}", names.join(", "));
+                self.notes.add_action_required_note(line, &element, text);
+            }
+            if !ignored.is_empty() {
+                let text = format!("{}: understudy needs no such setting", ignored.join(", "));
+                self.notes.add_info(line, element, text);
+            }
+            pending.extend(node.children().rev().filter(Node::is_element));
         }
+        self.notes.notes
     }
 
     /// Consumes the attributes in `names` that are set, and adds a note that lists them with
@@ -204,7 +253,7 @@ impl<'a> Reader<'a> {
         let set: Vec<&str> = names
             .iter()
             .copied()
-            .filter(|name| attrs.remaining.remove(*name).is_some())
+            .filter(|name| attrs.take_verbatim(name).is_some())
             .collect();
         if !set.is_empty() {
             self.notes.add_info(
@@ -215,19 +264,18 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reports an element that is unknown at this position.
-    pub(super) fn report_unknown_element(&mut self, node: Node<'a, 'a>) {
+    /// Covers an element and its content with a note that requires action.
+    pub(super) fn report_element(&mut self, node: Node<'a, 'a>, text: impl Into<String>) {
         let element = format!("<{}>", node.tag_name().name());
-        self.notes.add_action_required_note(
-            self.line_number(node),
-            element,
-            "it is unknown and was not imported. Check what it does and whether you need it",
-        );
+        self.notes
+            .add_action_required_note(self.line_number(node), element, text);
+        self.reported.insert(node.id());
     }
 
-    /// Reports all children of `node` as unknown.
-    pub(super) fn report_children_as_unknown(&mut self, node: Node<'a, 'a>) {
-        child_elements(node).for_each(|child| self.report_unknown_element(child));
+    /// Reports an element that is unknown at this position.
+    pub(super) fn report_unknown_element(&mut self, node: Node<'a, 'a>) {
+        let text = "it is unknown and was not imported. Check what it does and whether you need it";
+        self.report_element(node, text);
     }
 
     /// Consumes a duration. `unit` applies to a plain number. Returns `None` if it is absent, and

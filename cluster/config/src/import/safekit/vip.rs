@@ -25,13 +25,18 @@ pub(super) fn read_virtual_ips<'a>(
             .notes
             .add_action_required_note(attrs.line, "<vip>", text);
     }
-    reader.report_unused_attributes(attrs);
     for list in child_elements(node) {
         match list.tag_name().name() {
-            "interface_list" => child_elements(list)
-                .for_each(|child| read_interface(reader, child, draft, (reset, context))),
-            "loadbalancing_list" => child_elements(list)
-                .for_each(|child| read_load_balancing_group(reader, child, draft)),
+            "interface_list" => {
+                for child in reader.read_children(list) {
+                    read_interface(reader, child, draft, (reset, context));
+                }
+            }
+            "loadbalancing_list" => {
+                for child in reader.read_children(list) {
+                    read_load_balancing_group(reader, child, draft);
+                }
+            }
             _ => reader.report_unknown_element(list),
         }
     }
@@ -63,7 +68,6 @@ fn read_interface<'a>(
     );
     // These ARP settings are not needed, because understudy always announces an address repeatedly.
     attrs.ignore_attributes(&["arpreroute", "arpinterval", "arpelapse"]);
-    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         let mut attrs = reader.read_attributes(child);
         match child.tag_name().name() {
@@ -76,7 +80,6 @@ fn read_interface<'a>(
                 continue;
             }
         }
-        reader.report_unused_attributes(attrs);
         child_elements(child)
             .for_each(|one| read_address(reader, one, draft, (name.as_deref(), checked), shared));
     }
@@ -100,7 +103,6 @@ fn read_address<'a>(
         attrs.take("addr").unwrap_or_default(),
         attrs.take("netmask"),
     );
-    reader.report_unused_attributes(attrs);
     let Some(ip) = parse_ip(&given) else {
         let found = if given.is_empty() {
             "empty".to_owned()
@@ -134,6 +136,7 @@ fn read_address<'a>(
         draft.virtual_ip.push(VirtualIp {
             address,
             interface: interface.map(str::to_owned),
+            label: None,
             on_loss,
             reset_connections,
         });
@@ -163,11 +166,12 @@ fn read_load_balancing_group<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     }
     let mut attrs = reader.read_attributes(node);
     attrs.ignore_attributes(&["name"]);
-    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         match child.tag_name().name() {
             "cluster" => {
-                child_elements(child).for_each(|host| read_host_weight(reader, host, draft))
+                for host in reader.read_children(child) {
+                    read_host_weight(reader, host, draft);
+                }
             }
             "rule" => read_load_balancing_rule(reader, child, draft),
             _ => reader.report_unknown_element(child),
@@ -185,8 +189,10 @@ fn read_host_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut
         attrs.take("name").unwrap_or_default(),
         reader.take_number::<u32>(&mut attrs, "power"),
     );
-    reader.report_unused_attributes(attrs);
-    let Some(power) = power else { return };
+    let Some(power) = power else {
+        let text = format!("{name} has no `power`, so its weight is 1");
+        return reader.notes.add_info(line, "<host>", text);
+    };
     if !draft.nodes.contains(&name) {
         let text = format!(
             "{name} is not a node of this module: set each node's weight in [farm], with weights \
@@ -226,11 +232,11 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
              virtual IPs of the module",
         );
     }
-    reader.report_unused_attributes(attrs);
     // An ARP rule needs no conversion, because one server automatically replies to ARP for the
     // whole farm.
     if protocol == "arp" {
-        return;
+        let text = "one server replies to ARP for the whole farm, so this rule is not needed";
+        return reader.notes.add_info(line, element, text);
     }
     let affinity = if filter == "on_addr" {
         "client-ip"

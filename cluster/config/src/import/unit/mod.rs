@@ -225,6 +225,10 @@ pub fn propose_module(facts: &ServiceFacts, directory: Option<&str>) -> Result<P
         });
     }
     add_replicated_directories(facts, &directories, &mut proposal);
+    proposal.reasons.push(format!(
+        "systemd still runs {}, so its user, sandbox and all its other settings stay in effect.",
+        unit.name()
+    ));
     add_port_checks(facts, &mut proposal);
     propose_start_and_stop_timeouts(unit, &mut proposal);
     add_user_and_config_files_to_proposal(facts, &directories, &mut proposal);

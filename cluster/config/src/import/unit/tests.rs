@@ -352,3 +352,23 @@ fn systemctl_show_properties_are_parsed() {
         ("root", None)
     );
 }
+
+/// A copy of the command line would run without the unit's user and sandbox, and would publish its
+/// arguments in `module.toml`.
+#[test]
+fn unit_is_run_by_systemd_and_its_command_line_is_not_copied() {
+    let command = "ExecStart={ path=/usr/bin/shop ; argv[]=/usr/bin/shop --password hunter2 ; }";
+    let facts = make_service_facts(command, &["/var/lib/shop"]);
+    let proposal = propose_module(&facts, None).expect("a proposal");
+    let module = render_and_validate_module(&proposal);
+    assert_eq!(
+        module["variables"]["APP_UNIT"].as_str(),
+        Some("shop.service")
+    );
+    assert_eq!(module["variables"]["APP_COMMAND"].as_str(), Some(""));
+    let text = module.to_string() + &proposal.render_explanation();
+    assert!(
+        text.contains("stay in effect") && !text.contains("hunter2"),
+        "{text}"
+    );
+}

@@ -1,0 +1,236 @@
+//! The modes and owners of configuration files, as they are copied between nodes and from other
+//! products (ADR 88).
+//!
+//! Invariant: whatever cannot be reproduced on a copy, such as an ACL or an unknown group, reduces
+//! the access to it.
+
+use crate::system;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::Path;
+
+/// The extended attribute that holds a file's ACL.
+const ACCESS_ACL: &str = "system.posix_acl_access";
+/// The extended attribute that holds the ACL that new files in a directory inherit.
+const DEFAULT_ACL: &str = "system.posix_acl_default";
+
+/// The user and group of a file, by name, because IDs may differ between nodes. An ID that has no
+/// name is written as a number.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owner {
+    pub user: String,
+    pub group: String,
+}
+
+/// The mode and owner of a file or directory, in the form that is sent to other nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Access {
+    /// The permission bits.
+    pub mode: u32,
+    /// `None` if the sender did not state an owner.
+    pub owner: Option<Owner>,
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mode {:04o}", self.mode)?;
+        match &self.owner {
+            Some(Owner { user, group }) => write!(f, " {user}:{group}"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The mode and owner of a file or directory on this machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalAccess {
+    /// The permission bits, without the setuid, setgid and sticky bits.
+    pub mode: u32,
+    /// `None` leaves a copy to the user who creates it.
+    pub uid: Option<u32>,
+    /// `None` if the group is unknown. A copy then gives its group no more access than other users.
+    pub gid: Option<u32>,
+}
+
+impl LocalAccess {
+    /// Returns `mode` without an owner or group.
+    pub const fn from_mode(mode: u32) -> LocalAccess {
+        LocalAccess {
+            mode,
+            uid: None,
+            gid: None,
+        }
+    }
+
+    /// Reads the access to `path`, following symbolic links.
+    pub fn read(path: &Path) -> io::Result<LocalAccess> {
+        let metadata = fs::metadata(path)?;
+        // The kernel limits an extended attribute to 64 KiB.
+        let mut acl = vec![0; 1 << 16];
+        let len = rustix::fs::getxattr(path, ACCESS_ACL, &mut acl[..]).unwrap_or(0);
+        Ok(LocalAccess {
+            mode: restrict_mode_by_acl(metadata.mode() & 0o777, &acl[..len]),
+            uid: Some(metadata.uid()),
+            gid: Some(metadata.gid()),
+        })
+    }
+
+    /// Reads the access that a copy of `path` in another directory may have. It allows for the
+    /// directories above `path`, and is writable only by the user who creates the copy.
+    pub fn read_for_copy(path: &Path) -> io::Result<LocalAccess> {
+        let path = path.canonicalize()?;
+        let mut access = LocalAccess::read(&path)?;
+        (access.mode, access.uid) = (access.mode & 0o755, None);
+        for directory in path.ancestors().skip(1) {
+            let directory = LocalAccess::read(directory)?;
+            if directory.mode & 0o011 != 0o011 {
+                let admits_group = directory.mode & 0o010 != 0 && directory.gid == access.gid;
+                access.mode &= if admits_group { 0o770 } else { 0o700 };
+            }
+        }
+        Ok(access)
+    }
+
+    /// Returns the access that both `self` and `other` grant.
+    #[must_use]
+    pub fn intersect(self, other: LocalAccess) -> LocalAccess {
+        if self.gid == other.gid {
+            let mode = self.mode & other.mode;
+            return LocalAccess { mode, ..self };
+        }
+        LocalAccess::from_mode(ignore_group(self.mode) & ignore_group(other.mode))
+    }
+
+    /// Sets the owner and mode of `file`. An owner that this process may not set is skipped.
+    pub(crate) fn apply(self, file: &File) -> io::Result<()> {
+        let has_group = self.gid.is_some() && fchown(file, None, self.gid).is_ok();
+        if self.uid.is_some() {
+            let _ = fchown(file, self.uid, None);
+        }
+        let mode = if has_group {
+            self.mode
+        } else {
+            ignore_group(self.mode)
+        };
+        file.set_permissions(Permissions::from_mode(mode))
+    }
+}
+
+/// Returns a mode that is no wider than `mode`, whichever group the file has.
+fn ignore_group(mode: u32) -> u32 {
+    let common = mode & (mode >> 3) & 0o7;
+    mode & 0o700 | common << 3 | common
+}
+
+/// Returns a mode that grants no user more than `mode` with `acl` does. With an ACL, the group bits
+/// are only a mask, and an entry may deny what the mode grants to other users.
+fn restrict_mode_by_acl(mode: u32, acl: &[u8]) -> u32 {
+    const OWNING_GROUP: u8 = 0x04;
+    const NAMED_USER: u8 = 0x02;
+    const NAMED_GROUP: u8 = 0x08;
+    let mask = (mode >> 3) & 0o7;
+    // A 4-byte version is followed by entries with a 16-bit tag, 16-bit permissions and an ID.
+    let entries = acl.get(4..).unwrap_or_default().chunks_exact(8);
+    entries.fold(mode, |mode, entry| {
+        let granted = u32::from(entry[2]) & mask;
+        match entry[0] {
+            OWNING_GROUP => mode & (0o707 | granted << 3),
+            NAMED_USER => mode & (0o700 | granted << 3 | granted),
+            NAMED_GROUP => mode & (0o770 | granted),
+            _ => mode,
+        }
+    })
+}
+
+/// Creates a directory that only its owner can enter, and whose files inherit no ACL.
+pub(crate) fn create_private_dir(path: &Path) -> io::Result<()> {
+    std::os::unix::fs::DirBuilderExt::mode(&mut fs::DirBuilder::new(), 0o700).create(path)?;
+    for name in [DEFAULT_ACL, ACCESS_ACL] {
+        // This fails if there is no ACL, or if the file system supports none.
+        let _ = rustix::fs::removexattr(path, name);
+    }
+    Ok(())
+}
+
+/// Converts between the names and IDs of accounts. Results are cached, because a lookup may start a
+/// process.
+#[derive(Default)]
+pub(crate) struct Accounts {
+    names: BTreeMap<(&'static str, u32), String>,
+    ids: BTreeMap<(&'static str, String), Option<u32>>,
+}
+
+impl Accounts {
+    /// Converts `local` for sending.
+    pub(crate) fn describe(&mut self, local: LocalAccess) -> Access {
+        Access {
+            mode: local.mode,
+            owner: local.uid.zip(local.gid).map(|(uid, gid)| Owner {
+                user: self.find_name("passwd", uid),
+                group: self.find_name("group", gid),
+            }),
+        }
+    }
+
+    /// Converts a received `access`. The result is never writable by all users.
+    pub(crate) fn resolve(&mut self, access: &Access) -> LocalAccess {
+        let owner = access.owner.as_ref();
+        LocalAccess {
+            mode: access.mode & 0o775,
+            uid: owner.and_then(|owner| self.find_id("passwd", &owner.user)),
+            gid: owner.and_then(|owner| self.find_id("group", &owner.group)),
+        }
+    }
+
+    fn find_name(&mut self, table: &'static str, id: u32) -> String {
+        let look_up = || system::lookup_account_name(table, id).unwrap_or_else(|| id.to_string());
+        let name = self.names.entry((table, id)).or_insert_with(look_up);
+        name.clone()
+    }
+
+    fn find_id(&mut self, table: &'static str, name: &str) -> Option<u32> {
+        // An ID without a name on the sender must not be given to an account that has it here.
+        let is_unnamed = |id: &u32| system::lookup_account_name(table, *id).is_none();
+        let look_up = || {
+            system::lookup_account_id(table, name).or_else(|| name.parse().ok().filter(is_unnamed))
+        };
+        let key = (table, name.to_owned());
+        *self.ids.entry(key).or_insert_with(look_up)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encode_acl(entries: &[(u8, u8)]) -> Vec<u8> {
+        let encode = |&(tag, granted): &(u8, u8)| [tag, 0, granted, 0, 0, 0, 0, 0];
+        let entries = entries.iter().flat_map(encode);
+        [2, 0, 0, 0].into_iter().chain(entries).collect()
+    }
+
+    #[test]
+    fn acl_mask_is_not_mistaken_for_group_access() {
+        let one_reader = encode_acl(&[(1, 6), (2, 4), (4, 0), (0x10, 4), (0x20, 0)]);
+        assert_eq!(restrict_mode_by_acl(0o640, &one_reader), 0o600);
+        let one_denied = encode_acl(&[(1, 6), (2, 0), (4, 4), (0x10, 4), (0x20, 4)]);
+        assert_eq!(restrict_mode_by_acl(0o644, &one_denied), 0o600);
+        assert_eq!(restrict_mode_by_acl(0o640, &[]), 0o640);
+    }
+
+    #[test]
+    fn unnamed_id_is_not_given_to_a_local_account() {
+        let resolve = |id: &str| {
+            let (user, group) = (id.to_owned(), id.to_owned());
+            let owner = Some(Owner { user, group });
+            Accounts::default().resolve(&Access { mode: 0o640, owner })
+        };
+        assert_eq!(resolve("0").gid, None);
+        assert_eq!(resolve("root").gid, Some(0));
+        assert_eq!(resolve("3999999999").uid, Some(3_999_999_999));
+    }
+}

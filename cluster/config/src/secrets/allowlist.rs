@@ -1,0 +1,182 @@
+//! Classifies the values of a parsed configuration file. It works on plain TOML, so that a file
+//! that fails validation can still be included in a support bundle.
+
+use super::REMOVED;
+use crate::templates::is_plain_template_variable;
+use std::collections::BTreeSet;
+use toml::{Table, Value};
+
+/// The keys whose values are never secret, by table. The keys of `cluster.toml` and `module.toml`
+/// do not conflict.
+const PUBLIC_KEYS: [(&str, &str); 16] = [
+    (
+        "",
+        "schema name key_file profile kind nodes boot alike depends_on preferred_node failback \
+         ack resync_max_rate keep_budget transport idmap low_latency start_after_power_cut",
+    ),
+    ("node", "name addresses serial"),
+    ("node.addresses", "bind advertise roles"),
+    ("ports", "heartbeat control http health console"),
+    (
+        "times",
+        "pulse degrade promote patience resend witness_away witness_pulse look hold settle \
+         disk_timeout",
+    ),
+    (
+        "quorum",
+        "kind address key_file endpoints ca certificate key user password_file",
+    ),
+    ("fence", "timeout delay"),
+    ("console", "certificate key"),
+    ("http", "tls_port certificate key token_file"),
+    ("replicate", "name directory exclude require"),
+    (
+        "volume",
+        "name size filesystem mount mount_options thin copy_from directory",
+    ),
+    (
+        "virtual_ip",
+        "name address interface label on_loss reset_connections script script_timeout",
+    ),
+    (
+        "application",
+        "start stop unit probe start_timeout stop_timeout max_restarts restart_window",
+    ),
+    (
+        "check",
+        "kind name interval timeout rise fall grace on_failure address port interface process \
+         count status unit script module",
+    ),
+    ("load_balancing", "protocol port affinity name"),
+    ("farm", "drain_timeout lost_after"),
+];
+
+/// The values of configuration files, by sensitivity.
+#[derive(Default)]
+pub(super) struct Values {
+    pub(super) public: BTreeSet<String>,
+    pub(super) secret: Vec<String>,
+    /// The paths of files that contain only a secret.
+    pub(super) credential_files: Vec<String>,
+}
+
+impl Values {
+    /// Adds the values of a configuration file, and returns it without its secrets and comments.
+    pub(super) fn add_config(&mut self, text: &str) -> String {
+        match text.parse::<Table>() {
+            Ok(mut table) => {
+                self.redact_table("", &mut table);
+                toml::to_string(&table).unwrap_or_default()
+            }
+            Err(err) => {
+                self.add_assignments(text);
+                // The error's own message quotes the line.
+                let before = text.bytes().take(err.span().map_or(0, |span| span.start));
+                let line = before.filter(|byte| *byte == b'\n').count() + 1;
+                format!("# Omitted, because line {line} has a TOML syntax error.\n")
+            }
+        }
+    }
+
+    /// Treats all values in `text`, which consists of `NAME=VALUE` lines, as secret.
+    pub(super) fn add_assignments(&mut self, text: &str) {
+        for line in text.lines().filter(|line| !line.starts_with(['#', '['])) {
+            let value = line.split_once('=').map_or(line, |(_, value)| value);
+            let quoted = value.split(['"', '\'']).map(str::to_owned);
+            self.secret.extend(quoted);
+        }
+    }
+
+    fn redact_table(&mut self, path: &str, table: &mut Table) {
+        for (key, value) in table.iter_mut() {
+            self.redact_value(path, key, value);
+        }
+    }
+
+    fn redact_value(&mut self, table: &str, key: &str, value: &mut Value) {
+        let is_command = matches!(
+            (table, key),
+            ("fence" | "notify", "command") | ("application", "run")
+        );
+        match value {
+            Value::Table(inner) => {
+                let path = format!("{table}.{key}");
+                self.redact_table(path.trim_start_matches('.'), inner);
+            }
+            Value::Array(items) => {
+                // A program with a space in its name is a whole command line by mistake.
+                let program = items.first().and_then(Value::as_str);
+                let has_program = program.is_some_and(|text| is_command && !text.contains(' '));
+                for item in items.iter_mut().skip(usize::from(has_program)) {
+                    self.redact_value(table, key, item);
+                }
+            }
+            scalar => {
+                let text = (scalar.as_str()).map_or_else(|| scalar.to_string(), str::to_owned);
+                if let Some(replacement) = self.classify(table, key, text) {
+                    *scalar = Value::String(replacement);
+                }
+            }
+        }
+    }
+
+    /// Records a value. Returns the text that replaces it, or `None` if it is public.
+    fn classify(&mut self, table: &str, key: &str, text: String) -> Option<String> {
+        let is_listed = |(name, keys): &(&str, &str)| {
+            *name == table && keys.split(' ').any(|public| public == key)
+        };
+        match (table, key) {
+            ("check", "url") => {
+                let (public, hidden) = split_url(&text);
+                self.secret.extend(hidden.map(str::to_owned));
+                return Some(public);
+            }
+            // These are not masked in other text. The first is never printed or passed to a
+            // program, and the second are paths and names that messages need.
+            ("check", "contains") => {}
+            ("variables", name) if is_plain_template_variable(name) => {}
+            ("farm.weights" | "farm.priorities", _) => return None,
+            // A public key may have a credential by mistake, such as a URL in `endpoints`.
+            _ if PUBLIC_KEYS.iter().any(is_listed) && !may_embed_credentials(&text) => {
+                if matches!(key, "password_file" | "token_file") {
+                    self.credential_files.push(text.clone());
+                }
+                self.public.insert(text);
+                return None;
+            }
+            _ => self.secret.push(text),
+        }
+        Some(REMOVED.to_owned())
+    }
+}
+
+fn may_embed_credentials(text: &str) -> bool {
+    text.contains('\n') || text.contains(" -") || (text.contains(':') && text.contains('@'))
+}
+
+/// Returns a `cluster.toml` or `module.toml` without comments, and with every value replaced whose
+/// key is not known to be free of secrets.
+pub fn redact_config(text: &str) -> String {
+    Values::default().add_config(text)
+}
+
+/// Returns `url` without its user, password, parameters and fragment.
+pub fn redact_url(url: &str) -> String {
+    split_url(url).0
+}
+
+/// Returns the public form of `url`, and the two parts that it omits. The URL may be malformed,
+/// such as by a `/` in the password.
+fn split_url(url: &str) -> (String, [&str; 2]) {
+    let Some((scheme, rest)) = url.split_once("://") else {
+        return (REMOVED.to_owned(), [url, ""]);
+    };
+    let start = rest.rfind('@').map_or(0, |at| at + 1);
+    let end = rest.find(['?', '#', ';']).unwrap_or(rest.len());
+    if start > end {
+        // Either the password has a `?`, or the query has an `@`.
+        return (format!("{scheme}://{REMOVED}"), [rest, ""]);
+    }
+    let hidden = [&rest[..start], &rest[end..]];
+    (format!("{scheme}://{}", &rest[start..end]), hidden)
+}

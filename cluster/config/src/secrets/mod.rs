@@ -1,0 +1,69 @@
+//! Keeps the secrets of the configuration out of support bundles and the console (ADR 89).
+//!
+//! Every value is secret unless its key is on an allowlist. [`redact_config`] omits such values
+//! from a configuration file, and [`Secrets`] masks them in text that may quote them, such as the
+//! output of a script.
+
+mod allowlist;
+mod mask;
+
+pub use allowlist::{redact_config, redact_url};
+pub use mask::Secrets;
+
+use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
+use crate::read::read_text;
+use std::path::{Path, PathBuf};
+
+/// The text that replaces a secret.
+pub const REMOVED: &str = "(removed)";
+
+/// The files of a configuration directory that contain secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SecretSources {
+    dir: PathBuf,
+    /// The relative path and the text of `cluster.toml` and each `module.toml`.
+    pub settings: Vec<(String, String)>,
+    /// The text of each `.env` file, which scripts commonly read.
+    environments: Vec<String>,
+}
+
+impl SecretSources {
+    /// Reads the files in `dir`. Those that cannot be read are skipped.
+    pub fn read(dir: &Path) -> SecretSources {
+        let modules = list_module_names(dir).unwrap_or_default();
+        let in_modules = |file: &'static str| {
+            (modules.iter()).map(move |module| format!("{MODULES_DIR}/{module}/{file}"))
+        };
+        let read = |name: &String| read_text(&dir.join(name)).ok();
+        let settings = std::iter::once(CLUSTER_FILE.to_owned()).chain(in_modules(MODULE_FILE));
+        let environments = std::iter::once(".env".to_owned()).chain(in_modules(".env"));
+        SecretSources {
+            dir: dir.to_owned(),
+            settings: settings
+                .filter_map(|name| read(&name).map(|text| (name, text)))
+                .collect(),
+            environments: environments.filter_map(|name| read(&name)).collect(),
+        }
+    }
+
+    /// Returns the secrets in these files, and in the password and token files that they name.
+    pub fn extract_secrets(&self) -> Secrets {
+        let mut values = allowlist::Values::default();
+        for (path, text) in &self.settings {
+            values.add_config(text);
+            // Hints need the module's name, even if it is also an argument or a variable's value.
+            let module = path.split('/').nth(1);
+            values.public.extend(module.map(str::to_owned));
+        }
+        for text in &self.environments {
+            values.add_assignments(text);
+        }
+        let files = values.credential_files.iter();
+        let credentials = files.filter_map(|file| read_text(&self.dir.join(file)).ok());
+        values.secret.extend(credentials);
+        Secrets::new(&values.secret, &values.public)
+    }
+}
+
+#[cfg(test)]
+mod tests;
