@@ -21,6 +21,8 @@ pub const MAX_BODY_BYTES: usize = 64 << 10;
 pub const MAX_EVENTS: u64 = 500;
 /// The age at which a certificate is renewed, long before it expires.
 pub const CERTIFICATE_RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
+/// How long a request for a login link waits for a console that is starting.
+pub const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The minimum time between two background updates of the other nodes.
 pub const PUSH_PAUSE: Duration = Duration::from_millis(200);
 /// The time allowed for setting up a server through the console.

@@ -3,10 +3,11 @@
 use crate::assets::add_static_page_routes;
 use crate::shared::SharedState;
 use crate::state::{Console, ConsoleAccess};
-use crate::{build_openapi_description, routes};
+use crate::{build_openapi_description, limits, routes};
 use cluster::api::{ConsoleLink, SCHEMA};
 use cluster::daemon::console::{ConsoleHooks, ConsoleService, DaemonHandle};
 use fsrepl_types::report::{Failure, FailureKind};
+use parking_lot::{Condvar, Mutex};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,6 +16,8 @@ use std::sync::Arc;
 #[derive(Default)]
 pub struct WebConsole {
     access: Arc<ConsoleAccess>,
+    is_started: Mutex<bool>,
+    started: Condvar,
 }
 
 impl ConsoleService for WebConsole {
@@ -34,6 +37,8 @@ impl ConsoleService for WebConsole {
         console.spawn_certificate_issuer(routes);
         tokio::spawn(console.clone().push_shared_state_to_peers());
         tokio::spawn(async move { console.feed.run(&console.daemon).await });
+        *self.is_started.lock() = true;
+        self.started.notify_all();
     }
 }
 
@@ -43,6 +48,12 @@ impl ConsoleHooks for WebConsole {
             tracing::error!(%err, "failed to load the console's users: keeping the current ones");
         }
         self.access.shared.request_push();
+    }
+
+    fn wait_until_started(&self) {
+        let (mut is_started, timeout) = (self.is_started.lock(), limits::START_TIMEOUT);
+        self.started
+            .wait_while_for(&mut is_started, |is_started| !*is_started, timeout);
     }
 
     fn merge_users(&self, config: &Path, text: &str) -> Result<(), Failure> {

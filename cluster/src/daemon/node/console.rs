@@ -11,6 +11,10 @@ pub trait ConsoleHooks: Send + Sync {
     /// Loads the users from the configuration directory, at startup and on each reload.
     fn load_users(&self, config: &Path);
 
+    /// Waits a limited time until the console has tried to listen and to issue its certificates.
+    /// The daemon accepts requests before that.
+    fn wait_until_started(&self);
+
     /// Merges the state that another node has sent in a [`crate::api::Request::Users`].
     ///
     /// # Errors

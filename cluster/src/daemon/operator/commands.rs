@@ -21,7 +21,7 @@ use fsrepl::engine::control::api::RestoreResponse;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long to wait for a module's thread to respond to a command. The thread may be closing a
 /// replication session when the command arrives.
@@ -284,10 +284,12 @@ pub fn run_local_command(
             ));
         }
     };
+    // The dry run and the command share one timeout, so that the client does not give up first.
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
     let dry_run = || {
         let (sender, receiver) = bounded(1);
         let _ = handle.inputs.send(ModuleMessage::DryRun(command, sender));
-        receiver.recv_timeout(COMMAND_TIMEOUT)
+        receiver.recv_deadline(deadline)
     };
     // Try a promotion first. Even a refused one is logged and clears the last failure, and a
     // redundant one must have no effect.
@@ -299,7 +301,7 @@ pub fn run_local_command(
         let (sender, receiver) = bounded(1);
         let _ = handle.inputs.send(ModuleMessage::Command(command, sender));
         receiver
-            .recv_timeout(COMMAND_TIMEOUT)
+            .recv_deadline(deadline)
             .map(|response| response.map(|text| (text, None)))
     };
     let operation = || format!("cannot {} {module}", request.command_name());
@@ -430,9 +432,9 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
         .max();
     let limit = longest.unwrap_or_default() * 2 + SHUTDOWN_MARGIN;
     crate::extend_systemd_stop_timeout(limit);
-    let deadline = std::time::Instant::now() + limit;
+    let deadline = Instant::now() + limit;
     while !handles.iter().all(stopped) {
-        if std::time::Instant::now() > deadline {
+        if Instant::now() > deadline {
             let reason = format!("some modules are still running after {} s", limit.as_secs());
             return Err(Failure::new(
                 FailureKind::TimedOut,
@@ -458,6 +460,9 @@ pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
         local.networks[0].advertise,
         node.config.cluster.ports.console,
     );
+    if address.port() != 0 {
+        node.console.wait_until_started();
+    }
     // The browser would present the link to whichever process has the port.
     let bound = SocketAddr::new(local.networks[0].bind, address.port());
     if let Some(fault) = node.faults.find(Feature::Console, &bound.to_string()) {
