@@ -8,7 +8,7 @@ use super::{
 };
 use crate::net::secure::{MessageKind, SecureConnection};
 use crate::net::{connect_replication, limits};
-use cluster_config::load::CLUSTER_FILE;
+use cluster_config::load::{CLUSTER_FILE, CONSOLE_AUTHORITY_FILE, CONSOLE_USERS_FILE};
 use cluster_config::push::{self, PushError};
 use fsrepl_net::wire::KeyRing;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
@@ -303,19 +303,7 @@ fn install_received_files(
                     };
                     failed(err.to_string(), hint)
                 })?;
-            // The users of a previous cluster would otherwise be merged into this one. The backup
-            // directory still has them, and the other nodes send the current ones.
-            let users = options
-                .config
-                .join(cluster_config::load::CONSOLE_USERS_FILE);
-            match fs::remove_file(&users) {
-                Err(err) if err.kind() != ErrorKind::NotFound => {
-                    let reason = format!("cannot remove {}: {err}", users.display());
-                    let hint = "remove that file, then start the daemon";
-                    return Err(build_join_failure(FailureKind::Failed, reason, hint));
-                }
-                _ => {}
-            }
+            remove_previous_console_state(&options.config, &welcome)?;
             if was_empty {
                 // There was no previous configuration, so remove the backup directory if it is
                 // empty.
@@ -351,6 +339,23 @@ fn install_received_files(
             })
         }
     }
+}
+
+/// Removes the console's users and authority key of a previous cluster, which would otherwise be
+/// merged into this one. The other nodes send the current ones.
+fn remove_previous_console_state(config: &Path, welcome: &Welcome) -> Result<(), Failure> {
+    for name in [CONSOLE_USERS_FILE, CONSOLE_AUTHORITY_FILE] {
+        let file = config.join(name);
+        if !welcome.keys.iter().any(|key| key.path == name)
+            && let Err(err) = fs::remove_file(&file)
+            && err.kind() != ErrorKind::NotFound
+        {
+            let reason = format!("cannot remove {}: {err}", file.display());
+            let hint = "remove that file, then start the daemon";
+            return Err(build_join_failure(FailureKind::Failed, reason, hint));
+        }
+    }
+    Ok(())
 }
 
 /// Installs a witness key. The file gets its final name only once it is complete and valid.

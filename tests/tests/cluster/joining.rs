@@ -58,7 +58,7 @@ fn nodes_join_cluster_by_invitation() {
 
         // The running daemon has restarted in place to load the new node list, and both nodes have
         // the same configuration and key files.
-        for file in ["cluster.toml", "cluster.key"] {
+        for file in ["cluster.toml", "cluster.key", "console-authority.key"] {
             let [one, other] = [0, 1].map(|which: usize| {
                 fs::read(configs[which].join(file)).expect("the file exists on both nodes")
             });
