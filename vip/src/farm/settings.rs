@@ -238,6 +238,14 @@ impl Settings {
                 self.rules.len()
             )));
         }
+        let paths = self.servers.len() * self.addresses.len() * self.rules.len();
+        if paths > limits::MAX_FORWARDING_PATHS {
+            return Err(self.make_settings_error(format!(
+                "the product of the farm's servers, virtual IPs and rules is {paths}, but the \
+                 limit is {}; use port ranges, or split the module",
+                limits::MAX_FORWARDING_PATHS
+            )));
+        }
         if !self.addresses.is_empty() && self.rules.is_empty() {
             return Err(self.make_settings_error(
                 "the farm has a virtual IP without a [[load_balancing]] rule; add a rule for each \
@@ -477,6 +485,25 @@ mod tests {
             validation_error_after_edit(|farm| farm.lost_after = Duration::from_millis(20))
                 .contains("300ms")
         );
+    }
+
+    #[test]
+    fn farm_with_too_many_counters_is_rejected() {
+        let error = validation_error_after_edit(|farm| {
+            let names: Vec<String> = (0..32).map(|index| format!("s{index}")).collect();
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
+            farm.servers = Settings::new("web", &names).servers;
+            farm.addresses.push(VirtualAddress {
+                ip: "10.0.0.101".parse().unwrap(),
+                ..farm.addresses[0].clone()
+            });
+            let template = farm.rules[0].clone();
+            farm.rules.extend((1..=32).map(|port| Rule {
+                ports: PortRange::single(port),
+                ..template.clone()
+            }));
+        });
+        assert!(error.contains("is 2112, but the limit is 2048"), "{error}");
     }
 
     #[test]
