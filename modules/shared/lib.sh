@@ -320,6 +320,7 @@ read_launched() {
 
 # session_pids NAME [PROGRAM...]: prints the PIDs in the session created by `launch NAME`,
 # optionally only those that run one of the programs. This finds workers whose master was killed.
+# The launched process is included even if it has not created its session yet.
 session_pids() {
     read_launched "$1" || return 0
     # If the PID has been reused, the session has no members left.
@@ -329,7 +330,9 @@ session_pids() {
     shift
     session_found=
     for session_proc in /proc/[0-9]*; do
-        if read_stat "${session_proc#/proc/}" && [ "$stat_session" = "$launched_pid" ] && stat_is_alive; then
+        read_stat "${session_proc#/proc/}" || continue
+        stat_is_alive || continue
+        if [ "$stat_session" = "$launched_pid" ] || [ "$session_proc" = "/proc/$launched_pid" ]; then
             session_found="$session_found $session_proc"
         fi
     done

@@ -321,3 +321,20 @@ fn hostile_symlinks_and_process_names_are_harmless() {
         });
     }
 }
+
+/// Regression test: `start` returns before the launched process has created its session. A `stop`
+/// in that interval found nothing to stop, and the application kept running.
+#[test]
+fn stop_finds_an_application_that_has_no_session_yet() {
+    with_module_from_template("module-service-early-stop", "service", |mut rig| {
+        rig.set_variable("APP_COMMAND", "true");
+        // The stub extends the interval: it never creates the session.
+        rig.install_stub("setsid", "exec sleep 601\n");
+        rig.run_script("start").assert_success();
+        rig.assert_running("sleep");
+        rig.run_script("stop")
+            .assert_success()
+            .assert_contains("has stopped");
+        rig.assert_not_running("sleep");
+    });
+}
