@@ -284,17 +284,33 @@ impl Goal {
                 Progress::Pending
             };
         }
-        let aborted = events.iter().rev().find(|event| {
-            event.node == node_status.node && event.reason_code == ReasonCode::HandoverAborted
-        });
-        match aborted {
-            Some(event) if node_status.is_serving() => Progress::Failed(event.reason.clone()),
+        match find_switchover_failure(events, &node_status.node) {
+            Some(reason) if node_status.is_serving() => Progress::Failed(reason),
             _ if node_status.state == State::Stop && self.has_changed_state(node_status) => {
                 Progress::Failed(node_status.reason.clone())
             }
             _ => Progress::Pending,
         }
     }
+}
+
+/// Returns the reason why a switchover has ended with the application on `node`, the old primary.
+fn find_switchover_failure(events: &[Entry], node: &str) -> Option<String> {
+    let local = || events.iter().filter(|event| event.node == node);
+    if let Some(event) = local().rfind(|event| event.reason_code == ReasonCode::HandoverAborted) {
+        return Some(event.reason.clone());
+    }
+    // Any other fault, such as the death of an engine, can also lead to a new start on this node.
+    local()
+        .skip_while(|event| event.reason_code != ReasonCode::Swap)
+        .find(|event| event.reason_code == ReasonCode::StartingApplication)
+        .map(|event| {
+            format!(
+                "the switchover was interrupted, and the module is running on {node} again; see \
+                 `understudy log {}` for the cause",
+                event.module
+            )
+        })
 }
 
 /// Returns true if the node is a secondary that receives the primary's writes.
@@ -677,6 +693,21 @@ mod tests {
             swap.evaluate_progress(&back, &aborted, NOW),
             Progress::Failed("given up: the other node is not ready".into())
         );
+        // Regression test: the command waited until its timeout after the engine had failed.
+        let interrupted = [
+            ReasonCode::Swap,
+            ReasonCode::EngineDied,
+            ReasonCode::StartingApplication,
+        ]
+        .map(|code| build_log_entry("a", code.into()));
+        assert_eq!(
+            swap.evaluate_progress(&back, &interrupted[..2], NOW),
+            Progress::Pending
+        );
+        assert!(matches!(
+            swap.evaluate_progress(&back, &interrupted, NOW),
+            Progress::Failed(_)
+        ));
     }
 
     #[test]
