@@ -619,10 +619,14 @@ fn deactivate_volumes(
     stop: &StopSignal,
     report: &Reporter,
 ) -> EngineResult {
-    let results: Vec<_> = (shared
-        .volumes()
-        .map(|volume| volume.deactivate(stop, report)))
-    .collect();
+    let mut results = Vec::new();
+    for volume in shared.volumes() {
+        results.push(volume.deactivate(stop, report).map(|notice| {
+            if let Some(text) = notice {
+                shared.status.add_notice(text, EngineReason::VolumeChanged);
+            }
+        }));
+    }
     if shared.fenced.load(SeqCst) {
         return Ok(());
     }

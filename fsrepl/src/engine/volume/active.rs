@@ -240,6 +240,25 @@ impl ActiveVolume {
             .map_err(|err| Failure::from_io(self.spec.describe_operation("flush"), &err, ""))
     }
 
+    /// Like [`ActiveVolume::flush`], but returns a message for the operator instead of an error if
+    /// the volume is usable and only unflushed writes were lost.
+    ///
+    /// The kernel reports a failed writeback once, to the next flush, however much later that is.
+    /// The writes cannot be recovered by then, so the error is no reason to cancel a switchover.
+    pub fn flush_before_detach(&self) -> Result<Option<String>, Failure> {
+        let Err(first) = self.flush() else {
+            return Ok(None);
+        };
+        if self.flush().is_err() || self.measure().is_err() {
+            return Err(first);
+        }
+        Ok(Some(format!(
+            "volume {} has lost writes that the application had not flushed: {}; see `dmesg`, and \
+             check the free space of the disk that holds the image",
+            self.spec.name, first.reason
+        )))
+    }
+
     /// Grows the image, the device and the file system, in that order. Each step leaves a valid
     /// volume, and repeating the request completes an interrupted one.
     pub fn grow(&self, request: GrowRequest) -> Result<GrowResponse, Failure> {

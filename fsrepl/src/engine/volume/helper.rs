@@ -105,13 +105,13 @@ impl VolumeServer {
         }
     }
 
-    fn deactivate(&self) -> Result<(), Failure> {
+    fn deactivate(&self) -> Result<Option<String>, Failure> {
         // A probe holds the lock for as long as the file system is frozen.
         self.active.read().iter().for_each(ActiveVolume::thaw);
         let Some(volume) = self.active.write().take() else {
-            return Ok(());
+            return Ok(None);
         };
-        let flushed = volume.flush();
+        let flushed = volume.flush_before_detach();
         volume.stop_writes();
         volume.detach();
         flushed

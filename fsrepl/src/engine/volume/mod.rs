@@ -196,13 +196,18 @@ impl Volume {
     /// Flushes, unmounts and detaches the volume once it is no longer in use.
     ///
     /// A second termination signal ends the wait for its users, but not the flush, which continues
-    /// for as long as the device completes requests.
+    /// for as long as the device completes requests. Returns a message for the operator if earlier
+    /// writes were lost.
     ///
     /// # Errors
     /// Data that the application had not flushed may be lost.
-    pub fn deactivate(&self, stop: &StopSignal, report: &Reporter) -> EngineResult {
+    pub fn deactivate(
+        &self,
+        stop: &StopSignal,
+        report: &Reporter,
+    ) -> Result<Option<String>, Failure> {
         let Some((probe, _)) = self.last_probe.lock().take() else {
-            return Ok(());
+            return Ok(None);
         };
         self.wait_until_unused(&probe.device_number, stop, report);
         self.helper.send_signal(Signal::CONT);

@@ -59,7 +59,8 @@ pub(super) enum HelperRequest {
     Flush {},
     /// Returns a [`GrowResponse`](crate::engine::control::api::GrowResponse).
     Grow(GrowRequest),
-    /// Flushes, unmounts and detaches the volume, even if it is in use.
+    /// Flushes, unmounts and detaches the volume, even if it is in use. Returns an optional message
+    /// for the operator.
     Deactivate {},
 }
 

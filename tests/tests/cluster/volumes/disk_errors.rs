@@ -83,9 +83,6 @@ fn survive_full_disk(name: &str, full: usize) {
             .expect("the status shows a problem");
 
         fs::remove_file(disk.join("filler")).expect("free the space");
-        // The next flush of the whole volume reports the lost writes, which would abort a swap.
-        let is_flushed = || a.try_run_cli(["sync", MODULE]).0 == Some(0);
-        poll_until_some(REACTION_TIMEOUT, || is_flushed().then_some(())).expect("sync succeeds");
         let write_on_primary = || {
             let primary = site.wait_for_primary();
             let path = path_on(&site.nodes[primary], "after");
@@ -96,6 +93,7 @@ fn survive_full_disk(name: &str, full: usize) {
         for node in &site.nodes {
             node.send_local_module_request("reset");
         }
+        // Regression test: the final flush received the old error, which cancelled the switchover.
         swap(&site, 1 - primary);
         for name in ["before", "after"]
             .into_iter()
