@@ -17,6 +17,8 @@ use std::path::Path;
 const ACCESS_ACL: &str = "system.posix_acl_access";
 /// The extended attribute that holds the ACL that new files in a directory inherit.
 const DEFAULT_ACL: &str = "system.posix_acl_default";
+/// The mode bit that keeps users from replacing each other's files in a directory.
+pub(crate) const STICKY: u32 = 0o1000;
 
 /// The user and group of a file, by name, because IDs may differ between nodes. An ID that has no
 /// name is written as a number.
@@ -48,7 +50,7 @@ impl fmt::Display for Access {
 /// The mode and owner of a file or directory on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalAccess {
-    /// The permission bits, without the setuid, setgid and sticky bits.
+    /// The permission bits and the sticky bit of a directory, without the setuid and setgid bits.
     pub mode: u32,
     /// `None` leaves a copy to the user who creates it.
     pub uid: Option<u32>,
@@ -72,8 +74,9 @@ impl LocalAccess {
         // The kernel limits an extended attribute to 64 KiB.
         let mut acl = vec![0; 1 << 16];
         let len = rustix::fs::getxattr(path, ACCESS_ACL, &mut acl[..]).unwrap_or(0);
+        let sticky = metadata.mode() & if metadata.is_dir() { STICKY } else { 0 };
         Ok(LocalAccess {
-            mode: restrict_mode_by_acl(metadata.mode() & 0o777, &acl[..len]),
+            mode: restrict_mode_by_acl(metadata.mode() & 0o777, &acl[..len]) | sticky,
             uid: Some(metadata.uid()),
             gid: Some(metadata.gid()),
         })
@@ -105,6 +108,24 @@ impl LocalAccess {
         LocalAccess::from_mode(ignore_group(self.mode) & ignore_group(other.mode))
     }
 
+    /// Returns the access for a directory that replaces `previous` and takes over files from it. No
+    /// user gains the right to read those files.
+    #[must_use]
+    pub(crate) fn restrict_to_readers_of(self, previous: LocalAccess) -> LocalAccess {
+        let for_everyone = ignore_group(previous.mode);
+        let allowed = match self.gid == previous.gid {
+            true => previous.mode,
+            false => for_everyone,
+        };
+        // An owner can change the mode.
+        let is_public = for_everyone & 0o005 == 0o005;
+        LocalAccess {
+            mode: self.mode & (STICKY | 0o700 | allowed) | previous.mode & STICKY,
+            uid: self.uid.filter(|_| is_public || self.uid == previous.uid),
+            gid: self.gid,
+        }
+    }
+
     /// Sets the owner and mode of `file`. An owner that this process may not set is skipped.
     pub(crate) fn apply(self, file: &File) -> io::Result<()> {
         let has_group = self.gid.is_some() && fchown(file, None, self.gid).is_ok();
@@ -123,7 +144,7 @@ impl LocalAccess {
 /// Returns a mode that is no wider than `mode`, whichever group the file has.
 fn ignore_group(mode: u32) -> u32 {
     let common = mode & (mode >> 3) & 0o7;
-    mode & 0o700 | common << 3 | common
+    mode & (STICKY | 0o700) | common << 3 | common
 }
 
 /// Returns a mode that grants no user more than `mode` with `acl` does. With an ACL, the group bits
@@ -180,7 +201,7 @@ impl Accounts {
     pub(crate) fn resolve(&mut self, access: &Access) -> LocalAccess {
         let owner = access.owner.as_ref();
         LocalAccess {
-            mode: access.mode & 0o775,
+            mode: access.mode & (STICKY | 0o775),
             uid: owner.and_then(|owner| self.find_id("passwd", &owner.user)),
             gid: owner.and_then(|owner| self.find_id("group", &owner.group)),
         }

@@ -5,7 +5,7 @@
 
 use super::private_key::contains_private_key;
 use super::{FileImage, PushError, file_refused_error, io_error, is_settings_file, read_limited};
-use crate::access::{Accounts, LocalAccess, create_private_dir};
+use crate::access::{Accounts, LocalAccess, STICKY, create_private_dir};
 use crate::limits;
 use crate::load::{CLUSTER_FILE, MODULES_DIR, is_local_file_name};
 use std::collections::BTreeMap;
@@ -57,6 +57,8 @@ impl<'a> Staging<'a> {
         if current.join(modules).is_dir() {
             staging.link_local_module_files()?;
         }
+        // The configuration directory itself always has local files, such as the keys.
+        staging.copy_directories(Path::new(""), Path::new(""))?;
         Ok(staging)
     }
 
@@ -206,9 +208,9 @@ impl<'a> Staging<'a> {
             let source = self.current.join(from);
             let access = LocalAccess::read(&source).map_err(io_error("stat", &source))?;
             self.add_directory(to, access)?;
-            // A received directory must not expose the local files of a returning module.
-            if let Some(planned) = self.directories.get_mut(to).filter(|_| from != to) {
-                planned.mode &= 0o700 | access.mode;
+            // A received directory must not expose the local files in it.
+            if let Some(planned) = self.directories.get_mut(to) {
+                *planned = planned.restrict_to_readers_of(access);
             }
         }
         Ok(())
@@ -218,9 +220,11 @@ impl<'a> Staging<'a> {
 /// Returns the access for a `received` file or directory that replaces an `existing` one.
 fn keep_existing_restriction(received: LocalAccess, existing: LocalAccess) -> LocalAccess {
     // Permission to execute a readable file does not count as wider access.
-    let mode = received.mode & (0o700 | existing.mode | (existing.mode & 0o044) >> 2);
-    if mode == received.mode {
-        received
+    let mode = received.mode & (STICKY | 0o700 | existing.mode | (existing.mode & 0o044) >> 2);
+    let is_unrestricted = mode == received.mode;
+    let mode = mode | existing.mode & STICKY;
+    if is_unrestricted {
+        LocalAccess { mode, ..received }
     } else if received.mode & 0o004 != 0 {
         // The restriction stays together with the owner and group to which it refers.
         LocalAccess { mode, ..existing }

@@ -402,6 +402,34 @@ fn stricter_mode_on_the_receiver_does_not_expose_a_file_to_its_previous_group() 
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nabc\n-----END CERTIFICATE-----\n";
 const KEY: &str = "-----BEGIN EC PRIVATE KEY-----\nabc\n-----END EC PRIVATE KEY-----\n";
 
+/// Regression test: a directory lost its sticky bit, or got the sender's owner and group together
+/// with the local files in it.
+#[test]
+fn directories_with_local_files_admit_no_further_users() {
+    testbed::require_root();
+    let (source, target) = (create_source_config(), create_target_config());
+    let spool = config_dir(&target).join("spool");
+    fs::create_dir(&spool).unwrap();
+    set_mode(&spool, 0o1777);
+    let (sent, received) = (
+        source.path().join("modules/db"),
+        config_dir(&target).join("modules/db"),
+    );
+    std::os::unix::fs::chown(&sent, Some(65534), Some(65534)).unwrap();
+    set_mode(&sent, 0o750);
+    set_mode(&received, 0o750);
+    push(&source, &target).unwrap();
+    assert_eq!(read_mode(&spool), 0o1777);
+    assert_eq!(fs::metadata(&received).unwrap().uid(), 0);
+    assert_eq!(read_mode(&received), 0o700);
+
+    // Every user could read this directory before.
+    set_mode(&received, 0o755);
+    push(&source, &target).unwrap();
+    assert_eq!(fs::metadata(&received).unwrap().uid(), 65534);
+    assert_eq!(read_mode(&received), 0o750);
+}
+
 /// Regression test: only a key at the start of a file was recognised.
 #[test]
 fn key_after_a_certificate_is_neither_sent_nor_overwritten() {
