@@ -11,7 +11,7 @@ use crate::{
 };
 use std::net::IpAddr;
 use vip::farm::PortRange;
-use vip::farm::limits::{DRAIN_TIMEOUT, LOST_AFTER_RANGE, MAX_WEIGHT};
+use vip::farm::limits::{DRAIN_TIMEOUT, LOST_AFTER_RANGE, MAX_FORWARDING_PATHS, MAX_WEIGHT};
 
 pub(super) fn read_virtual_ips(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<VirtualIp> {
     let mut addresses: Vec<VirtualIp> = Vec::new();
@@ -146,7 +146,7 @@ fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
 pub(super) fn read_farm(
     root: &Section<'_>,
     context: &ModuleContext<'_>,
-    has_addresses: bool,
+    address_count: usize,
 ) -> Option<Farm> {
     let sections = root.read_sections("load_balancing");
     let mut balance: Vec<BalanceRule> = Vec::new();
@@ -184,7 +184,18 @@ pub(super) fn read_farm(
     if let Some(farm) = table {
         farm.report_unknown_keys();
     }
-    if !sections.is_empty() && !has_addresses {
+    let paths = context.nodes.len() * address_count * balance.len();
+    if paths > MAX_FORWARDING_PATHS {
+        root.report_problem_with_key(
+            "load_balancing",
+            format!(
+                "the product of the farm's servers, virtual IPs and rules is {paths}, but the \
+                 limit is {MAX_FORWARDING_PATHS}"
+            ),
+            "use port ranges, or split the module",
+        );
+    }
+    if !sections.is_empty() && address_count == 0 {
         root.report_problem_with_key(
             "virtual_ip",
             "load balancing needs a virtual address",

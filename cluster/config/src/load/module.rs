@@ -95,7 +95,7 @@ pub(super) fn read_module(
         .map(|value| application::read_script_path(&value, module_dir));
     let variables = read_variables(root);
     let farm = match kind {
-        ModuleKind::Farm => address::read_farm(root, &context, !virtual_ips.is_empty()),
+        ModuleKind::Farm => address::read_farm(root, &context, virtual_ips.len()),
         _ => {
             root.reject_keys_if_present(
                 &FARM_KEYS,

@@ -465,6 +465,29 @@ fn script_with_crlf_line_endings_is_rejected() {
     );
 }
 
+/// Regression test: such a farm passed `config check`, and then did not start.
+#[test]
+fn farm_with_too_many_forwarding_paths_is_rejected() {
+    let dir = TempConfigDir::new();
+    let third = "[[node]]\nname = \"node3\"\naddresses = [\"10.0.0.3\", \"10.1.0.3\"]\n[quorum]";
+    dir.write_file("cluster.toml", &CLUSTER.replace("[quorum]", third));
+    let mut text =
+        "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\", \"node3\"]\n".to_owned();
+    for n in 100..116 {
+        text += &format!("[[virtual_ip]]\nname = \"v{n}\"\naddress = \"10.0.0.{n}/24\"\n");
+    }
+    for port in 1..=43 {
+        text += &format!("[[load_balancing]]\nprotocol = \"tcp\"\nport = {port}\n");
+    }
+    dir.write_module("m", &text);
+    let problems =
+        dir.format_problem_lines(load_module(dir.path(), "m", &dir.load_cluster_config()));
+    assert!(
+        problems.concat().contains("is 2064, but the limit is 2048"),
+        "{problems:?}"
+    );
+}
+
 #[test]
 fn invalid_farm_settings_are_rejected() {
     let problems = |extra: &str| {
