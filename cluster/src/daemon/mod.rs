@@ -53,7 +53,7 @@ use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
 use crate::health::notify::Notifier;
 use crate::module::output::OutputLine;
-use crate::module::process::RUNNING_COMMANDS;
+use crate::module::process::{RUNNING_COMMANDS, reap_inherited_children};
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
 use auxiliary::{AuxiliaryFaults, Feature};
@@ -137,6 +137,9 @@ pub fn run(
 ) -> Result<AfterExit, Failure> {
     // The watchdog stays armed when the daemon re-executes itself, and starting can take long.
     crate::watchdog::start_notifier().map_err(build_startup_failure)?;
+    if let Err(err) = reap_inherited_children() {
+        tracing::warn!(%err, "failed to start the thread that reaps earlier child processes");
+    }
     let faults = AuxiliaryFaults::default();
     let cluster = load_config(&options.config, &faults)?;
     let local_id = find_local_node(&cluster, options.node.as_deref())?;

@@ -7,8 +7,10 @@
 //! PIDs are reused, so a process is identified by its PID *and* its start time. It is signalled
 //! through a pidfd or after both have been checked.
 
+mod inherited;
 mod running;
 
+pub use inherited::reap_inherited_children;
 pub use running::{RUNNING_COMMANDS, RunningCommands};
 
 use super::limits;

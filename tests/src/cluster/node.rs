@@ -445,6 +445,22 @@ impl Node {
         self.wait_for_daemon_exit();
     }
 
+    /// Sends SIGHUP to the daemon and waits until it has re-executed itself.
+    pub fn reexecute_daemon(&self) {
+        let log = (self.host.dir).with_file_name(format!("{}-daemon.log", self.name));
+        let count_starts = || {
+            let text = fs::read_to_string(&log).expect("read the daemon's log");
+            text.lines().filter(|&line| line == "ready").count()
+        };
+        let before = count_starts();
+        send_signal(
+            self.daemon_pid().expect("the daemon is running"),
+            Signal::HUP,
+        );
+        poll_until_some(DEFAULT_TIMEOUT, || (count_starts() > before).then_some(()))
+            .expect("the daemon restarts");
+    }
+
     fn wait_for_daemon_exit(&mut self) {
         let mut child = self.daemon.take().expect("the daemon was started");
         assert!(

@@ -2,7 +2,7 @@
 //! keep running and are adopted by the new daemon.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
-use tests::cluster::{Setup, Site};
+use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
@@ -64,5 +64,27 @@ fn running_check_does_not_outlive_the_daemon() {
         assert!(poll_until_some(WORK_TIMEOUT, || is_check_running(&site).then_some(())).is_some());
         site.nodes[1].stop_daemon();
         assert!(!is_check_running(&site));
+    });
+}
+
+/// Regression test: the engine and the application of a daemon that had re-executed itself became
+/// zombies when they exited.
+#[test]
+fn reexecuted_daemon_reaps_its_earlier_children() {
+    run_scenario("c-daemon-reaps", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let node = &site.nodes[0];
+        let children = [node.engine_pid(), node.application_pid()]
+            .map(|pid| format!("/proc/{}", pid.expect("the process is running")));
+        node.reexecute_daemon();
+        node.wait_phase("Prim", REACTION_TIMEOUT);
+        site.stop_module_on_both_nodes();
+        let are_reaped = || {
+            children
+                .iter()
+                .all(|dir| !std::path::Path::new(dir).exists())
+        };
+        poll_until_some(REACTION_TIMEOUT, || are_reaped().then_some(()))
+            .expect("no zombie remains");
     });
 }

@@ -2,9 +2,7 @@
 
 use super::{PORT, are_clients_spread_over_both_servers, start_farm, wait_for_client_distribution};
 use crate::SCENARIO_TIMEOUT;
-use rustix::process::Signal;
 use serde_json::Value;
-use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::Arc;
@@ -12,7 +10,6 @@ use std::time::Duration;
 use testbed::SlowSuite;
 use tests::cluster::{Node, REACTION_TIMEOUT, Site};
 use tests::engine::poll_until_some;
-use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
 
 const CONNECTIONS: usize = 30;
@@ -93,24 +90,6 @@ fn start_farm_with_connections(lab: &Arc<Lab>) -> (Site, Ipv4Addr, Vec<TcpStream
     (site, address, connections)
 }
 
-/// Sends SIGHUP to the daemon and waits until it has re-executed itself.
-fn reexecute_daemon(node: &Node) {
-    let log = node
-        .host
-        .dir
-        .with_file_name(format!("{}-daemon.log", node.name));
-    let count_starts = || {
-        let text = fs::read_to_string(&log).expect("read the daemon's log");
-        text.lines().filter(|&line| line == "ready").count()
-    };
-    let before = count_starts();
-    send_signal(
-        node.daemon_pid().expect("the daemon is running"),
-        Signal::HUP,
-    );
-    wait_until("the daemon has restarted", || count_starts() > before);
-}
-
 /// Regression test: an exiting daemon removed the farm's address and rules, and a starting one
 /// removed those of a killed daemon.
 #[test]
@@ -121,7 +100,7 @@ fn restarting_the_daemons_resets_no_connection() {
             for index in 0..2 {
                 let node = &mut site.nodes[index];
                 if signal == "SIGHUP" {
-                    reexecute_daemon(node);
+                    node.reexecute_daemon();
                 } else {
                     if signal == "SIGTERM" {
                         node.stop_daemon();
