@@ -74,6 +74,16 @@ impl QuorumClient {
         })
     }
 
+    /// Returns the fingerprint of the witness keys, or `None` for other kinds of quorum.
+    pub fn key_fingerprint(&self) -> Option<crate::net::KeyFingerprints> {
+        match self {
+            QuorumClient::Witness { keys, .. } => {
+                Some(crate::net::KeyFingerprints::of(&keys.key_ring()))
+            }
+            QuorumClient::None | QuorumClient::Etcd(_) | QuorumClient::Tiebreaker { .. } => None,
+        }
+    }
+
     pub fn kind(&self) -> QuorumKind {
         match self {
             QuorumClient::None => QuorumKind::None,

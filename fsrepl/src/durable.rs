@@ -49,10 +49,12 @@ pub fn replace_file_at(
 }
 
 /// Replaces the file at `path` atomically but not durably, for files that need not survive a
-/// reboot. Several processes may replace the same file concurrently.
+/// reboot. It gets mode 0600. Several processes may replace the same file concurrently.
 pub fn replace_without_flush(path: &Path, content: &[u8]) -> io::Result<()> {
     let temp = path.with_extension(format!("{}.new", uuid::Uuid::new_v4()));
-    std::fs::write(&temp, content)
+    let mut options = OpenOptions::new();
+    (options.write(true).create_new(true).mode(0o600).open(&temp))
+        .and_then(|mut file| file.write_all(content))
         .and_then(|()| std::fs::rename(&temp, path))
         .inspect_err(|_| drop(std::fs::remove_file(&temp)))
 }

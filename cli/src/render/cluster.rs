@@ -234,6 +234,7 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
         ));
     }
     lines.extend(format_replication_transports(module));
+    lines.extend((module.directories.iter()).map(|path| format!("  directory {}", path.display())));
     for address in &module.virtual_ips {
         let interface = address
             .interface

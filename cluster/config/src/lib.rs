@@ -9,6 +9,7 @@
 
 pub mod access;
 pub mod add_volume;
+pub mod changes;
 pub mod check;
 mod cluster;
 pub mod compare;

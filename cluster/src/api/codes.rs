@@ -110,6 +110,7 @@ pub enum FindingCode {
     ChecksOff,
     ClusterFileDiffers,
     ConfigInvalid,
+    ConfigNotApplied,
     ConsoleUnavailable,
     DiskFull,
     RequestsBlocked,

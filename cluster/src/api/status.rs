@@ -4,6 +4,7 @@
 //! of a different version.
 
 use crate::api::codes::{FailoverReason, FindingCode, HealthCode};
+use cluster_config::changes::{Activation, ChangeKind};
 use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{LastFailure, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
@@ -133,6 +134,42 @@ pub struct NodeStatus {
     pub version: Option<String>,
     pub config_digest: Option<String>,
     pub networks: Vec<NetworkStatus>,
+    /// The differences between the node's files and its running configuration. It is omitted if
+    /// there are none.
+    #[serde(skip_serializing_if = "ConfigStatus::is_applied")]
+    pub config: ConfigStatus,
+}
+
+/// The result of comparing a node's configuration files with what its processes use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ConfigStatus {
+    /// True if the files or keys have errors, so that they could not be compared.
+    #[serde(rename = "invalid")]
+    pub is_invalid: bool,
+    /// The changes that are not in effect.
+    pub pending: Vec<PendingChange>,
+    /// The number of further changes that are not listed.
+    pub omitted: usize,
+}
+
+impl ConfigStatus {
+    /// Returns true if no difference is known.
+    pub fn is_applied(&self) -> bool {
+        *self == ConfigStatus::default()
+    }
+}
+
+/// A key whose value in the files is not the one in use.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PendingChange {
+    /// The module whose processes use another value, or null for the daemon itself.
+    pub module: Option<String>,
+    /// The dotted key. Values are never reported, because they may be secret.
+    pub key: String,
+    pub change: OpenEnum<ChangeKind>,
+    /// The action that puts the change into effect.
+    pub activation: OpenEnum<Activation>,
 }
 
 /// The state of one network path to a node.

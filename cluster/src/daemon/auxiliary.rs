@@ -31,13 +31,16 @@ pub enum Feature {
     Notifications,
     /// The parts of the configuration that were skipped at startup.
     Configuration,
+    /// The thread that compares the files with the running configuration.
+    ConfigMonitor,
 }
 
 impl Feature {
     /// Returns the code of the feature's warning, and the beginning of its text.
     fn describe_fault(self) -> (FindingCode, &'static str) {
         use FindingCode::{
-            CertificateUnusable, ConfigInvalid, ConsoleUnavailable, HttpUnavailable, NotifyFailed,
+            CertificateUnusable, ConfigInvalid, ConfigNotApplied, ConsoleUnavailable,
+            HttpUnavailable, NotifyFailed,
         };
         match self {
             Feature::Http => (
@@ -59,6 +62,7 @@ impl Feature {
             }
             Feature::Notifications => (NotifyFailed, "notifications are not sent"),
             Feature::Configuration => (ConfigInvalid, "part of the configuration is not in use"),
+            Feature::ConfigMonitor => (ConfigNotApplied, "edits of the files are not detected"),
         }
     }
 }

@@ -174,6 +174,9 @@ pub struct ModuleSnapshot {
     /// its weight or priority. It is known only for the local node.
     #[serde(skip)]
     pub has_no_share: bool,
+    /// The PID of the engine, once it has responded. It is known only for the local node.
+    #[serde(skip)]
+    pub engine_pid: Option<u32>,
     pub resync: Option<Resync>,
     /// The state of each directory, if there are several.
     pub directories: Vec<Directory>,

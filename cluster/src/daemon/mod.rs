@@ -11,6 +11,7 @@
 //! - `status_store`: observed, desired and advertised state
 //! - `evidence_expiry`: withdraws the OK status of a module whose thread is blocked
 //! - `registry`: loading, starting and stopping modules
+//! - `pending_changes` and `config_monitor`: differences between the files and what is running
 //! - `mailbox`: messages for a module's thread
 //! - `mirror`: one thread for each mirror module
 //! - `standalone`: one thread for each service and farm
@@ -27,6 +28,7 @@ mod admission;
 mod audit;
 pub mod auxiliary;
 mod client_network;
+mod config_monitor;
 pub mod console;
 mod evidence_expiry;
 pub mod http;
@@ -39,6 +41,7 @@ mod operator;
 mod outbox;
 mod packet_loss;
 mod parts;
+mod pending_changes;
 mod quorum_poller;
 mod registry;
 mod replaced;
@@ -64,7 +67,7 @@ use console::{ConsoleHooks, ConsoleService};
 use crossbeam::channel::bounded;
 use fsrepl::engine::control::ControlServer;
 use fsrepl_types::report::{Failure, FailureKind};
-use node::{LocalConfig, Modules, Node, Peers, QuorumAccess};
+use node::{LocalConfig, Modules, Node, Peers, QuorumAccess, RunningConfig};
 use outbox::{NodeInfo, Outboxes};
 use quorum_poller::QuorumPoller;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -212,6 +215,9 @@ pub fn run(
         let cause = format!("cannot start a thread ({err}); restart the daemon");
         node.faults.report(feature, "", cause);
     };
+    if let Err(err) = config_monitor::spawn_monitor(&node) {
+        report_start_failure(Feature::ConfigMonitor, err);
+    }
     if let Err(err) = (node.notify.configure_channels(&node.config.cluster.notify))
         .and(operator::status::spawn_health_notifier(&node))
     {
@@ -370,7 +376,10 @@ fn build_node(
     })
     .map_err(build_startup_failure)?;
     let digest = Arc::new(parking_lot::RwLock::new(cluster.digest.clone()));
+    let running = RunningConfig::default();
+    running.notify.write().clone_from(&cluster.notify);
     let node_info = NodeInfo {
+        config_status: running.status.clone(),
         version: options.version.clone(),
         config_digest: digest.clone(),
     };
@@ -388,6 +397,7 @@ fn build_node(
             boot: fsrepl::engine::offline::current_boot_id(),
             version: options.version.clone(),
         },
+        running,
         addresses,
         status_store,
         notify,

@@ -4,6 +4,7 @@
 use super::mailbox::PeerStatus;
 use super::module_digests::ModuleDigests;
 use super::status_store::StatusStore;
+use crate::api::status::ConfigStatus;
 use crate::net::{Client, Message};
 use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
@@ -56,6 +57,8 @@ pub struct NodeInfo {
     pub version: String,
     /// The digest of the `cluster.toml` that this daemon has loaded.
     pub config_digest: Arc<RwLock<String>>,
+    /// The differences between this node's files and its running configuration.
+    pub config_status: Arc<RwLock<ConfigStatus>>,
 }
 
 impl Outboxes {
@@ -182,6 +185,7 @@ impl OutboxWorker {
         let text = |shown: &PeerStatus| {
             serde_json::to_string(shown).expect("a module's status should serialize to JSON")
         };
+        let config = self.node_info.config_status.read().clone();
         let message = Message::AdvertisedState {
             version,
             program: self.node_info.version.clone(),
@@ -191,6 +195,11 @@ impl OutboxWorker {
                 .map(|(name, shown)| (name.clone(), text(shown)))
                 .collect(),
             digests: self.digests.get(),
+            config: if config.is_applied() {
+                String::new()
+            } else {
+                serde_json::json!(config).to_string()
+            },
         };
         if self
             .client

@@ -6,6 +6,7 @@ use super::node::{LocalConfig, ModuleHandle, Modules, Node};
 use super::standalone;
 use crate::engine::{Engine, EnginePaths};
 use crate::module::unit_guard::DropIns;
+use cluster_config::changes::{KeyChange, list_module_changes};
 use cluster_config::{Boot, Module, ModuleKind};
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use crossbeam::channel::bounded;
@@ -172,12 +173,13 @@ fn send_peer_state(node: &Node, name: &str, module: &Module) {
     }
 }
 
-/// Applies a changed module configuration as far as possible. Returns one message per change.
+/// Applies a changed module configuration as far as possible. Returns one message for each change
+/// that was applied.
 pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module) -> Vec<String> {
     module.resolve_volume_directories(&node.config.paths.state);
     let (current, mut messages) =
         cluster_config::reload::adopt_volume_creation_keys(&handle.module, &module);
-    let changes = cluster_config::reload::list_module_changes(&current, &module);
+    let changes = list_module_changes(&current, &module);
     let name = module.name.clone();
     if changes.is_empty() {
         if module.digest == handle.module.digest {
@@ -217,43 +219,34 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
     {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
         return match start_module(node, module) {
-            Ok(()) => changes.iter().map(ToString::to_string).collect(),
+            Ok(()) => (changes.iter())
+                .map(|change| format!("{change}, takes effect when the module starts on this node"))
+                .collect(),
             Err(err) => vec![format!("failed to load the new configuration: {err}")],
         };
     }
-    let remaining = match cluster_config::reload::apply_live_farm_changes(&handle.module, &module) {
-        Some(applied) => {
-            let remaining = cluster_config::reload::list_module_changes(&applied, &module);
-            let applied = Arc::new(applied);
-            let updated = ModuleHandle {
-                module: applied.clone(),
-                ..handle.clone()
-            };
-            node.modules.handles.write().insert(name, updated);
-            let _ = handle
-                .inputs
-                .send(ModuleMessage::ConfigFilesChanged(applied));
-            remaining
-        }
-        None => changes.clone(),
+    let Some(applied) = cluster_config::reload::apply_live_farm_changes(&handle.module, &module)
+    else {
+        return Vec::new();
     };
-    changes
-        .into_iter()
-        .map(|change| {
-            if !remaining.contains(&change) {
-                return format!(
-                    "{}: loaded; the farm's distribution changes when all running servers have \
-                     loaded the same settings",
-                    change.key
-                );
-            }
-            format!(
-                "{}: not in effect yet; stop the module on this node and run `understudy reload` \
-                 again",
-                change.key
-            )
-        })
-        .collect()
+    let loaded = list_module_changes(&handle.module, &applied);
+    let applied = Arc::new(applied);
+    let updated = ModuleHandle {
+        module: applied.clone(),
+        ..handle.clone()
+    };
+    node.modules.handles.write().insert(name, updated);
+    let _ = handle
+        .inputs
+        .send(ModuleMessage::ConfigFilesChanged(applied));
+    let describe = |change: KeyChange| {
+        format!(
+            "{}: loaded; the farm's distribution changes when all running servers have loaded the \
+             same settings",
+            change.key
+        )
+    };
+    loaded.into_iter().map(describe).collect()
 }
 
 /// Removes a module whose directory no longer exists, if it is stopped. Returns a message for the

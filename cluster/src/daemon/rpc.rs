@@ -81,10 +81,19 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
             config_digest,
             modules,
             digests,
+            config,
             ..
         } => {
             if let Some(from) = caller.node {
-                store_advertised_state(node, from, program, config_digest, &modules, digests);
+                store_advertised_state(
+                    node,
+                    from,
+                    program,
+                    config_digest,
+                    &modules,
+                    digests,
+                    &config,
+                );
             }
             Message::Done
         }
@@ -116,6 +125,7 @@ fn store_advertised_state(
     config_digest: String,
     modules: &BTreeMap<String, String>,
     digests: BTreeMap<String, String>,
+    config: &str,
 ) {
     let mut shown = BTreeMap::new();
     for (name, text) in modules {
@@ -139,6 +149,7 @@ fn store_advertised_state(
             config_digest,
             modules: shown,
             digests,
+            config: serde_json::from_str(config).unwrap_or_default(),
         },
     );
 }

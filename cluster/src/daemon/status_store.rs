@@ -3,7 +3,7 @@
 
 use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::api::codes::FindingCode;
-use crate::api::status::Service;
+use crate::api::status::{ConfigStatus, Service};
 use crate::io_queue::IoQueue;
 use crate::module::events::{EventKind, EventLog, LogEvent};
 use crate::module::output::{OutputLine, OutputSource};
@@ -111,6 +111,8 @@ pub struct RemoteStatus {
     pub modules: BTreeMap<String, PeerStatus>,
     /// The digests of that node's module directories.
     pub digests: BTreeMap<String, String>,
+    /// The differences between that node's files and its running configuration.
+    pub config: ConfigStatus,
 }
 
 #[derive(Default)]
@@ -733,6 +735,7 @@ mod tests {
                 config_digest: String::new(),
                 modules: BTreeMap::from([("db".to_owned(), status)]),
                 digests: BTreeMap::new(),
+                config: ConfigStatus::default(),
             };
             store.set_remote_status(NodeId(1), remote);
         }

@@ -1,7 +1,8 @@
 //! Decides whether a primary engine may continue without its secondary. The engine makes the
 //! request itself, because the daemon may not be running.
 
-use crate::arbiter::{self, ClusterArbiter, PeerLoss};
+use super::settings::LiveSettings;
+use crate::arbiter::{self, PeerLoss};
 use cluster_core::NodeId;
 use cluster_core::replica::{Candidate, Replica};
 use fsrepl::arbiter::{Arbiter, ArbiterDecision};
@@ -10,16 +11,15 @@ use fsrepl::engine::offline::current_boot_id;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::Cause;
 
+use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
 /// Obtains permission for a primary engine to continue without its secondary. It queries the peer,
 /// on every network, and the quorum.
-pub struct EngineArbiter {
-    /// The arbiter that was configured when the engine started.
-    pub arbiter: ClusterArbiter,
-    /// Returns a replacement arbiter if the quorum has changed since the engine started.
-    pub updated_arbiter: Box<dyn Fn() -> Option<ClusterArbiter> + Send + Sync>,
+pub(super) struct EngineArbiter {
+    /// The source of the current rules of arbitration.
+    pub settings: Arc<LiveSettings>,
     /// The ID of this node.
     pub local_node: NodeId,
     /// True if acknowledged writes are on both disks.
@@ -67,10 +67,8 @@ impl Arbiter for EngineArbiter {
         };
         // An engine receives no heartbeats, so the callback that reports whether the peer is
         // reachable always returns false.
-        let updated_arbiter = (self.updated_arbiter)();
-        match updated_arbiter
-            .as_ref()
-            .unwrap_or(&self.arbiter)
+        match (self.settings.load_current_arbiter())
+            .expect("the settings of a primary include an arbiter")
             .request_new_generation(
                 identity.set,
                 describe_local_node_for_arbitration(self.local_node, identity, self.durable),

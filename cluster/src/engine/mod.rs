@@ -5,6 +5,7 @@
 //!   of `fsrepl::engine` in the engine's process.
 //! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
 //!   engine's status (`fsrepl::engine::control::api`) by long polling on the control socket.
+//! - `settings` reports and updates the settings of a running engine.
 //! - `health` measures whether the engine and its disks respond.
 //! - `service_guard` renews the virtual IPs, and ends the service when the engine is fenced.
 //! - `arbitration` contains the requests that an engine makes without the daemon, to the peer and
@@ -16,9 +17,9 @@ mod link_choice;
 mod process;
 mod run;
 mod service_guard;
+mod settings;
 mod spec;
 
-pub use arbitration::EngineArbiter;
 pub use health::PROBE_INTERVAL;
 pub use link_choice::LinkAdvice;
 
@@ -26,7 +27,8 @@ pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,
 };
 pub use run::{PeerDialer, load_key_ring, run};
-pub use spec::{EngineSpec, GenerationSpec, RoleSpec, SCHEMA as SPEC_SCHEMA};
+pub use settings::{RunningSettings, SettingsRequest, request_settings};
+pub use spec::{EngineSpec, GenerationSpec, RoleSpec};
 
 use fsrepl::engine::control::api::{RecordResponse, Request};
 use fsrepl_types::report::Failure;

@@ -7,7 +7,6 @@
 
 use super::spec::EngineSpec;
 use crate::module::process::ProcessStat;
-use cluster_config::{Fence, Quorum};
 use cluster_core::heartbeat::Profile;
 use cluster_core::node_health::{Component, Condition};
 use fsrepl::engine::control::api::{Confirmed, EngineView, HealthResponse, Request, WriteHealth};
@@ -106,22 +105,21 @@ impl EnginePaths {
         spec_path(&self.run, module)
     }
 
-    /// Updates the quorum and fence agent in an engine's specification. A running engine rereads
-    /// them before each arbitration.
-    pub fn update_quorum(
+    /// Modifies the specification file of an engine, which rereads it on request
+    /// ([`EngineSpec::adopt_live_settings`]), and its arbiters also before each arbitration.
+    pub fn update_spec(
         &self,
         engine: &str,
-        quorum: &Quorum,
-        fence: Option<&Fence>,
+        update: impl FnOnce(&mut EngineSpec),
     ) -> io::Result<()> {
         let path = self.spec_file(engine);
-        let mut spec: EngineSpec = serde_json::from_slice(&fs::read(&path)?)?;
-        if spec.quorum == *quorum && spec.fence.as_ref() == fence {
+        let old: EngineSpec = serde_json::from_slice(&fs::read(&path)?)?;
+        let mut new = old.clone();
+        update(&mut new);
+        if new == old {
             return Ok(());
         }
-        spec.quorum = quorum.clone();
-        spec.fence = fence.cloned();
-        fsrepl::durable::replace_file(&path, &serde_json::to_vec_pretty(&spec)?)
+        fsrepl::durable::replace_file(&path, &serde_json::to_vec_pretty(&new)?)
     }
 
     /// Returns the virtual IPs that an engine renews, or none if its specification is unreadable.

@@ -4,11 +4,9 @@
 
 use super::arbitration::EngineArbiter;
 use super::link_choice::{LinkAdvice, SwitchPolicy};
-use super::process::{record_clean_exit, record_start, spec_path, write_exit_reason_file};
-use super::spec::{EngineSpec, RoleSpec, SCHEMA};
-use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
-use crate::fencer::Fencer;
-use crate::net::{NodeIdentity, Serials};
+use super::process::{record_clean_exit, record_start, write_exit_reason_file};
+use super::settings::LiveSettings;
+use super::spec::{EngineSpec, RoleSpec, read_spec};
 use fsrepl::engine::options::{
     Ack, ClusterOptions, Dial, EngineResult, Listen, MountOptions, Promotion, ReceiveOptions,
     RuntimeDirs,
@@ -41,7 +39,10 @@ fn run_engine_as_primary_or_secondary(
     report: Reporter,
 ) -> EngineResult {
     let keys = load_key_ring(&spec.key_file)?;
-    let auth = Auth::Keys(keys.clone());
+    let settings =
+        LiveSettings::new(spec.clone(), keys.clone(), dirs.clone()).map_err(convert_key_error)?;
+    let _settings_server = settings.serve();
+    let auth = Auth::Keys(keys);
     match &spec.role {
         RoleSpec::Primary(begin) => {
             let begin = Promotion {
@@ -49,38 +50,13 @@ fn run_engine_as_primary_or_secondary(
                 superseded: begin.superseded.clone(),
                 accepted: begin.accepted,
             };
-            primary::run(build_primary_options(spec, keys, dirs, begin)?, report)
+            let options = build_primary_options(spec, settings, auth, dirs, begin)?;
+            primary::run(options, report)
         }
         RoleSpec::Secondary { discard } => {
             secondary::run(build_secondary_options(spec, auth, dirs, *discard), report)
         }
     }
-}
-
-fn build_spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
-    Failure::new(
-        FailureKind::Usage,
-        format!(
-            "cannot use the replication engine's settings file {}",
-            path.display()
-        ),
-        err.to_string(),
-        "the daemon writes this file, so start the module with `understudy start MODULE` \
-         instead of running the engine directly",
-    )
-}
-
-fn read_spec(path: &Path) -> Result<EngineSpec, Failure> {
-    let text = std::fs::read(path).map_err(|err| build_spec_error(path, err))?;
-    let spec: EngineSpec =
-        serde_json::from_slice(&text).map_err(|err| build_spec_error(path, err))?;
-    if spec.schema != SCHEMA {
-        return Err(build_spec_error(
-            path,
-            format!("its format version is {}, expected {SCHEMA}", spec.schema),
-        ));
-    }
-    Ok(spec)
 }
 
 /// Loads the keys from a key file.
@@ -105,80 +81,15 @@ fn convert_key_error(err: KeyError) -> Failure {
     )
 }
 
-fn build_arbiter(
-    spec: &EngineSpec,
-    keys: KeyRing,
-    dirs: &RuntimeDirs,
-) -> Result<ClusterArbiter, Failure> {
-    let quorum = QuorumClient::from_config(&spec.quorum, &spec.cluster, &dirs.state)
-        .map_err(convert_key_error)?;
-    let peer = (spec.peer, spec.peer_name.as_str());
-    let fencer = spec
-        .fence
-        .clone()
-        .map(|fence| Fencer::new(fence, &dirs.run, &spec.module, spec.me, peer));
-    Ok(ClusterArbiter::new(ArbiterSettings {
-        local: NodeIdentity::for_cluster_node(&spec.cluster, spec.me, &spec.me_name)
-            .with_server_serial(spec.me_serial),
-        peer: spec.peer,
-        module: spec.module.clone(),
-        peer_addresses: spec.peer_addresses.clone(),
-        keys: keys.into(),
-        // Serial numbers serve to detect a peer that `node replace` has replaced. The engine omits
-        // that check, because a replaced server's daemon refuses its requests anyway.
-        serials: Serials::default(),
-        quorum,
-        profile: spec.profile,
-    })
-    .with_fencer(fencer))
-}
-
-/// Returns a function that builds a new arbiter if the daemon has written a different quorum or
-/// fence agent to the specification since this engine started.
-///
-/// Without this, a running engine would ignore a witness that was added later. Only one node would
-/// then query the witness, and both nodes could become primary.
-fn build_quorum_config_reload_callback(
-    spec: EngineSpec,
-    keys: KeyRing,
-    dirs: RuntimeDirs,
-) -> Box<dyn Fn() -> Option<ClusterArbiter> + Send + Sync> {
-    Box::new(move || {
-        let EngineSpec { quorum, fence, .. } =
-            read_spec(&spec_path(&dirs.run, &spec.module)).ok()?;
-        if quorum == spec.quorum && fence == spec.fence {
-            return None;
-        }
-        let rebuilt = build_arbiter(
-            &EngineSpec {
-                quorum,
-                fence,
-                ..spec.clone()
-            },
-            keys.clone(),
-            &dirs,
-        );
-        rebuilt
-            .inspect_err(
-                |err| tracing::error!(%err, "failed to set up the new quorum; using the previous one"),
-            )
-            .ok()
-    })
-}
-
 fn build_primary_options(
     spec: &EngineSpec,
-    keys: KeyRing,
+    settings: Arc<LiveSettings>,
+    auth: Auth,
     dirs: RuntimeDirs,
     promotion: Promotion,
 ) -> Result<MountOptions, Failure> {
     let arbiter = EngineArbiter {
-        arbiter: build_arbiter(spec, keys.clone(), &dirs)?,
-        updated_arbiter: build_quorum_config_reload_callback(
-            spec.clone(),
-            keys.clone(),
-            dirs.clone(),
-        ),
+        settings: settings.clone(),
         local_node: spec.me,
         durable: spec.ack == Ack::Disk,
         peer_timeout: spec.profile.degrade,
@@ -191,7 +102,7 @@ fn build_primary_options(
         switch_policy: Mutex::default(),
         started: Instant::now(),
     };
-    let fence_events = super::service_guard::start(spec, &dirs.run).map_err(|err| {
+    let fence_events = super::service_guard::start(spec, settings, &dirs.run).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
             "failed to start the thread that renews the virtual IPs",
@@ -202,7 +113,7 @@ fn build_primary_options(
     Ok(MountOptions {
         directories: spec.directories.clone(),
         to: None,
-        auth: Auth::Keys(keys),
+        auth,
         name: spec.module.clone(),
         ack: spec.ack,
         alone: true,

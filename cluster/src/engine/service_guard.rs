@@ -3,6 +3,7 @@
 //!
 //! Until the engine is fenced, the thread only renews the addresses and performs no disk I/O.
 
+use super::settings::LiveSettings;
 use super::spec::EngineSpec;
 use crate::module::application::StartRecord;
 use crate::module::limits::SYSTEMD_TIMEOUT;
@@ -14,6 +15,7 @@ use fsrepl::wakeup::{align_delay, receive_without_spinning};
 use rustix::process::Signal;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vip::lease::{LIFETIME_SECS, RENEWAL_INTERVAL, Renewer, remove_leased_addresses};
 
@@ -22,19 +24,29 @@ use vip::lease::{LIFETIME_SECS, RENEWAL_INTERVAL, Renewer, remove_leased_address
 const DAEMON_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts the thread, and returns the channel on which the engine reports that it is fenced.
-pub(super) fn start(spec: &EngineSpec, run: &Path) -> io::Result<Sender<FenceEvent>> {
+pub(super) fn start(
+    spec: &EngineSpec,
+    settings: Arc<LiveSettings>,
+    run: &Path,
+) -> io::Result<Sender<FenceEvent>> {
     let (sender, events) = bounded(16);
     let (spec, run) = (spec.clone(), run.to_owned());
     std::thread::Builder::new()
         .name("service-guard".into())
-        .spawn(move || guard_service(&spec, &run, &events))?;
+        .spawn(move || guard_service(&spec, &settings, &run, &events))?;
     Ok(sender)
 }
 
-fn guard_service(spec: &EngineSpec, run: &Path, events: &Receiver<FenceEvent>) {
+fn guard_service(
+    spec: &EngineSpec,
+    settings: &LiveSettings,
+    run: &Path,
+    events: &Receiver<FenceEvent>,
+) {
     let mut renewer = Renewer::default();
     let first = loop {
-        if let Err(err) = renewer.renew(&spec.leased_ips, LIFETIME_SECS) {
+        let (leased_ips, _) = settings.leased_and_reset_ips();
+        if let Err(err) = renewer.renew(&leased_ips, LIFETIME_SECS) {
             tracing::warn!(%err, "failed to renew the lifetime of the virtual IPs");
         }
         match receive_without_spinning(events, Instant::now() + align_delay(RENEWAL_INTERVAL)) {
@@ -43,8 +55,9 @@ fn guard_service(spec: &EngineSpec, run: &Path, events: &Receiver<FenceEvent>) {
             Err(RecvTimeoutError::Disconnected) => return,
         }
     };
-    if !spec.leased_ips.is_empty() {
-        match remove_leased_addresses(&spec.leased_ips, &spec.reset_ips) {
+    let (leased_ips, reset_ips) = settings.leased_and_reset_ips();
+    if !leased_ips.is_empty() {
+        match remove_leased_addresses(&leased_ips, &reset_ips) {
             Ok(removed) => removed.iter().for_each(|address| {
                 tracing::info!("removed virtual IP {}: this node is fenced", address.ip)
             }),

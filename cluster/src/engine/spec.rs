@@ -1,13 +1,14 @@
 //! The specification of an engine: one file with everything that it needs at startup. The engine
 //! does not read the configuration, so a half-edited configuration cannot prevent a failover.
 
-use cluster_config::{Fence, Quorum};
+use cluster_config::{Cluster, Fence, Launch, Module, Network, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use fsrepl::engine::options::{Ack, DirectoryOptions};
+use fsrepl_types::report::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use uuid::Uuid;
 
 /// The parameters for one start of an engine.
@@ -67,8 +68,107 @@ pub struct EngineSpec {
     pub application_unit: Option<String>,
 }
 
+impl EngineSpec {
+    /// Builds the specification for the mirror `module` on node `local`.
+    pub fn from_config(
+        cluster: &Cluster,
+        module: &Module,
+        local: NodeId,
+        role: RoleSpec,
+    ) -> EngineSpec {
+        let peer = module.nodes.iter().copied().find(|&id| id != local);
+        let peer = peer.unwrap_or(local);
+        let peer_addresses = |filter: fn(&Network) -> bool| {
+            let node = cluster.nodes.get(usize::from(peer.0));
+            (node.into_iter().flat_map(|node| &node.networks))
+                .filter(|network| filter(network))
+                .map(|network| SocketAddr::new(network.advertise, cluster.ports.control))
+                .collect()
+        };
+        let interface_ips = |filter: fn(&VirtualIp) -> bool| {
+            (module.virtual_ips.iter())
+                .filter(|ip| ip.script.is_none() && filter(ip))
+                .map(|ip| ip.address)
+                .collect()
+        };
+        EngineSpec {
+            schema: SCHEMA,
+            module: module.name.clone(),
+            cluster: cluster.name.clone(),
+            me: local,
+            me_serial: cluster.node_replacement_serial(local),
+            me_name: cluster.node_name(local).to_owned(),
+            peer,
+            peer_name: cluster.node_name(peer).to_owned(),
+            peer_addresses: peer_addresses(|_| true),
+            replication_addresses: peer_addresses(|network| network.replication),
+            key_file: cluster.key_file.clone(),
+            quorum: cluster.quorum.clone().unwrap_or(Quorum::Disabled),
+            fence: cluster.fence_config_if_used_instead_of_quorum().cloned(),
+            profile: cluster.profile,
+            directories: module.directory_options(),
+            ack: module.ack,
+            low_latency: module.low_latency,
+            transport: module.transport,
+            idmap: module.idmap,
+            resync_max_rate: module.resync_max_rate,
+            keep_budget: module.snapshot_budget,
+            role,
+            leased_ips: interface_ips(|_| true),
+            reset_ips: interface_ips(|ip| ip.reset_connections),
+            application_unit: match module.application.as_ref().map(|app| &app.launch) {
+                Some(Launch::Unit(unit)) => Some(unit.clone()),
+                Some(Launch::Scripts { .. } | Launch::Run(_)) | None => None,
+            },
+        }
+    }
+
+    /// Copies the quorum and the fence agent from `new`.
+    pub fn adopt_arbiters(&mut self, new: &EngineSpec) {
+        (self.quorum, self.fence) = (new.quorum.clone(), new.fence.clone());
+    }
+
+    /// Copies the settings that a running engine can change from `new`.
+    pub fn adopt_live_settings(&mut self, new: &EngineSpec) {
+        self.adopt_arbiters(new);
+        self.profile = Profile {
+            // The replication threads hold their own copy.
+            degrade: self.profile.degrade,
+            ..new.profile
+        };
+        (self.leased_ips, self.reset_ips) = (new.leased_ips.clone(), new.reset_ips.clone());
+    }
+}
+
 /// The format version of [`EngineSpec`].
-pub const SCHEMA: u64 = 2;
+const SCHEMA: u64 = 2;
+
+fn build_spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
+    Failure::new(
+        FailureKind::Usage,
+        format!(
+            "cannot use the replication engine's settings file {}",
+            path.display()
+        ),
+        err.to_string(),
+        "the daemon writes this file, so start the module with `understudy start MODULE` \
+         instead of running the engine directly",
+    )
+}
+
+/// Reads a specification file.
+pub(super) fn read_spec(path: &Path) -> Result<EngineSpec, Failure> {
+    let text = std::fs::read(path).map_err(|err| build_spec_error(path, err))?;
+    let spec: EngineSpec =
+        serde_json::from_slice(&text).map_err(|err| build_spec_error(path, err))?;
+    if spec.schema != SCHEMA {
+        return Err(build_spec_error(
+            path,
+            format!("its format version is {}, expected {SCHEMA}", spec.schema),
+        ));
+    }
+    Ok(spec)
+}
 
 /// The role in which an engine starts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

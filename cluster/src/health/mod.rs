@@ -11,6 +11,7 @@ pub mod incidents;
 mod messages;
 mod mounts;
 pub mod notify;
+mod pending_config;
 pub mod preview;
 pub mod snapshot;
 #[cfg(test)]
@@ -702,6 +703,7 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
         )
     });
     add_node_health_findings(status, &mut found);
+    pending_config::warn_about_pending_config(status, &mut found);
     found.found
 }
 

@@ -71,6 +71,10 @@ pub enum Message {
         modules: BTreeMap<String, String>,
         /// The digest of each module's directory.
         digests: BTreeMap<String, String>,
+        /// The differences between the node's files and its running configuration, as JSON. It is
+        /// empty if there are none.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        config: String,
     },
     /// An operator request, to be executed on the receiving node.
     Operator {

@@ -69,6 +69,31 @@ impl SharedKeys {
     }
 }
 
+/// Identifies the keys of a ring in their order. The keys cannot be derived from it.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct KeyFingerprints(Vec<String>);
+
+impl KeyFingerprints {
+    /// Computes the fingerprints of `ring`.
+    pub fn of(ring: &KeyRing) -> KeyFingerprints {
+        let fingerprints = ring.iter().map(|key| {
+            let mut hasher = blake3::Hasher::new();
+            hasher.update(&key.id);
+            hasher.update(&key.derive_secret("understudy key fingerprint 1"));
+            hasher.finalize().to_hex()[..16].to_owned()
+        });
+        KeyFingerprints(fingerprints.collect())
+    }
+
+    /// Returns true if each ring accepts the key with which the other opens connections.
+    pub fn is_compatible_with(&self, other: &KeyFingerprints) -> bool {
+        let accepts = |listener: &Self, dialer: &Self| {
+            (dialer.0.first()).is_some_and(|key| listener.0.contains(key))
+        };
+        accepts(self, other) && accepts(other, self)
+    }
+}
+
 impl From<KeyRing> for SharedKeys {
     fn from(ring: KeyRing) -> SharedKeys {
         SharedKeys::new(ring)

@@ -2,7 +2,8 @@
 
 use super::TempConfigDir;
 use crate::add_volume::{NewVolume, VolumeAddition};
-use crate::reload::{adopt_volume_creation_keys, list_module_changes};
+use crate::changes::list_module_changes;
+use crate::reload::adopt_volume_creation_keys;
 use crate::{Module, load_module};
 use fsrepl::engine::options::Ack;
 use fsrepl_types::volume::{Filesystem, VolumeOptions};
@@ -68,7 +69,7 @@ fn only_a_change_of_the_size_needs_no_restart() {
     assert!(messages[0].contains("volume grow"));
     assert_eq!(list_module_changes(&adopted, &resized), []);
     let thin = load_volume("size = '2GiB'\nthin = true").unwrap();
-    assert_eq!(list_module_changes(&adopted, &thin)[0].key, "volume.v");
+    assert_eq!(list_module_changes(&adopted, &thin)[0].key, "volume.v.thin");
 }
 
 #[test]

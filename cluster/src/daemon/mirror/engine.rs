@@ -4,7 +4,9 @@ use super::super::mailbox::ModuleMessage;
 use super::fence::FenceError;
 use super::{APP_KILL_TIMEOUT, ENGINE_KILL_TIMEOUT, ENGINE_RETIRE_TIMEOUT, Mirror};
 use crate::daemon::warnings::runs_different_binary;
-use crate::engine::{Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
+use crate::engine::{
+    Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SettingsRequest, request_settings,
+};
 use crate::module::stale::StaleError;
 use crate::module::systemd::Systemd;
 use cluster_core::controller::{EngineReport, Input};
@@ -93,81 +95,47 @@ impl Mirror {
     }
 
     fn build_engine_spec(&self, role: RoleSpec) -> EngineSpec {
-        let (node, module) = (&self.node, &self.module);
-
-        EngineSpec {
-            schema: SPEC_SCHEMA,
-            module: module.name.clone(),
-
-            cluster: node.config.cluster.name.clone(),
-            me: node.config.local_id,
-            me_serial: node
-                .config
-                .cluster
-                .node_replacement_serial(node.config.local_id),
-            me_name: node
-                .config
-                .cluster
-                .node_name(node.config.local_id)
-                .to_owned(),
-            peer: self.peer,
-            peer_name: node.config.cluster.node_name(self.peer).to_owned(),
-            peer_addresses: node.config.control_addresses_of(self.peer, |_| true),
-            replication_addresses: node
-                .config
-                .control_addresses_of(self.peer, |network| network.replication),
-            key_file: node.config.cluster.key_file.clone(),
-            quorum: node.config.quorum(),
-            fence: node
-                .config
-                .cluster
-                .fence_config_if_used_instead_of_quorum()
-                .cloned(),
-            profile: node.config.cluster.profile,
-            directories: module.directory_options(),
-            ack: module.ack,
-            low_latency: module.low_latency,
-            transport: module.transport,
-            idmap: module.idmap,
-            resync_max_rate: module.resync_max_rate,
-            keep_budget: module.snapshot_budget,
-            role,
-            leased_ips: self.list_interface_ips(|_| true),
-            reset_ips: self.list_interface_ips(|address| address.reset_connections),
-            application_unit: self.application_unit(),
-        }
+        let config = &self.node.config;
+        EngineSpec::from_config(&config.cluster, &self.module, config.local_id, role)
     }
 
-    /// Writes the current quorum configuration to the specification file of an engine that was
-    /// started with an older one.
-    fn write_quorum_to_engine_spec(&self) {
-        let (module, fence) = (
-            &self.module.name,
-            self.node
-                .config
-                .cluster
-                .fence_config_if_used_instead_of_quorum(),
+    /// Passes the settings that can change at run time to an engine that an earlier daemon started.
+    fn update_settings_of_running_engine(&self) {
+        let (paths, module) = (&self.node.config.paths, &self.module.name);
+        // The role is not among these settings.
+        let current = self.build_engine_spec(RoleSpec::Secondary { discard: false });
+        let is_reachable = request_settings(&paths.run, module, SettingsRequest::Report {}).is_ok();
+        let written = paths.update_spec(module, |spec| {
+            // Without a reload, the engine reads the file only before an arbitration, so it would
+            // not renew an added virtual IP.
+            if is_reachable {
+                spec.adopt_live_settings(&current)
+            } else {
+                spec.adopt_arbiters(&current)
+            }
+        });
+        let cause = match written {
+            Ok(()) if is_reachable => {
+                match request_settings(&paths.run, module, SettingsRequest::Reload {}) {
+                    Ok(_) => return,
+                    Err(failure) => failure.without_hint(),
+                }
+            }
+            Err(err) if err.kind() != std::io::ErrorKind::NotFound => err.to_string(),
+            _ => return,
+        };
+        tracing::warn!(
+            module,
+            cause,
+            "failed to send the current settings to the replication engine; if it is running, it \
+             uses the previous settings until the next switchover"
         );
-        if let Err(cause) =
-            self.node
-                .config
-                .paths
-                .update_quorum(module, &self.node.config.quorum(), fence)
-            && cause.kind() != std::io::ErrorKind::NotFound
-        {
-            tracing::warn!(
-                module,
-                %cause,
-                "failed to send the new quorum settings to the replication engine; if it is \
-                 running, it uses the previous settings until the next switchover"
-            );
-        }
     }
 
     /// Reattaches to the engine and the application that an earlier daemon started. If there is no
     /// engine, reads the replica from disk.
     pub(super) fn reattach_engine_and_application(&mut self) {
-        self.write_quorum_to_engine_spec();
+        self.update_settings_of_running_engine();
         let started_at = Instant::now();
         let (id, on_event) = self.create_event_handler();
         let Some((engine, view)) = Engine::reattach(

@@ -1,7 +1,7 @@
 //! The daemon's side of the lease on a module's virtual IPs, which the engine renews (ADR 73).
 
 use super::Mirror;
-use cluster_config::{Launch, VirtualIp};
+use cluster_config::VirtualIp;
 use fsrepl::engine::control::api::{EngineView, Request};
 use fsrepl::engine::control::call_engine;
 use fsrepl_types::report::State;
@@ -43,14 +43,6 @@ impl Mirror {
         all.filter(|&address| address.script.is_none() && filter(address))
             .map(|address| address.address)
             .collect()
-    }
-
-    /// Returns the application's systemd unit, if it has one.
-    pub(super) fn application_unit(&self) -> Option<String> {
-        match &self.module.application.as_ref()?.launch {
-            Launch::Unit(unit) => Some(unit.clone()),
-            Launch::Scripts { .. } | Launch::Run(_) => None,
-        }
     }
 
     /// Describes the lease that the running engine holds.

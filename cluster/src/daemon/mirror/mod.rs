@@ -451,6 +451,7 @@ impl Mirror {
             service.had_all_acked_writes = self.controller.has_all_acked_writes();
         }
         snapshot.engine_outdated = self.engine.is_some() && self.engine_outdated;
+        snapshot.engine_pid = self.view.as_ref().map(|view| view.pid);
         snapshot.unreached = unreached;
         snapshot.default_routes = self.client_paths.format_default_routes();
         snapshot.next_attempt = self

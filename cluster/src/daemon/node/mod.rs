@@ -6,12 +6,14 @@ mod console;
 mod modules;
 mod peers;
 mod quorum;
+mod running;
 
 pub use config::LocalConfig;
 pub use console::ConsoleHooks;
 pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
 pub use peers::Peers;
 pub use quorum::QuorumAccess;
+pub use running::RunningConfig;
 
 use super::auxiliary::AuxiliaryFaults;
 use super::mailbox::ModuleSnapshot;
@@ -32,6 +34,8 @@ use vip::manager::Manager;
 pub struct Node {
     /// The configuration and identity of this node.
     pub config: LocalConfig,
+    /// The settings that have changed since the start, and those that differ from the files.
+    pub running: RunningConfig,
     /// The virtual address manager.
     pub addresses: Manager,
     /// The published status of modules and nodes.

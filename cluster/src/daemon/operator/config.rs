@@ -18,9 +18,13 @@ use crate::api::{
 use crate::daemon::auxiliary::Feature;
 use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::ModuleHandle;
-use crate::daemon::{operator, registry};
+use crate::daemon::pending_changes::{
+    CLUSTER_KEY, Files, list_pending_changes, list_unapplied_cluster_keys,
+};
+use crate::daemon::{config_monitor, operator, registry};
 use crate::net;
 use cluster_config::Module;
+use cluster_config::changes::Activation;
 use cluster_config::compare::NodeFacts;
 use cluster_config::push::FileImage;
 use cluster_core::NodeId;
@@ -29,6 +33,7 @@ use cluster_core::heartbeat::Presence;
 use crossbeam::channel::bounded;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 fn build_config_failure(operation: &str, err: impl std::fmt::Display) -> Failure {
@@ -212,6 +217,28 @@ pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigCompari
 /// Reloads the configuration. New modules are started, and changes that need a restart are
 /// reported.
 pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
+    let applied = apply_files(node);
+    // A failed reload may also have applied some changes.
+    node.running.reloads.fetch_add(1, SeqCst);
+    config_monitor::refresh(node);
+    let mut changes = applied?;
+    // Measure what is not in effect, instead of predicting it.
+    let pending = Files::load(node).map(|files| list_pending_changes(node, &files));
+    for (module, change) in pending.unwrap_or_default() {
+        let next_step = change.activation.next_step();
+        changes.push(ConfigChange {
+            file: module.map_or_else(|| "cluster.toml".into(), |name| format!("modules/{name}")),
+            change: format!("{change}, not in effect yet; {next_step}"),
+        });
+    }
+    Ok(ConfigChanges {
+        schema: SCHEMA,
+        changes,
+    })
+}
+
+/// Applies the files as far as is possible without a restart, and returns the applied changes.
+fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
     let invalid = |problems: Vec<cluster_config::Problem>| {
         let hint = "correct the configuration; nothing was changed";
         Failure::new(
@@ -226,11 +253,11 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         file: file.to_owned(),
         change,
     };
-    let mut changes: Vec<ConfigChange> =
-        cluster_config::reload::list_cluster_changes(&node.config.cluster, &cluster)
-            .iter()
-            .map(|changed| change("cluster.toml", changed.to_string()))
-            .collect();
+    let mut changes: Vec<ConfigChange> = list_unapplied_cluster_keys(node, &cluster)
+        .iter()
+        .filter(|changed| changed.activation == Activation::Reload)
+        .map(|changed| change("cluster.toml", format!("{changed}, takes effect now")))
+        .collect();
     for member in &cluster.nodes {
         if node
             .config
@@ -254,8 +281,12 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             cluster_config::load_module(&node.config.dir, name, &cluster).map_err(invalid)?;
             return Err(build_outdated_daemon_failure(node.name(), name));
         };
-        loaded.push((name.clone(), module));
+        if module.nodes.contains(&node.config.local_id) {
+            loaded.push((name.clone(), module));
+        }
     }
+    // A module that no longer lists this node is removed here like a deleted one.
+    let names: Vec<String> = loaded.iter().map(|(name, _)| name.clone()).collect();
     for (name, module) in loaded {
         let file = format!("modules/{name}");
         if let Some(handle) = node.modules.get(&name) {
@@ -285,20 +316,24 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             registry::remove_module(node, name).to_string(),
         )
     }));
-    node.peers.outboxes.broadcast_module_digests();
     node.faults.clear_all(Feature::Configuration);
     node.console.load_users(&node.config.dir);
     node.console.handle_modules_reloaded();
     node.notify
         .configure_channels(&cluster.notify)
         .map_err(|err| build_config_failure("cannot configure notifications", err))?;
-    node.peers
-        .keys
-        .replace(crate::engine::load_key_ring(&node.config.cluster.key_file)?);
-    Ok(ConfigChanges {
-        schema: SCHEMA,
-        changes,
-    })
+    node.running.notify.write().clone_from(&cluster.notify);
+    let keys = crate::engine::load_key_ring(&node.config.cluster.key_file)?;
+    if keys != node.peers.keys.key_ring() {
+        let text = format!("{CLUSTER_KEY}: the daemon uses the new keys for new connections");
+        changes.push(change("cluster.toml", text));
+        node.peers.keys.replace(keys);
+    }
+    if list_unapplied_cluster_keys(node, &cluster).is_empty() {
+        node.config.digest.write().clone_from(&cluster.digest);
+    }
+    node.peers.outboxes.broadcast_module_digests();
+    Ok(changes)
 }
 
 /// Builds the failure for a module that is valid only with the current `cluster.toml`.

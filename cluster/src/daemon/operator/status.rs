@@ -8,7 +8,7 @@ use crate::api::codes::FailoverReason;
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::daemon::{packet_loss, warnings};
+use crate::daemon::{config_monitor, packet_loss, warnings};
 use crate::health::incidents::IncidentDebouncer;
 use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
@@ -119,6 +119,7 @@ pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
         .iter()
         .map(|handle| start_details_query(node, handle, deadline))
         .collect();
+    config_monitor::refresh(node);
     let peer_snapshots: BTreeMap<&str, snapshot::SnapshotStatus> = mirrors
         .iter()
         .filter_map(|handle| {
@@ -300,6 +301,11 @@ fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
         api::NodeStatus {
             node: name.to_owned(),
             reachable: is_reachable(node, id),
+            config: match &other {
+                _ if is_local => node.running.status.read().clone(),
+                Some(other) => other.config.clone(),
+                None => api::ConfigStatus::default(),
+            },
             version: if is_local {
                 Some(node.config.version.clone())
             } else {
@@ -349,11 +355,13 @@ fn build_module_status(
         checks: snapshot.checks.clone(),
         failover: snapshot.failover_on,
         checks_on: snapshot.checks_on,
-        directories: module
-            .replicate
-            .iter()
-            .map(|replicate| replicate.directory.clone())
-            .collect(),
+        // An engine that an earlier daemon started may replicate other directories.
+        directories: (snapshot.engine_pid)
+            .and_then(|pid| node.running.directories_of_engine(&module.name, pid))
+            .unwrap_or_else(|| {
+                let configured = module.replicate.iter();
+                configured.map(|one| one.directory.clone()).collect()
+            }),
         directory_states: snapshot.directories.clone(),
         farm: node.modules.farm_status(&module.name),
         ..api::ModuleStatus::default()

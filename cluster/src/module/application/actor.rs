@@ -5,7 +5,9 @@
 
 mod stop;
 
-use super::{ActorMessage, AppEvent, ApplicationSink, ApplicationSpec, StartRecord};
+use super::{
+    ActorMessage, AppEvent, ApplicationSink, ApplicationSpec, StartRecord, compute_launch_digest,
+};
 use crate::module::output::{OutputReader, log_message};
 use crate::module::process::{
     CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, list_session_members,
@@ -97,6 +99,8 @@ pub(super) struct Actor {
     stage: ApplicationStage,
     /// The leader of the application's process session (`setsid`).
     leader: Option<ProcessIdentity>,
+    /// See [`StartRecord::launch_digest`]. An adopted application keeps that of its start.
+    launch_digest: Option<String>,
     watched: Vec<MonitoredProcess>,
     next_token: u64,
     /// Whether the stop has escalated to force.
@@ -130,6 +134,7 @@ impl Actor {
             output,
             stage: ApplicationStage::Down,
             leader: None,
+            launch_digest: None,
             watched: Vec::new(),
             next_token: 0,
             forced: false,
@@ -220,6 +225,10 @@ impl Actor {
             self.output.drain_and_truncate();
         }
         (self.forced, self.stop_issued, self.leader) = (false, false, None);
+        self.launch_digest = Some(compute_launch_digest(
+            self.spec.application.as_ref(),
+            &self.spec.environment.variables,
+        ));
         self.enter_stage(ApplicationStage::Starting);
         let spawned = match self.launch_method() {
             None => return self.on_started(),
@@ -365,7 +374,11 @@ impl Actor {
             Some(Launch::Unit(_)) => "unit",
         };
         let path = self.spec.runtime_file_path("app.json");
-        if let Err(error) = StartRecord::new(launch, self.leader, started).write(&path) {
+        let record = StartRecord {
+            launch_digest: self.launch_digest.clone(),
+            ..StartRecord::new(launch, self.leader, started)
+        };
+        if let Err(error) = record.write(&path) {
             self.log(format!(
                 "failed to write {}, which records the application's processes ({error}); a \
                  restarted daemon will not find the application",
@@ -565,7 +578,7 @@ impl Actor {
                 ));
             }
         };
-        self.leader = record.leader;
+        (self.leader, self.launch_digest) = (record.leader, record.launch_digest.clone());
         let process = record.leader.and_then(Process::monitor_non_child_process);
         match (self.launch_method(), process) {
             (Some(Launch::Run(_)), Some(process)) => {

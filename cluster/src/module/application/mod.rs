@@ -24,10 +24,13 @@ use crate::module::output::log_message;
 use crate::module::process::{
     ProcessIdentity, ProcessStat, list_session_members, signal_process, signal_session,
 };
+use cluster_config::Launch;
 use crossbeam::channel::{Sender, bounded, unbounded};
 use fsrepl::engine::mount::holders::{HeldBy, Holder, find_processes_using_dir};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -192,6 +195,26 @@ pub struct StartRecord {
     pub leader: Option<ProcessIdentity>,
     /// Whether the start completed successfully.
     pub started: bool,
+    /// The result of [`compute_launch_digest`] at the start, or `None` if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub launch_digest: Option<String>,
+}
+
+/// Returns a digest of the settings that an application keeps until it is restarted.
+pub fn compute_launch_digest(
+    application: Option<&cluster_config::Application>,
+    variables: &BTreeMap<String, String>,
+) -> String {
+    let launch = match application.map(|application| &application.launch) {
+        None => json!(null),
+        Some(Launch::Scripts { start, stop }) => {
+            json!({ "scripts": [start.to_string_lossy(), stop.to_string_lossy()] })
+        }
+        Some(Launch::Run(command)) => json!({ "run": command }),
+        Some(Launch::Unit(unit)) => json!({ "unit": unit }),
+    };
+    let settings = json!([launch, variables]).to_string();
+    blake3::hash(settings.as_bytes()).to_hex().to_string()
 }
 
 /// The only schema version so far.
@@ -206,6 +229,7 @@ impl StartRecord {
             launch: launch.to_owned(),
             leader,
             started,
+            launch_digest: None,
         }
     }
 

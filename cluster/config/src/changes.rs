@@ -1,0 +1,543 @@
+//! Compares two configurations, and classifies each changed key by the action that activates it
+//! (ADR 92).
+//!
+//! Every structure is destructured without `..`, so a new field does not compile until it has been
+//! classified here.
+
+use super::{
+    Application, Cluster, Farm, Http, Module, ModuleKind, NodeConfig, Notify, Ports,
+    ReplicateConfig, VirtualIp,
+};
+use Activation::{
+    ClusterRestart, DaemonRestart, ModuleRestart, Reload, Switchover, Unsupported, WhileStopped,
+};
+use cluster_core::heartbeat::Profile;
+use fsrepl_types::volume::VolumeOptions;
+use std::collections::BTreeSet;
+use std::fmt;
+use strum::{Display, EnumString, IntoStaticStr};
+
+/// The least disruptive action that puts a change into effect. Later variants disrupt more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, EnumString, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Activation {
+    /// The daemon rereads its files.
+    Reload,
+    /// The daemon restarts, while engines and applications keep running.
+    DaemonRestart,
+    /// The module restarts on one node after the other. For a mirror, this costs one switchover.
+    Switchover,
+    /// The module stops on all its nodes at the same time, because they must agree on the value.
+    ModuleRestart,
+    /// All modules stop, because nodes with different values cannot communicate.
+    ClusterRestart,
+    /// The operator must stop the module first, because the change affects which data it uses.
+    WhileStopped,
+    /// A module that the daemon does not know is running, and cannot be stopped without its files.
+    RestoreModule,
+    /// The change cannot be made safely in an existing cluster.
+    Unsupported,
+}
+
+impl Activation {
+    /// Returns the instruction for the operator.
+    pub fn next_step(self) -> &'static str {
+        match self {
+            Reload => "run `understudy reload` on that node",
+            DaemonRestart => {
+                "restart the daemon on that node (`systemctl restart understudy`), which does not \
+                 stop running modules"
+            }
+            Switchover => {
+                "on one node after the other, stop the module, run `understudy reload` (or restart \
+                 the daemon if cluster.toml has changed), and start the module"
+            }
+            ModuleRestart | WhileStopped => {
+                "stop the module on all nodes, run `understudy reload` on each (or restart the \
+                 daemons if cluster.toml has changed), and start the module if it still exists"
+            }
+            ClusterRestart => "stop all modules, restart all daemons, and start the modules",
+            Activation::RestoreModule => {
+                "restore the module's files on that node, run `understudy reload`, and stop the \
+                 module before you remove it"
+            }
+            Unsupported => "undo the edit, because nodes cannot be renamed, reordered or removed",
+        }
+    }
+}
+
+/// One changed key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyChange {
+    /// The dotted key as in the file. For repeated tables it includes the table's name: `check.sql`
+    /// is the check named `sql`.
+    pub key: String,
+    /// Whether the key was added, removed or changed.
+    pub kind: ChangeKind,
+    /// The action that puts the change into effect.
+    pub activation: Activation,
+    /// True if two nodes with different values could both become primary.
+    pub affects_arbitration: bool,
+}
+
+/// The kind of change to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Display, EnumString, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum ChangeKind {
+    /// The key was added.
+    Added,
+    /// The key was removed.
+    Removed,
+    /// The key has a different value.
+    Changed,
+}
+
+impl fmt::Display for KeyChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.key, self.kind)
+    }
+}
+
+/// Collects changed keys. It never stores a value, because values may be secret.
+#[derive(Default)]
+pub struct KeyChanges {
+    /// The value of [`KeyChange::affects_arbitration`] for the changes that are added next.
+    pub affects_arbitration: bool,
+    /// The changes so far.
+    pub changes: Vec<KeyChange>,
+}
+
+impl KeyChanges {
+    /// Adds a change.
+    pub fn push(&mut self, key: &str, kind: ChangeKind, activation: Activation) {
+        self.changes.push(KeyChange {
+            key: key.into(),
+            kind,
+            activation,
+            affects_arbitration: self.affects_arbitration,
+        });
+    }
+
+    /// Compares a value that is always present.
+    pub fn compare<T: PartialEq>(&mut self, key: &str, old: &T, new: &T, activation: Activation) {
+        if old != new {
+            self.push(key, ChangeKind::Changed, activation);
+        }
+    }
+
+    /// Compares an optional value.
+    pub fn compare_optional<T: PartialEq>(
+        &mut self,
+        key: &str,
+        old: &Option<T>,
+        new: &Option<T>,
+        activation: Activation,
+    ) {
+        match (old, new) {
+            (None, Some(_)) => self.push(key, ChangeKind::Added, activation),
+            (Some(_), None) => self.push(key, ChangeKind::Removed, activation),
+            _ => self.compare(key, old, new, activation),
+        }
+    }
+}
+
+/// Pairs the tables that have the same key. A table that exists on only one side is paired with
+/// `None`.
+fn pair_tables<'a, T>(
+    old: &'a [T],
+    new: &'a [T],
+    key: impl Fn(&T) -> String,
+) -> Vec<(String, Option<&'a T>, Option<&'a T>)> {
+    let find = |tables: &'a [T], name: &str| tables.iter().find(|table| key(table) == name);
+    let keys: BTreeSet<String> = old.iter().chain(new).map(&key).collect();
+    keys.into_iter()
+        .map(|name| {
+            let (before, after) = (find(old, &name), find(new, &name));
+            (name, before, after)
+        })
+        .collect()
+}
+
+/// Returns the differences between two versions of a module. Scripts are not compared, because they
+/// are read each time they run.
+pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
+    let Module {
+        name: _,
+        dir: _,
+        digest: _,
+        kind,
+        nodes,
+        preferred,
+        failback,
+        boot,
+        depends_on,
+        ack,
+        replicate,
+        resync_max_rate,
+        snapshot_budget,
+        low_latency,
+        transport,
+        idmap,
+        start_after_power_cut,
+        virtual_ips,
+        application,
+        checks,
+        drift_check,
+        variables,
+        farm,
+    } = old;
+    let mut found = KeyChanges::default();
+    found.compare("kind", kind, &new.kind, WhileStopped);
+    let membership = match kind {
+        ModuleKind::Mirror => WhileStopped,
+        ModuleKind::Farm | ModuleKind::Service => ModuleRestart,
+    };
+    found.compare("nodes", nodes, &new.nodes, membership);
+
+    // Only the module's thread uses these keys.
+    found.compare_optional("preferred_node", preferred, &new.preferred, DaemonRestart);
+    found.compare("failback", failback, &new.failback, DaemonRestart);
+    found.compare("boot", boot, &new.boot, DaemonRestart);
+    found.compare("depends_on", depends_on, &new.depends_on, DaemonRestart);
+    found.compare(
+        "start_after_power_cut",
+        start_after_power_cut,
+        &new.start_after_power_cut,
+        DaemonRestart,
+    );
+    found.compare_optional("alike", drift_check, &new.drift_check, DaemonRestart);
+    let check_key = |check: &super::Check| format!("check.{}", check.name);
+    for (key, before, after) in pair_tables(checks, &new.checks, check_key) {
+        found.compare_optional(&key, &before, &after, DaemonRestart);
+    }
+
+    // An engine reads these keys when it starts.
+    found.compare("ack", ack, &new.ack, Switchover);
+    found.compare_optional(
+        "resync_max_rate",
+        resync_max_rate,
+        &new.resync_max_rate,
+        Switchover,
+    );
+    found.compare_optional(
+        "keep_budget",
+        snapshot_budget,
+        &new.snapshot_budget,
+        Switchover,
+    );
+    found.compare("low_latency", low_latency, &new.low_latency, Switchover);
+    found.compare("transport", transport, &new.transport, Switchover);
+    found.compare("idmap", idmap, &new.idmap, Switchover);
+
+    compare_directories(&mut found, replicate, &new.replicate);
+    compare_virtual_ips(&mut found, *kind, virtual_ips, &new.virtual_ips);
+    match (application, &new.application) {
+        (Some(before), Some(after)) => compare_applications(&mut found, before, after),
+        (before, after) => found.compare_optional("application", before, after, Switchover),
+    }
+    // Scripts get new values on their next run, but a running application keeps the old ones.
+    let names: BTreeSet<&String> = variables.keys().chain(new.variables.keys()).collect();
+    for name in names {
+        let (before, after) = (variables.get(name), new.variables.get(name));
+        found.compare_optional(&format!("variables.{name}"), &before, &after, Switchover);
+    }
+    if let (Some(before), Some(after)) = (farm, &new.farm) {
+        compare_farms(&mut found, before, after);
+    }
+    found.changes
+}
+
+/// Compares the directories and volumes. Both engines need the same list in the same order.
+fn compare_directories(found: &mut KeyChanges, old: &[ReplicateConfig], new: &[ReplicateConfig]) {
+    let table_key = |table: &ReplicateConfig| format!("{}.{}", table.table_name(), table.name);
+    for (key, before, after) in pair_tables(old, new, table_key) {
+        let (Some(before), Some(after)) = (before, after) else {
+            found.compare_optional(&key, &before, &after, ModuleRestart);
+            continue;
+        };
+        let ReplicateConfig {
+            name: _,
+            directory,
+            exclude,
+            require,
+            volume,
+        } = before;
+        let at = |name: &str| format!("{key}.{name}");
+        found.compare(&at("directory"), directory, &after.directory, ModuleRestart);
+        found.compare(&at("exclude"), exclude, &after.exclude, ModuleRestart);
+        found.compare(&at("require"), require, &after.require, DaemonRestart);
+        let (Some(volume), Some(after)) = (volume, &after.volume) else {
+            continue;
+        };
+        let VolumeOptions {
+            size,
+            filesystem,
+            mount,
+            mount_options,
+            thin,
+            copy_from,
+        } = volume;
+        // These two keys apply only when the image is created.
+        found.compare(&at("size"), size, &after.size, Reload);
+        found.compare_optional(&at("copy_from"), copy_from, &after.copy_from, Reload);
+        found.compare_optional(
+            &at("filesystem"),
+            filesystem,
+            &after.filesystem,
+            WhileStopped,
+        );
+        found.compare_optional(&at("mount"), mount, &after.mount, ModuleRestart);
+        found.compare(
+            &at("mount_options"),
+            mount_options,
+            &after.mount_options,
+            ModuleRestart,
+        );
+        found.compare(&at("thin"), thin, &after.thin, ModuleRestart);
+    }
+    let list_common_keys = |ours: &[ReplicateConfig], theirs: &[ReplicateConfig]| -> Vec<String> {
+        let is_common = |key: &String| theirs.iter().any(|other| table_key(other) == *key);
+        ours.iter().map(table_key).filter(is_common).collect()
+    };
+    found.compare(
+        "replicate (order)",
+        &list_common_keys(old, new),
+        &list_common_keys(new, old),
+        ModuleRestart,
+    );
+}
+
+fn compare_virtual_ips(
+    found: &mut KeyChanges,
+    kind: ModuleKind,
+    old: &[VirtualIp],
+    new: &[VirtualIp],
+) {
+    // Farm servers with different addresses cannot share traffic.
+    let at_least = match kind {
+        ModuleKind::Mirror => DaemonRestart,
+        ModuleKind::Farm | ModuleKind::Service => ModuleRestart,
+    };
+    // An address is released with the settings with which it was acquired.
+    let reacquire = at_least.max(Switchover);
+    for (key, before, after) in pair_tables(old, new, |ip| format!("virtual_ip.{}", ip.address)) {
+        let (Some(before), Some(after)) = (before, after) else {
+            let is_scripted = before.or(after).is_some_and(|ip| ip.script.is_some());
+            let activation = if is_scripted { reacquire } else { at_least };
+            found.compare_optional(&key, &before, &after, activation);
+            continue;
+        };
+        let VirtualIp {
+            address: _,
+            name,
+            prefix,
+            interface,
+            label,
+            on_loss,
+            reset_connections,
+            script,
+        } = before;
+        let at = |name: &str| format!("{key}.{name}");
+        found.compare(&at("name"), name, &after.name, at_least);
+        found.compare(&at("on_loss"), on_loss, &after.on_loss, at_least);
+        found.compare(
+            &at("reset_connections"),
+            reset_connections,
+            &after.reset_connections,
+            at_least,
+        );
+        found.compare(&at("address"), prefix, &after.prefix, reacquire);
+        found.compare_optional(&at("interface"), interface, &after.interface, reacquire);
+        found.compare_optional(&at("label"), label, &after.label, reacquire);
+        found.compare_optional(&at("script"), script, &after.script, reacquire);
+    }
+}
+
+fn compare_applications(found: &mut KeyChanges, old: &Application, new: &Application) {
+    let Application {
+        launch,
+        probe,
+        start_timeout,
+        stop_timeout,
+        max_restarts,
+        restart_window,
+    } = old;
+    found.compare("application", launch, &new.launch, Switchover);
+    found.compare_optional("application.probe", probe, &new.probe, DaemonRestart);
+    found.compare(
+        "application.max_restarts",
+        max_restarts,
+        &new.max_restarts,
+        DaemonRestart,
+    );
+    for (name, before, after) in [
+        ("start_timeout", start_timeout, &new.start_timeout),
+        ("stop_timeout", stop_timeout, &new.stop_timeout),
+        ("restart_window", restart_window, &new.restart_window),
+    ] {
+        found.compare(&format!("application.{name}"), before, after, DaemonRestart);
+    }
+}
+
+fn compare_farms(found: &mut KeyChanges, old: &Farm, new: &Farm) {
+    let Farm {
+        balance,
+        weights,
+        priorities,
+        lost_after,
+        drain_timeout,
+    } = old;
+    found.compare("load_balancing", balance, &new.balance, Reload);
+    found.compare("farm.weights", weights, &new.weights, Reload);
+    found.compare_optional("farm.priorities", priorities, &new.priorities, Reload);
+    found.compare(
+        "farm.drain_timeout",
+        drain_timeout,
+        &new.drain_timeout,
+        Reload,
+    );
+    found.compare("farm.lost_after", lost_after, &new.lost_after, Switchover);
+}
+
+/// Returns the differences between two versions of `cluster.toml`. The content of key files is not
+/// compared.
+pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
+    let Cluster {
+        digest: _,
+        name,
+        key_file,
+        profile,
+        nodes,
+        quorum,
+        ports,
+        http: Http { tls },
+        console: console_certificate,
+        fence,
+        notify,
+    } = old;
+    let Ports {
+        heartbeat,
+        control,
+        http,
+        health,
+        console,
+    } = ports;
+    let Notify {
+        command,
+        webhook,
+        webhook_body,
+        mail,
+    } = notify;
+    let mut found = KeyChanges::default();
+    found.compare_optional("notify.command", command, &new.notify.command, Reload);
+    found.compare_optional("notify.webhook", webhook, &new.notify.webhook, Reload);
+    found.compare_optional(
+        "notify.webhook_body",
+        webhook_body,
+        &new.notify.webhook_body,
+        Reload,
+    );
+    found.compare_optional("notify.mail", mail, &new.notify.mail, Reload);
+    found.compare("ports.http", http, &new.ports.http, DaemonRestart);
+    found.compare("ports.health", health, &new.ports.health, DaemonRestart);
+    found.compare("ports.console", console, &new.ports.console, DaemonRestart);
+    found.compare_optional("http", tls, &new.http.tls, DaemonRestart);
+    found.compare_optional("console", console_certificate, &new.console, DaemonRestart);
+    compare_nodes(&mut found, nodes, &new.nodes);
+
+    found.affects_arbitration = true;
+    found.compare_optional("quorum", quorum, &new.quorum, DaemonRestart);
+    found.compare_optional("fence", fence, &new.fence, DaemonRestart);
+    compare_timings(&mut found, profile, &new.profile, DaemonRestart);
+    // The content of the file decides whether the nodes can still communicate.
+    found.compare("key_file", key_file, &new.key_file, DaemonRestart);
+    found.compare("name", name, &new.name, ClusterRestart);
+    found.compare("ports.control", control, &new.ports.control, ClusterRestart);
+    found.compare(
+        "ports.heartbeat",
+        heartbeat,
+        &new.ports.heartbeat,
+        ClusterRestart,
+    );
+    found.changes
+}
+
+fn compare_nodes(found: &mut KeyChanges, old: &[NodeConfig], new: &[NodeConfig]) {
+    for (index, before) in old.iter().enumerate() {
+        let NodeConfig {
+            id: _,
+            name,
+            networks,
+            serial,
+        } = before;
+        let key = format!("node.{name}");
+        // Stored state refers to a node by its position in the file.
+        let Some(after) = new.get(index).filter(|after| after.name == *name) else {
+            let kind = match new.iter().any(|after| after.name == *name) {
+                true => ChangeKind::Changed,
+                false => ChangeKind::Removed,
+            };
+            found.push(&key, kind, Unsupported);
+            continue;
+        };
+        found.compare(&format!("{key}.serial"), serial, &after.serial, Reload);
+        found.affects_arbitration = true;
+        found.compare(
+            &format!("{key}.addresses"),
+            networks,
+            &after.networks,
+            ClusterRestart,
+        );
+        found.affects_arbitration = false;
+    }
+    for added in new.iter().skip(old.len()) {
+        let key = format!("node.{}", added.name);
+        found.push(&key, ChangeKind::Added, DaemonRestart);
+    }
+}
+
+/// Compares the timings. `degrade_activation` applies to `degrade`, which an engine reads only when
+/// it starts.
+pub fn compare_timings(
+    found: &mut KeyChanges,
+    old: &Profile,
+    new: &Profile,
+    degrade_activation: Activation,
+) {
+    let Profile {
+        heartbeat_interval,
+        degrade,
+        promote,
+        peer_timeout,
+        resend,
+        witness_away,
+        witness_poll_interval,
+        startup_wait,
+        suspend_timeout,
+        settle,
+        disk_timeout,
+    } = old;
+    found.compare("times.degrade", degrade, &new.degrade, degrade_activation);
+    for (name, before, after) in [
+        ("pulse", heartbeat_interval, &new.heartbeat_interval),
+        ("promote", promote, &new.promote),
+        ("patience", peer_timeout, &new.peer_timeout),
+        ("resend", resend, &new.resend),
+        ("witness_away", witness_away, &new.witness_away),
+        (
+            "witness_pulse",
+            witness_poll_interval,
+            &new.witness_poll_interval,
+        ),
+        ("look", startup_wait, &new.startup_wait),
+        ("hold", suspend_timeout, &new.suspend_timeout),
+        ("settle", settle, &new.settle),
+        ("disk_timeout", disk_timeout, &new.disk_timeout),
+    ] {
+        found.compare(&format!("times.{name}"), before, after, DaemonRestart);
+    }
+}
+
+#[cfg(test)]
+#[path = "tests/changes.rs"]
+mod tests;

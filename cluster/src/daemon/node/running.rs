@@ -1,0 +1,38 @@
+//! The parts of the running configuration that change while the daemon runs, and the result of
+//! their last comparison with the files.
+
+use crate::api::status::ConfigStatus;
+use crate::engine::RunningSettings;
+use crate::io_queue::IoQueue;
+use cluster_config::Notify;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+
+/// What this node is known to run, in addition to the settings with which the daemon started.
+#[derive(Default)]
+pub struct RunningConfig {
+    /// The notification channels in use.
+    pub notify: RwLock<Notify>,
+    /// The number of reloads so far.
+    pub reloads: AtomicU64,
+    /// The result of the last comparison, which is also sent to the other nodes.
+    pub status: Arc<RwLock<ConfigStatus>>,
+    /// The PID and the settings of each module's last queried engine. Only a starting daemon
+    /// changes an engine's settings, so one query for each engine is enough.
+    pub engines: Mutex<BTreeMap<String, (u32, Arc<RunningSettings>)>>,
+    /// Runs a comparison for each item. It is set once the modules are loaded.
+    pub comparisons: OnceLock<IoQueue<()>>,
+}
+
+impl RunningConfig {
+    /// Returns the directories that the engine with this PID replicates, if it has been queried.
+    pub fn directories_of_engine(&self, module: &str, pid: u32) -> Option<Vec<PathBuf>> {
+        let engines = self.engines.lock();
+        let (_, settings) = engines.get(module).filter(|(known, _)| *known == pid)?;
+        let directories = settings.spec.directories.iter();
+        Some(directories.map(|one| one.path.clone()).collect())
+    }
+}
