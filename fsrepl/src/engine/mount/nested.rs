@@ -69,23 +69,29 @@ pub fn list_unreplicated_mounts(table: &[Mount], directory: &DirectoryOptions) -
     let Some(replica) = (table.iter().find(|mount| Some(mount.id) == id)).filter(is_replica) else {
         return Vec::new();
     };
-    let mut found = select_unreplicated_mounts(table, replica);
-    if !found.is_empty() {
-        let exclude = Exclude::new(&directory.exclude).unwrap_or_default();
-        found.retain(|path| {
-            !(path.strip_prefix(&replica.mount_point))
-                .is_ok_and(|path| exclude.is_path_excluded(path))
-        });
-    }
+    let exclude = Exclude::new(&directory.exclude).unwrap_or_default();
+    let mut found = select_unreplicated_mounts(table, replica, &exclude);
+    found.retain(|path| {
+        !(path.strip_prefix(&replica.mount_point)).is_ok_and(|path| exclude.is_path_excluded(path))
+    });
     found
 }
 
-fn select_unreplicated_mounts(table: &[Mount], replica: &Mount) -> Vec<PathBuf> {
+fn select_unreplicated_mounts(table: &[Mount], replica: &Mount, exclude: &Exclude) -> Vec<PathBuf> {
+    let is_replicated = |mount: &Mount, path: &Path| {
+        let below_mount = path.strip_prefix(&mount.mount_point).unwrap_or(path);
+        let in_file_system: PathBuf = mount.root.iter().chain(below_mount).collect();
+        let in_replica = in_file_system.strip_prefix(&replica.root);
+        // A pattern such as `/cache/**` covers every entry of a directory, but not the directory.
+        let is_excluded = |path: &Path| exclude.is_path_excluded(&path.join("*"));
+        (mount.device == replica.device).then(|| !in_replica.is_ok_and(is_excluded))
+    };
     let mut unvisited: Vec<&Mount> = table.iter().collect();
     let (mut parents, mut found) = (vec![replica.id], Vec::new());
     while let Some(parent) = parents.pop() {
         for mount in unvisited.extract_if(.., |mount| mount.parent == parent) {
-            if has_local_data(table, replica, mount, MOUNT_LAYER_DEPTH) {
+            let path = &mount.mount_point;
+            if has_local_data(table, &is_replicated, (mount, path), MOUNT_LAYER_DEPTH) {
                 found.push(mount.mount_point.clone());
             } else if ![OVERLAY_FS_TYPE, FUSE_OVERLAY_TYPE].contains(&mount.fs_type.as_str()) {
                 // The mounts inside an overlay are part of a container's configuration.
@@ -96,12 +102,20 @@ fn select_unreplicated_mounts(table: &[Mount], replica: &Mount) -> Vec<PathBuf> 
     found
 }
 
-/// Returns true if writes to `mount` are stored persistently, but only on this node. Up to `depth`
-/// overlays and loop devices are traced to the file system that stores them.
-fn has_local_data(table: &[Mount], replica: &Mount, mount: &Mount, depth: usize) -> bool {
+/// Returns true if writes to `path` on `mount` are stored persistently, but only on this node. Up to
+/// `depth` overlays and loop devices are traced to the file system that stores them.
+/// `is_replicated` returns `None` for a path that is not on the replica's file system.
+fn has_local_data(
+    table: &[Mount],
+    is_replicated: &impl Fn(&Mount, &Path) -> Option<bool>,
+    (mount, path): (&Mount, &Path),
+    depth: usize,
+) -> bool {
+    if let Some(is_replicated) = is_replicated(mount, path) {
+        return !is_replicated && !mount.read_only;
+    }
     let fs_type = mount.fs_type.as_str();
-    if mount.device == replica.device
-        || mount.read_only
+    if mount.read_only
         || mount.superblock_read_only
         || [
             VOLATILE_TYPES,
@@ -120,8 +134,8 @@ fn has_local_data(table: &[Mount], replica: &Mount, mount: &Mount, depth: usize)
         _ => read_backing_file(&mount.device),
     };
     (storage.filter(|_| depth > 0))
-        .and_then(|path| mountinfo::find_containing_mount(table, &path))
-        .is_none_or(|lower| has_local_data(table, replica, lower, depth - 1))
+        .and_then(|path| Some((mountinfo::find_containing_mount(table, &path)?, path)))
+        .is_none_or(|(lower, path)| has_local_data(table, is_replicated, (lower, &path), depth - 1))
 }
 
 #[cfg(test)]
@@ -143,11 +157,21 @@ mod tests {
             10 9 0:1 /etc /d/merged/etc rw - btrfs x rw
             11 2 0:11 / /d/relative rw - overlay x rw,lowerdir=l,upperdir=u
             12 2 0:12 / /d/outside rw - overlay x rw,lowerdir=/d/l,upperdir=/u
-            13 2 0:13 / /d/share rw - nfs4 x rw";
+            13 2 0:13 / /d/share rw - nfs4 x rw
+            14 2 0:2 /cache /d/excluded-source rw - fuse.understudy x rw
+            15 2 0:15 / /d/excluded-upper rw - overlay x rw,lowerdir=/l,upperdir=/d/cache/u";
         let table: Vec<_> = (table.lines())
             .map(|line| mountinfo::parse_line(line.trim().as_bytes()).unwrap())
             .collect();
-        let expected = ["/d/bind", "/d/outside", "/d/self/shm/disk"].map(PathBuf::from);
-        assert_eq!(select_unreplicated_mounts(&table, &table[1]), expected);
+        let expected = [
+            "/d/bind",
+            "/d/outside",
+            "/d/excluded-source",
+            "/d/excluded-upper",
+            "/d/self/shm/disk",
+        ];
+        let exclude = Exclude::new(&["/cache/**".to_owned()]).unwrap();
+        let found = select_unreplicated_mounts(&table, &table[1], &exclude);
+        assert_eq!(found, expected.map(PathBuf::from));
     }
 }
