@@ -213,7 +213,9 @@ impl Objects {
 /// Fails with `ENOSPC` unless `bytes` fit on the file system with space to spare for metadata.
 fn check_free_space(file: BorrowedFd<'_>, bytes: u64) -> Sys<()> {
     let space = rustix::fs::fstatvfs(file)?;
-    let free = space.f_bfree.saturating_mul(space.f_frsize);
+    // The blocks that are reserved for root do not count, because ext4 withholds some of them even
+    // from root, and a failed allocation cannot be undone between the data of an image.
+    let free = crate::free_space::count_free_bytes(&space);
     let fits = space.f_blocks == 0 || bytes <= free.saturating_sub(FULL_DISK_BYTES);
     fits.then_some(()).ok_or(Errno::NOSPC)
 }

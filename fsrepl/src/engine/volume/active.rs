@@ -74,6 +74,13 @@ impl ActiveVolume {
             events: Arc::default(),
             growth_lock: Mutex::default(),
         };
+        // An unreserved volume is still usable, like a thin one.
+        if let Err(failure) = volume.reserve_holes() {
+            volume.events.lock().add_notice(format!(
+                "{}; free some space, and run `understudy volume grow` with the current size",
+                failure.without_hint()
+            ));
+        }
         let activated = (volume.mount_file_system())
             .and_then(|()| (volume.device.create_node(&spec.device)).map_err(attach_failure));
         match activated {
@@ -83,6 +90,20 @@ impl ActiveVolume {
                 Err(failure)
             }
         }
+    }
+
+    /// Allocates the holes of a thick image that used to be thin, or was copied as a sparse file.
+    fn reserve_holes(&self) -> Result<(), Failure> {
+        let spec = &self.spec;
+        let operation = spec.describe_operation("reserve the space of");
+        let failure = |err: io::Error| Failure::from_io(&operation, &err, "");
+        let size = self.device.size().map_err(failure)?;
+        let missing = image::measure_reservation(spec, size).map_err(failure)?;
+        if missing == 0 {
+            return Ok(());
+        }
+        image::ensure_local_space(&spec.directory, missing, &operation)?;
+        image::extend(spec, size).map_err(failure)
     }
 
     fn mount_file_system(&mut self) -> Result<(), Failure> {

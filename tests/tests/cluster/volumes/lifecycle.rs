@@ -140,7 +140,9 @@ fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
         fs::write(module_file(a), thick).unwrap();
         run(a, "config push");
         run(a, &format!("start {MODULE}"));
-        site.wait_for_primary();
+        // Regression test: the primary did not reserve the holes of a thick image.
+        let primary = &site.nodes[site.wait_for_primary()];
+        assert!(allocated_bytes(primary, "data") >= 300 * MIB);
         run(a, &format!("{grow} 400MiB"));
         assert!(
             [a, b]

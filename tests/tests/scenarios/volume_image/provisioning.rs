@@ -141,6 +141,24 @@ fn lack_of_space_for_a_thick_image_is_reported_until_space_is_freed() {
     });
 }
 
+/// Regression test: the blocks that are reserved for root counted as free, so the attempt left the
+/// disk full.
+#[test]
+fn holes_that_do_not_fit_are_not_allocated() {
+    run_scenario("thick-holes", LIMIT, |lab| {
+        let mut pair = create_pair(lab, "thin", "ext4");
+        pair.start();
+        stop_engines(&mut pair);
+        fs::write(pair.dir_a.join(".understudy/volume"), "\"thick\"").expect("write");
+        leave_free_space(&pair, SIZE - MIB);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        pair.secondary().wait_ready();
+        pair.primary = Some(pair.primary_engine_command().args(["--alone"]).spawn());
+        wait_for_reason(pair.secondary(), "cannot reserve 64 MiB");
+        assert!(measure_allocation(&pair.replica_path()) < MIB);
+    });
+}
+
 #[test]
 fn discard_releases_the_space_of_a_thin_image() {
     run_scenario("thin-discard", LIMIT, |lab| {
