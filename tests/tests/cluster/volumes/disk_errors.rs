@@ -20,7 +20,7 @@ fn read_only_device_is_replaced_by_a_writable_one() {
         let a = &site.nodes[0];
         move_directory_into_volume(&site, "--size 16MiB");
         write_and_flush(&a.mounted_dir().join("before"), b"precious").unwrap();
-        let attachment = Attachment::find(a, "data");
+        let (attachment, engine) = (Attachment::find(a, "data"), a.engine_pid());
         run_shell(
             a,
             &format!("blockdev --setro /dev/understudy/{MODULE}/data"),
@@ -28,8 +28,7 @@ fn read_only_device_is_replaced_by_a_writable_one() {
         wait_for_text_in_log(a, "its device was made read-only");
         attachment.wait_until_detached();
 
-        let primary = site.wait_for_primary();
-        site.wait_in_sync_with_primary(primary);
+        let primary = wait_for_new_primary(&site, engine);
         a.send_local_module_request("reset");
         if primary != 0 {
             swap(&site, 0);

@@ -197,12 +197,12 @@ fn survive_faults(lab: &Arc<Lab>, filesystem: &str, options: &str) {
         let failed = site.wait_for_primary();
         site.nodes[1 - failed].wait_lease_holder("quorum", REACTION_TIMEOUT);
         let load = VolumeLoad::start(&site.nodes[failed]);
+        let engine = site.nodes[failed].engine_pid();
         inject(&mut site, failed, fault);
         heal(&mut site, failed, fault);
         let flushed = load.wait_until_released();
         // An engine that reports its own failure may be restarted on the same node.
-        let primary = site.wait_for_primary();
-        site.wait_in_sync_with_primary(primary);
+        let primary = wait_for_new_primary(&site, engine);
         assert!(!device_path(&site.nodes[1 - primary], "data").exists());
         let content =
             fs::read(site.nodes[primary].mounted_dir().join("records")).expect("read the records");
@@ -260,12 +260,12 @@ fn killed_engine_releases_indirect_users_and_no_other_volume() {
         run_shell(a, &format!("umount --lazy {dir}"));
         wait_for_text_in_log(a, "has been mounted again");
 
+        let engine = a.engine_pid();
         a.kill_named_process("engine");
         users
             .iter_mut()
             .for_each(IdleProcess::wait_until_terminated);
-        let primary = site.wait_for_primary();
-        site.wait_in_sync_with_primary(primary);
+        let primary = wait_for_new_primary(&site, engine);
         a.send_local_module_request("reset");
         if primary == 0 {
             swap(&site, 1);

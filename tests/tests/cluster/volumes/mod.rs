@@ -120,6 +120,22 @@ fn move_directory_into_volume(site: &Site, options: &str) {
     site.wait_in_sync_with_primary(0);
 }
 
+/// Waits until an engine other than `failed_engine` is an in-sync primary, and returns its node. A
+/// daemon releases the volume of a failed engine just before it leaves the primary role.
+fn wait_for_new_primary(site: &Site, failed_engine: Option<i32>) -> usize {
+    let is_new_primary = |node: &Node| {
+        let has_new_engine = node
+            .engine_pid()
+            .is_some_and(|pid| Some(pid) != failed_engine);
+        has_new_engine && node.module_status()["phase"] == "Prim"
+    };
+    let find_primary = || site.nodes.iter().position(is_new_primary);
+    let primary =
+        poll_until_some(REACTION_TIMEOUT, find_primary).expect("a new primary is in sync");
+    site.wait_in_sync_with_primary(primary);
+    primary
+}
+
 fn module_file(node: &Node) -> PathBuf {
     (node.host.dir).join(format!("config/modules/{MODULE}/module.toml"))
 }
