@@ -41,6 +41,27 @@ fn second_holder_of_virtual_ip_is_critical_until_it_is_removed() {
     });
 }
 
+/// Regression test: a client that had resolved the address to the previous primary, while the new one
+/// was cut off, received no announcement for up to a minute. The status was OK meanwhile.
+#[test]
+fn client_with_a_wrong_neighbour_entry_is_corrected() {
+    run_scenario("c-addr-wrong", SCENARIO_TIMEOUT, |lab| {
+        const WRONG_MAC: &str = "02:00:00:00:00:99";
+        let site = Site::start_in_sync(lab, Setup::default());
+        let ip = site.virtual_address();
+        // There are more rounds than the takeover's burst has announcements left.
+        for _ in 0..4 {
+            // The kernel does not revalidate an unused entry.
+            let replace = format!("ip neighbour replace {ip} lladdr {WRONG_MAC} dev br0 nud stale");
+            site.hub.run(replace.split(' '));
+            let show = format!("ip neighbour show to {ip}");
+            let is_corrected = || !site.hub.run(show.split(' ')).contains(WRONG_MAC);
+            poll_until_some(REACTION_TIMEOUT, || is_corrected().then_some(()))
+                .expect("the primary announces its address");
+        }
+    });
+}
+
 /// Regression test: the address was only reported, and clients kept reaching the secondary.
 #[test]
 fn stray_virtual_ip_is_removed_only_while_peer_is_primary() {

@@ -31,6 +31,8 @@ pub const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of conflicting hosts tracked per address. It bounds memory during a flood of
 /// spoofed frames.
 const MAX_TRACKED_CONFLICTS: usize = 16;
+/// The delay from which a periodic announcement is omitted.
+const MAX_REFRESH_DELAY: Duration = Duration::from_secs(1);
 /// The delay after a socket error, which prevents a busy loop if the error persists.
 const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
@@ -270,17 +272,22 @@ impl Shared {
                 state
                     .entries
                     .values()
-                    .filter_map(|entry| Some(entry.schedule.as_ref()?.next_due_at()))
+                    .filter_map(|entry| entry.schedule.as_ref())
+                    .map(|schedule| {
+                        schedule
+                            .next_due_at()
+                            .map_or(next_probe, |due| due.min(next_probe))
+                    })
                     .min()
-                    .map(|due| due.min(next_probe))
             };
             self.wait_for_frame_or_deadline(next);
             for socket in [&self.arp, &self.neighbor] {
                 self.receive_frames(socket, on_conflict);
             }
             self.send_due_announcements();
-            if Instant::now() >= next_probe {
-                self.probe_announced_addresses();
+            if let Some(delay) = Instant::now().checked_duration_since(next_probe) {
+                // After a pause of this process, another node may have taken the addresses over.
+                self.refresh_announced_addresses(delay < MAX_REFRESH_DELAY);
                 next_probe = Instant::now() + PROBE_INTERVAL;
             }
         }
@@ -373,7 +380,10 @@ impl Shared {
 
     /// Probes for other holders of the announced addresses. A host on which an address was merely
     /// configured sends nothing by itself, and its replies to clients are not visible here.
-    fn probe_announced_addresses(&self) {
+    ///
+    /// If `should_announce`, also announces the addresses. That corrects a client that has missed a
+    /// burst or resolved an address while this node was cut off, which no node can observe.
+    fn refresh_announced_addresses(&self, should_announce: bool) {
         let mut state = self.lock();
         let announced: Vec<IpAddr> = state
             .entries
@@ -386,7 +396,7 @@ impl Shared {
                 &mut state,
                 ip,
                 DueAction::AnnounceAndProbe,
-                false,
+                should_announce,
             );
         }
     }
@@ -538,8 +548,8 @@ fn build_neighbor_discovery_filter() -> [SockFilter; 7] {
 // The announcement schedule of an address. It does no I/O, and the time is passed in.
 //
 // An address is announced several times in the first two seconds, because frames can be lost and
-// switches must learn it. It is then announced periodically, for hosts that missed the burst. The
-// burst restarts when another host claims the address.
+// switches must learn it. The burst restarts when another host claims the address. Between bursts,
+// all addresses are announced together with the periodic probes.
 
 /// The announcement times, relative to the start of a burst.
 pub const BURST: [Duration; 5] = [
@@ -549,8 +559,6 @@ pub const BURST: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
 ];
-/// The interval between announcements after the burst.
-pub const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum delay between an announcement and a new burst. It prevents two nodes that claim the
 /// same address from flooding the network.
 pub const DEFENCE_GAP: Duration = Duration::from_millis(50);
@@ -561,7 +569,7 @@ pub struct Schedule {
     start: Instant,
     /// The number of completed steps of the initial burst of announcements.
     steps_done: usize,
-    next: Instant,
+    next: Option<Instant>,
     last: Option<Instant>,
 }
 
@@ -581,29 +589,27 @@ impl Schedule {
         Schedule {
             start: now,
             steps_done: 0,
-            next: now,
+            next: Some(now),
             last: None,
         }
     }
 
-    /// Returns the time at which the next action is due.
-    pub fn next_due_at(&self) -> Instant {
+    /// Returns the time at which the next action is due, or `None` after the burst.
+    pub fn next_due_at(&self) -> Option<Instant> {
         self.next
     }
 
     /// Returns the action that is due at `now` and advances the schedule. Missed announcements are
     /// skipped.
     pub fn take_due_action(&mut self, now: Instant) -> DueAction {
-        if now < self.next {
+        if self.next.is_none_or(|next| now < next) {
             return DueAction::Nothing;
         }
         while self.steps_done < BURST.len() && self.start + BURST[self.steps_done] <= now {
             self.steps_done += 1;
         }
         self.last = Some(now);
-        self.next = BURST
-            .get(self.steps_done)
-            .map_or(now + REFRESH_INTERVAL, |step| self.start + *step);
+        self.next = BURST.get(self.steps_done).map(|step| self.start + *step);
         // Probe at the end of a burst, to detect a host that was too busy to respond at its start.
         if self.steps_done < BURST.len() {
             DueAction::Announce
@@ -617,7 +623,7 @@ impl Schedule {
     pub fn restart_announcement_burst(&mut self, now: Instant) {
         self.start = self.last.map_or(now, |last| now.max(last + DEFENCE_GAP));
         self.steps_done = 0;
-        self.next = self.start;
+        self.next = Some(self.start);
     }
 }
 
@@ -643,17 +649,17 @@ mod tests {
     }
 
     #[test]
-    fn announces_in_burst_then_every_minute() {
+    fn burst_ends_with_a_probe() {
         let start = Instant::now();
         let seen = poll_schedule(&mut Schedule::new(start), start, ms(123_000));
         let times: Vec<u64> = seen.iter().map(|(at, _)| *at).collect();
-        assert_eq!(times, [0, 50, 200, 1000, 2000, 62_000, 122_000]);
+        assert_eq!(times, [0, 50, 200, 1000, 2000]);
         let probes: Vec<u64> = seen
             .iter()
             .filter(|(_, due)| *due == DueAction::AnnounceAndProbe)
             .map(|(at, _)| *at)
             .collect();
-        assert_eq!(probes, [2000, 62_000, 122_000]);
+        assert_eq!(probes, [2000]);
     }
 
     #[test]
@@ -664,12 +670,12 @@ mod tests {
             schedule.take_due_action(start + ms(1500)),
             DueAction::Announce
         );
-        assert_eq!(schedule.next_due_at(), start + ms(2000));
+        assert_eq!(schedule.next_due_at(), Some(start + ms(2000)));
         assert_eq!(
             schedule.take_due_action(start + ms(90_000)),
             DueAction::AnnounceAndProbe
         );
-        assert_eq!(schedule.next_due_at(), start + ms(150_000));
+        assert_eq!(schedule.next_due_at(), None);
     }
 
     #[test]

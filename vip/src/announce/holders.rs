@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The interval at which every announced address is probed.
+/// The interval at which every announced address is probed and announced again.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// The minimum time between a host's first and latest claim for it to count as a holder. A claim
 /// restarts the announcement burst, whose final probe follows after this time.
