@@ -125,6 +125,8 @@ pub enum Command {
     Node(NodeArgs),
     /// Apply changes in the configuration files
     Reload(ReloadArgs),
+    /// Replace the cluster key
+    Key(KeyArgs),
     /// Stop all modules on this node before the machine shuts down
     Shutdown(ShutdownArgs),
     /// Create a support bundle that contains no secrets

@@ -16,7 +16,7 @@ pub fn load_auth_keys(key: Option<&Path>) -> Result<Auth, Failure> {
         return Ok(Auth::Insecure);
     };
     match KeyRing::load(file) {
-        Ok(ring) => Ok(Auth::Keys(ring)),
+        Ok(ring) => Ok(Auth::from(ring)),
         Err(err) => {
             let hint = match &err {
                 KeyError::Io { source, .. } if source.kind() != std::io::ErrorKind::NotFound => {

@@ -286,6 +286,34 @@ pub struct ReloadArgs {
     pub timeout: Duration,
 }
 
+const KEY_EXAMPLES: &str = "\
+Examples:
+  Check that the key can be replaced now:   understudy key rotate --dry-run
+  Replace it on all nodes:                  understudy key rotate
+
+All nodes must be reachable, and every mirror must be in sync or stopped. No service is interrupted.
+If the command fails, run it again.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = KEY_EXAMPLES)]
+pub struct KeyArgs {
+    #[command(subcommand)]
+    pub command: KeyCommand,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Generate a new cluster key, install it on all nodes, and stop accepting the old one
+    Rotate {
+        /// Only check that all nodes are ready
+        #[arg(long)]
+        dry_run: bool,
+        /// Stop waiting after this time; the rotation itself continues
+        #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
+        timeout: Duration,
+    },
+}
+
 const FENCE_EXAMPLES: &str = "\
 Examples:
   understudy fence confirm node2    on node1, after verifying that node2 has no power";

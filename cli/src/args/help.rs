@@ -18,7 +18,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Operate",
         &[
             "status", "log", "wait", "start", "stop", "restart", "swap", "failover", "checks",
-            "sync", "drain", "undrain", "farm", "shutdown",
+            "sync", "drain", "undrain", "farm", "key", "shutdown",
         ],
     ),
     (

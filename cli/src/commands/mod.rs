@@ -6,6 +6,7 @@ mod fence;
 mod help;
 mod import;
 mod kept;
+mod key;
 mod lifecycle;
 mod log;
 mod module;
@@ -55,6 +56,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Farm(args) => status::print_servers_assigned_to_client(args, global),
         Command::Node(args) => setup::run_node_command(args, global),
         Command::Reload(args) => config::run_reload(args, global),
+        Command::Key(args) => key::run_key_command(args, global),
         Command::Shutdown(args) => setup::run_shutdown(args, global),
         Command::Support(args) => support::create_support_bundle(args, global),
         Command::Sync(args) => replica::run_sync_command(args, global),

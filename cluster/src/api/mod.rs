@@ -7,6 +7,7 @@
 //! Changes must only add fields. A field that an older version omits takes its default value.
 
 pub mod codes;
+pub mod keys;
 pub mod setup;
 pub mod status;
 
@@ -140,6 +141,15 @@ pub enum Request {
     },
     /// Checks that the daemon responds. Returns [`Pong`].
     Ping {},
+    /// Replaces the cluster key on all nodes. Returns [`keys::KeyRotation`].
+    KeyRotate {
+        #[serde(default)]
+        dry_run: bool,
+    },
+    /// Checks that this node is ready for a key rotation. Returns [`keys::NodeKeys`].
+    KeyInspect {},
+    /// Performs one step of a key rotation on this node. Returns [`keys::NodeKeys`].
+    KeyUpdate(keys::KeyUpdate),
 }
 
 /// The arguments of a command to a module.

@@ -24,7 +24,8 @@ use std::sync::Arc;
 
 /// The pseudo-key for the content of the cluster key file.
 pub const CLUSTER_KEY: &str = "key_file (content)";
-const WITNESS_KEY: &str = "quorum.key_file (content)";
+/// The pseudo-key for the content of the witness key file.
+pub const WITNESS_KEY: &str = "quorum.key_file (content)";
 
 /// The configuration that a daemon would load if it started now.
 pub struct Files {
@@ -94,9 +95,9 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
             }
             None => found.push("module", ChangeKind::Added, Reload),
         }
-        // A restarted daemon passes these settings to its engines.
+        // The daemon passes these settings to its engines when it reloads or restarts.
         found.changes.retain(|change| {
-            change.activation != DaemonRestart
+            change.activation > DaemonRestart
                 || cluster_changes.iter().all(|other| other.key != change.key)
         });
         (found.changes.into_iter()).for_each(|change| add(Some(&module.name), change));
@@ -136,7 +137,7 @@ fn compare_daemon(node: &Node, files: &Files) -> Vec<KeyChange> {
     found.compare(CLUSTER_KEY, &cluster_key, &files.cluster_key, Reload);
     if let (Some(old), Some(new)) = (&node.quorum.client.key_fingerprint(), &files.witness_key) {
         found.affects_arbitration = true;
-        found.compare(WITNESS_KEY, old, new, DaemonRestart);
+        found.compare(WITNESS_KEY, old, new, Reload);
     }
     found.changes
 }
@@ -160,22 +161,27 @@ pub fn have_all_engines_reported(node: &Node) -> bool {
     })
 }
 
-/// Returns the settings of the module's engine, or `None` if there is none or it does not respond.
-fn query_engine(node: &Node, module: &str) -> Option<Arc<RunningSettings>> {
+/// Returns the PID and the settings of the module's engine, or `None` if there is none or it does
+/// not respond.
+pub fn query_engine(node: &Node, module: &str) -> Option<(u32, Arc<RunningSettings>)> {
     let pid = node.status_store.local_module_status(module)?.engine_pid?;
+    let is_current = |(known, _): &(u32, Arc<RunningSettings>)| *known == pid;
     let cached = node.running.engines.lock().get(module).cloned();
-    if let Some((_, settings)) = cached.filter(|(known, _)| *known == pid) {
-        return Some(settings);
+    if let Some(entry) = cached.filter(is_current) {
+        return Some(entry);
     }
     let response = request_settings(&node.config.paths.run, module, SettingsRequest::Report {});
-    let settings = Arc::new(response.ok()?);
-    (node.running.engines.lock()).insert(module.to_owned(), (pid, settings.clone()));
-    Some(settings)
+    let reported = (pid, Arc::new(response.ok()?));
+    let mut engines = node.running.engines.lock();
+    // A concurrent reload may have stored newer settings.
+    let entry = (engines.get(module).cloned().filter(is_current)).unwrap_or(reported);
+    engines.insert(module.to_owned(), entry.clone());
+    Some(entry)
 }
 
 fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &Module) {
     // The status reports an unresponsive engine, and one from before an upgrade, separately.
-    let Some(running) = query_engine(node, &module.name) else {
+    let Some((_, running)) = query_engine(node, &module.name) else {
         return;
     };
     // A new field does not compile until it has been classified here.
@@ -217,17 +223,14 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         &(&new.peer_addresses, &new.replication_addresses),
         ModuleRestart,
     );
-    // A switchover needs replication between an engine with the old keys and one with the new.
-    let (old_keys, new_keys) = (&running.cluster_key, &files.cluster_key);
-    let are_compatible = old_keys.is_compatible_with(new_keys);
-    let activation = if are_compatible {
-        Switchover
-    } else {
-        ModuleRestart
-    };
-    found.compare(CLUSTER_KEY, old_keys, new_keys, activation);
+    found.compare(
+        CLUSTER_KEY,
+        &running.cluster_key,
+        &files.cluster_key,
+        Reload,
+    );
     if let (Some(old), Some(new)) = (&running.witness_key, &files.witness_key) {
-        found.compare(WITNESS_KEY, old, new, DaemonRestart);
+        found.compare(WITNESS_KEY, old, new, Reload);
     }
     found.compare("quorum", quorum, &new.quorum, DaemonRestart);
     found.compare_optional("fence", fence, &new.fence, DaemonRestart);

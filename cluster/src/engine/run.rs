@@ -12,7 +12,7 @@ use fsrepl::engine::options::{
     RuntimeDirs,
 };
 use fsrepl::engine::{primary, secondary};
-use fsrepl_net::wire::keys::{Auth, KeyError, KeyRing};
+use fsrepl_net::wire::keys::{Auth, KeyError, KeyRing, SharedKeys};
 use fsrepl_types::report::{Failure, FailureKind, Reporter};
 use parking_lot::Mutex;
 use std::io;
@@ -38,7 +38,7 @@ fn run_engine_as_primary_or_secondary(
     dirs: RuntimeDirs,
     report: Reporter,
 ) -> EngineResult {
-    let keys = load_key_ring(&spec.key_file)?;
+    let keys = SharedKeys::new(load_key_ring(&spec.key_file)?);
     let settings =
         LiveSettings::new(spec.clone(), keys.clone(), dirs.clone()).map_err(convert_key_error)?;
     let _settings_server = settings.serve();

@@ -12,7 +12,7 @@ use crate::fencer::Fencer;
 use crate::net::{KeyFingerprints, NodeIdentity, Serials};
 use fsrepl::engine::control::{self, ControlServer};
 use fsrepl::engine::options::RuntimeDirs;
-use fsrepl_net::wire::keys::{KeyError, KeyRing};
+use fsrepl_net::wire::keys::{KeyError, KeyRing, SharedKeys};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 /// The timeout of a report, which an engine gives from memory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout of a reload, which reads two small files and may remove addresses.
+/// The timeout of a reload, which reads three small files and may remove addresses.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings that an engine uses.
@@ -43,7 +43,7 @@ pub struct RunningSettings {
 pub enum SettingsRequest {
     /// Changes nothing.
     Report {},
-    /// Rereads the specification file and the witness keys.
+    /// Rereads the specification file, the cluster keys and the witness keys.
     Reload {},
 }
 
@@ -74,7 +74,7 @@ struct Current {
 
 /// The current settings of this engine process.
 pub(super) struct LiveSettings {
-    keys: KeyRing,
+    keys: SharedKeys,
     dirs: RuntimeDirs,
     /// Never held during I/O, so that a hung disk cannot block the renewal of the virtual IPs.
     current: Mutex<Current>,
@@ -84,7 +84,7 @@ impl LiveSettings {
     /// Creates the settings with which the engine starts.
     pub(super) fn new(
         spec: EngineSpec,
-        keys: KeyRing,
+        keys: SharedKeys,
         dirs: RuntimeDirs,
     ) -> Result<Arc<LiveSettings>, KeyError> {
         let current = Mutex::new(build_current(spec, &keys, &dirs)?);
@@ -111,7 +111,11 @@ impl LiveSettings {
     }
 
     fn report(&self) -> RunningSettings {
-        self.current.lock().settings.clone()
+        RunningSettings {
+            // A reload may have replaced these keys before it failed.
+            cluster_key: KeyFingerprints::of(&self.keys.key_ring()),
+            ..self.current.lock().settings.clone()
+        }
     }
 
     /// Returns the virtual IPs that a primary renews, and those of them whose connections are
@@ -144,6 +148,13 @@ impl LiveSettings {
         if scope == Reload::Arbiters && new == old {
             return Ok(());
         }
+        if scope == Reload::All {
+            // The other settings must still take effect. The status reports the outdated keys.
+            match KeyRing::load(&new.key_file) {
+                Ok(ring) => self.keys.replace(ring),
+                Err(err) => tracing::error!(%err, "failed to reload the cluster keys"),
+            }
+        }
         let mut dropped = old.leased_ips;
         dropped.retain(|ip| !new.leased_ips.contains(ip));
         let is_primary = matches!(new.role, RoleSpec::Primary(_));
@@ -171,7 +182,7 @@ enum Reload {
 
 fn build_current(
     spec: EngineSpec,
-    keys: &KeyRing,
+    keys: &SharedKeys,
     dirs: &RuntimeDirs,
 ) -> Result<Current, KeyError> {
     let quorum = match spec.role {
@@ -187,7 +198,7 @@ fn build_current(
         arbiter: quorum.map(|quorum| Arc::new(build_arbiter(&spec, keys, quorum, dirs))),
         settings: RunningSettings {
             spec,
-            cluster_key: KeyFingerprints::of(keys),
+            cluster_key: KeyFingerprints::of(&keys.key_ring()),
             witness_key,
         },
     })
@@ -195,7 +206,7 @@ fn build_current(
 
 fn build_arbiter(
     spec: &EngineSpec,
-    keys: &KeyRing,
+    keys: &SharedKeys,
     quorum: QuorumClient,
     dirs: &RuntimeDirs,
 ) -> ClusterArbiter {
@@ -210,7 +221,7 @@ fn build_arbiter(
         peer: spec.peer,
         module: spec.module.clone(),
         peer_addresses: spec.peer_addresses.clone(),
-        keys: keys.clone().into(),
+        keys: keys.clone(),
         // Serial numbers serve to detect a peer that `node replace` has replaced. The engine omits
         // that check, because a replaced server's daemon refuses its requests anyway.
         serials: Serials::default(),

@@ -131,6 +131,7 @@ impl EngineSpec {
     /// Copies the settings that a running engine can change from `new`.
     pub fn adopt_live_settings(&mut self, new: &EngineSpec) {
         self.adopt_arbiters(new);
+        self.key_file.clone_from(&new.key_file);
         self.profile = Profile {
             // The replication threads hold their own copy.
             degrade: self.profile.degrade,

@@ -240,7 +240,7 @@ fn derive_connection_key(session: &[u8]) -> Auth {
     let id = *id_material
         .first_chunk()
         .expect("a 32-byte hash should have a 16-byte prefix");
-    Auth::Keys(KeyRing::new(vec![Key::new(id, secret)]).expect("one key should form a key ring"))
+    Auth::from(KeyRing::new(vec![Key::new(id, secret)]).expect("one key should form a key ring"))
 }
 
 /// Receives and decodes one message after the exchange.

@@ -293,6 +293,10 @@ impl ConnectionPool {
             if idle_for >= limits::CLIENT_IDLE_TIMEOUT || !secure.is_open_with_no_pending_data() {
                 continue;
             }
+            // During a key rotation, the other side may stop accepting any key but the first.
+            if secure.key_id() != self.keys.key_ring().key_for_new_connections().id {
+                continue;
+            }
             if idle_for < limits::PROBE_AFTER_IDLE {
                 return Some(secure);
             }

@@ -26,6 +26,7 @@ pub mod server;
 mod tests;
 
 pub use client::{CallError, Client, ConnectionPool, PoolPurpose, connect_replication};
+pub use fsrepl_net::wire::SharedKeys;
 pub use message::{DecodeError, ErrorCode, Message};
 pub use server::{
     Acceptor, Caller, ConnectionSlot, Handler, NewConnection, ReplicationHandler, Server,
@@ -33,7 +34,7 @@ pub use server::{
 
 use cluster_config::Cluster;
 use cluster_core::NodeId;
-use fsrepl_net::wire::{Auth, KeyRing};
+use fsrepl_net::wire::{Key, KeyRing};
 use parking_lot::RwLock;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
@@ -43,32 +44,6 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The cluster's keys. All clones share them, so a key rotation takes effect everywhere at once.
-#[derive(Clone, Debug)]
-pub struct SharedKeys(Arc<RwLock<KeyRing>>);
-
-impl SharedKeys {
-    /// Wraps the key ring from a key file.
-    pub fn new(ring: KeyRing) -> SharedKeys {
-        SharedKeys(Arc::new(RwLock::new(ring)))
-    }
-
-    /// Replaces the keys. Open connections are not affected.
-    pub fn replace(&self, ring: KeyRing) {
-        *self.0.write() = ring;
-    }
-
-    /// Returns the current keys.
-    pub fn key_ring(&self) -> KeyRing {
-        self.0.read().clone()
-    }
-
-    /// Returns the current keys for a handshake.
-    pub fn handshake_keys(&self) -> Auth {
-        Auth::Keys(self.key_ring())
-    }
-}
-
 /// Identifies the keys of a ring in their order. The keys cannot be derived from it.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct KeyFingerprints(Vec<String>);
@@ -76,28 +51,32 @@ pub struct KeyFingerprints(Vec<String>);
 impl KeyFingerprints {
     /// Computes the fingerprints of `ring`.
     pub fn of(ring: &KeyRing) -> KeyFingerprints {
-        let fingerprints = ring.iter().map(|key| {
-            let mut hasher = blake3::Hasher::new();
-            hasher.update(&key.id);
-            hasher.update(&key.derive_secret("understudy key fingerprint 1"));
-            hasher.finalize().to_hex()[..16].to_owned()
-        });
-        KeyFingerprints(fingerprints.collect())
+        KeyFingerprints(ring.iter().map(compute_key_fingerprint).collect())
     }
 
-    /// Returns true if each ring accepts the key with which the other opens connections.
-    pub fn is_compatible_with(&self, other: &KeyFingerprints) -> bool {
-        let accepts = |listener: &Self, dialer: &Self| {
-            (dialer.0.first()).is_some_and(|key| listener.0.contains(key))
-        };
-        accepts(self, other) && accepts(other, self)
+    /// Returns the fingerprint of the key for new connections, or `None` if a peer sent no keys.
+    pub fn first(&self) -> Option<&str> {
+        self.0.first().map(String::as_str)
+    }
+
+    /// Returns true if the ring has the key with this fingerprint.
+    pub fn contains(&self, fingerprint: &str) -> bool {
+        self.0.iter().any(|other| other == fingerprint)
     }
 }
 
-impl From<KeyRing> for SharedKeys {
-    fn from(ring: KeyRing) -> SharedKeys {
-        SharedKeys::new(ring)
+impl From<Vec<String>> for KeyFingerprints {
+    fn from(fingerprints: Vec<String>) -> KeyFingerprints {
+        KeyFingerprints(fingerprints)
     }
+}
+
+/// Returns 16 hexadecimal digits that identify the ID and the secret of `key`.
+pub fn compute_key_fingerprint(key: &Key) -> String {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&key.id);
+    hasher.update(&key.derive_secret("understudy key fingerprint 1"));
+    hasher.finalize().to_hex()[..16].to_owned()
 }
 
 /// The cluster name, node name and server serial number with which each side identifies itself in

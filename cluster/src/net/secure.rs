@@ -58,6 +58,9 @@ pub enum SecureError {
     /// The peer violated the protocol.
     #[error("protocol error: {0}")]
     Malformed(&'static str),
+    /// The key with which the connection was authenticated is no longer accepted.
+    #[error("the connection's key was removed from the key file")]
+    KeyRemoved,
     /// The deadline passed.
     #[error("timed out")]
     Timeout,

@@ -224,6 +224,9 @@ impl Dispatcher {
     ) -> Result<(), SecureError> {
         secure.wait_for_message(Instant::now() + limits::SERVER_IDLE_TIMEOUT)?;
         let message = secure.recv(Instant::now() + limits::REQUEST_TIMEOUT)?;
+        if self.keys.key_ring().find(&secure.key_id()).is_none() {
+            return Err(SecureError::KeyRemoved);
+        }
         let (kind, response) = match message.kind {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => {

@@ -317,13 +317,15 @@ fn keys_rotate_without_interruption() {
     ] {
         client_ring.replace(test_keys(client_keys).key_ring());
         ring.replace(test_keys(server_keys).key_ring());
-        client.close_idle_connections();
         assert_eq!(
             client.send_raw_request(b"\0", LONG_TIMEOUT).is_ok(),
             server_keys.contains(&client_keys[0]),
             "{client_keys:?} {server_keys:?}"
         );
     }
+    // Regression test: an open connection stayed usable after its key had been removed.
+    ring.replace(test_keys(&[3]).key_ring());
+    assert!(client.send_raw_request(b"\0", LONG_TIMEOUT).is_err());
 }
 
 #[test]

@@ -364,7 +364,7 @@ impl ClusterStore {
 
     /// Returns all keys for use in a handshake, or `None` if there are none.
     pub fn handshake_keys(&self) -> Option<Auth> {
-        self.ring.clone().map(Auth::Keys)
+        self.ring.clone().map(Auth::from)
     }
 
     /// Reloads the keys if any file has changed. An error in one file affects only its cluster.

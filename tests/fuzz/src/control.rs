@@ -90,7 +90,7 @@ fn build_preface_seeds() -> Vec<Vec<u8>> {
 
 /// Reassembles messages from the frames of a peer that has the key.
 fn fuzz_control_channel(input: &[u8]) -> bool {
-    let auth = Auth::Keys(fixed_key_ring());
+    let auth = Auth::from(fixed_key_ring());
     let (local, peer) = sockets::connect_loopback_pair();
     std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -62,7 +62,7 @@ const HELLO: &[u8] = b"hello";
 fn fuzz_handshake(input: &[u8]) -> bool {
     let is_keyed = input.first().is_some_and(|byte| byte & 2 != 0);
     let auth = match is_keyed {
-        true => Auth::Keys(fixed_key_ring()),
+        true => Auth::from(fixed_key_ring()),
         false => Auth::Insecure,
     };
     let Some((client, server)) = run_protocol_with_tampered_stream(

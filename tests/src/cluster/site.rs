@@ -61,7 +61,8 @@ pub struct Site {
     pub nodes: [Node; 2],
     lab: Arc<Lab>,
     networks: Vec<Network>,
-    keys: [PathBuf; 2],
+    /// The key files of the cluster and of the witness, which both nodes share.
+    pub keys: [PathBuf; 2],
     data: Vec<PathBuf>,
     witness: Option<Engine>,
     /// The etcd cluster, if it is used instead of the witness.

@@ -84,7 +84,7 @@ fn edits_are_reported_until_every_process_uses_them() {
         site.wait_in_sync_with_primary(0);
         (0..2).for_each(|index| wait_for_pending_keys(&site.nodes[0], index, &[]));
 
-        // Regression test: a reload replaced only the daemon's key, and reported nothing.
+        // Regression test: a reload replaced only the daemon's key, and not the engine's.
         let key = create_key(&lab.dir.join("rotated"), 2);
         edit(&site.nodes[0], "cluster.toml", |text| {
             let line = text.lines().find(|line| line.starts_with("key_file"));
@@ -92,11 +92,9 @@ fn edits_are_reported_until_every_process_uses_them() {
             fs::copy(&key, path.expect("a key file")).expect("replace the key");
             text
         });
-        let output = site.nodes[0].run_cli(["reload"]);
-        assert!(
-            output.contains("key_file (content): changed, not in effect"),
-            "{output}"
-        );
+        wait_for_pending_keys(&site.nodes[0], 0, &["key_file (content)"]);
+        site.nodes[0].run_cli(["reload"]);
+        wait_for_pending_keys(&site.nodes[0], 0, &[]);
     });
 }
 

@@ -43,6 +43,7 @@ mod holder;
 mod host_gone;
 mod isolated;
 mod joining;
+mod key_rotation;
 mod link_cut;
 mod lossy_network;
 mod many_modules;

@@ -20,9 +20,11 @@ pub struct RunningConfig {
     pub reloads: AtomicU64,
     /// The result of the last comparison, which is also sent to the other nodes.
     pub status: Arc<RwLock<ConfigStatus>>,
-    /// The PID and the settings of each module's last queried engine. Only a starting daemon
-    /// changes an engine's settings, so one query for each engine is enough.
+    /// The PID and the settings of each module's last queried engine. They change only at this
+    /// daemon's request, so one query for each engine is enough.
     pub engines: Mutex<BTreeMap<String, (u32, Arc<RunningSettings>)>>,
+    /// Held while the key files are reloaded or changed, and while a push relinks them.
+    pub key_files: Mutex<()>,
     /// Runs a comparison for each item. It is set once the modules are loaded.
     pub comparisons: OnceLock<IoQueue<()>>,
 }

@@ -18,9 +18,7 @@ use crate::api::{
 use crate::daemon::auxiliary::Feature;
 use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::ModuleHandle;
-use crate::daemon::pending_changes::{
-    CLUSTER_KEY, Files, list_pending_changes, list_unapplied_cluster_keys,
-};
+use crate::daemon::pending_changes::{Files, list_pending_changes, list_unapplied_cluster_keys};
 use crate::daemon::{config_monitor, operator, registry};
 use crate::net;
 use cluster_config::Module;
@@ -52,8 +50,10 @@ pub fn collect_config_files(config: &LocalConfig) -> Result<ConfigFiles, Failure
 
 /// Replaces this node's configuration and reloads it.
 pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
+    let key_files = node.running.key_files.lock();
     cluster_config::push::install_config(&node.config.dir, files)
         .map_err(|err| build_config_failure("cannot install the configuration", err))?;
+    drop(key_files);
     let mut applied = reload_config(node).map_err(|failure| Failure {
         operation: format!("installed the files, but {}", failure.operation),
         ..failure
@@ -323,11 +323,9 @@ fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
         .configure_channels(&cluster.notify)
         .map_err(|err| build_config_failure("cannot configure notifications", err))?;
     node.running.notify.write().clone_from(&cluster.notify);
-    let keys = crate::engine::load_key_ring(&node.config.cluster.key_file)?;
-    if keys != node.peers.keys.key_ring() {
-        let text = format!("{CLUSTER_KEY}: the daemon uses the new keys for new connections");
+    for key in super::keys::reload_keys(node)? {
+        let text = format!("{key}: the new keys take effect now");
         changes.push(change("cluster.toml", text));
-        node.peers.keys.replace(keys);
     }
     if list_unapplied_cluster_keys(node, &cluster).is_empty() {
         node.config.digest.write().clone_from(&cluster.digest);

@@ -6,6 +6,8 @@ pub mod create;
 mod engine;
 mod farm_checks;
 mod first_start;
+mod key_rotation;
+mod keys;
 mod push_failure;
 mod push_notes;
 pub mod status;
@@ -76,6 +78,7 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
             node: name,
             dry_run,
         } => to_json(config::replace_node(node, &name, dry_run)?),
+        Request::KeyRotate { dry_run } => to_json(key_rotation::rotate_cluster_key(node, dry_run)?),
         other => execute_request_locally(node, other),
     }
 }
@@ -131,6 +134,8 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
+        Request::KeyInspect {} => to_json(keys::inspect_keys(node)?),
+        Request::KeyUpdate(update) => to_json(keys::update_keys(node, &update)?),
         Request::ConfigPack {} => to_json(config::collect_config_files(&node.config)?),
         Request::ConfigUnpack { files } => to_json(config::install_config(node, &files)?),
         Request::ConfigFactsHere {} => {

@@ -557,6 +557,8 @@ impl HeartbeatThread {
     }
 
     fn receive_pending_datagrams(&mut self) {
+        // All phases of a key rotation can pass between two ticks.
+        self.rekey();
         let mut buffer = [0; BUFFER_LEN];
         for socket in 0..self.shared.links.sockets.len() {
             for _ in 0..limits::DATAGRAM_BATCH {
@@ -758,7 +760,7 @@ impl HeartbeatThread {
         }
     }
 
-    /// Switches to new keys if they were replaced since the last tick.
+    /// Switches to new keys if they were replaced since the last call.
     fn rekey(&mut self) {
         let ring = self.keys.key_ring();
         if ring == self.ring {

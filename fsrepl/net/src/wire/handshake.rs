@@ -332,7 +332,7 @@ fn check_connector_greeting(
         (Auth::Keys(_), MODE_INSECURE) => {
             return Err((STATUS_BAD_MODE, HandshakeError::PeerInsecure));
         }
-        (Auth::Keys(ring), _) => match ring.find(&theirs.key_id) {
+        (Auth::Keys(keys), _) => match keys.key_ring().find(&theirs.key_id) {
             Some(key) => Some(key.clone()),
             None => return Err((STATUS_BAD_KEY, key_mismatch_error(theirs))),
         },
@@ -394,7 +394,7 @@ fn key_mismatch_error(connector: &Greeting) -> HandshakeError {
 fn preferred_key(auth: &Auth) -> Option<Key> {
     match auth {
         Auth::Insecure => None,
-        Auth::Keys(ring) => Some(ring.key_for_new_connections().clone()),
+        Auth::Keys(keys) => Some(keys.key_ring().key_for_new_connections().clone()),
     }
 }
 

@@ -6,6 +6,7 @@
 
 use crate::limits;
 use aws_lc_rs::rand;
+use parking_lot::RwLock;
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -25,7 +26,46 @@ pub enum Auth {
     /// No authentication or encryption. Any client that can reach the port is trusted.
     Insecure,
     /// Both sides prove that they hold one of these keys.
-    Keys(KeyRing),
+    Keys(SharedKeys),
+}
+
+/// A key ring that can be replaced. All clones share it, so a key rotation takes effect everywhere
+/// in the process at once.
+#[derive(Clone, Debug)]
+pub struct SharedKeys(Arc<RwLock<KeyRing>>);
+
+impl SharedKeys {
+    /// Wraps the key ring from a key file.
+    pub fn new(ring: KeyRing) -> SharedKeys {
+        SharedKeys(Arc::new(RwLock::new(ring)))
+    }
+
+    /// Replaces the keys for all later handshakes. This does not close any connection.
+    pub fn replace(&self, ring: KeyRing) {
+        *self.0.write() = ring;
+    }
+
+    /// Returns the current keys.
+    pub fn key_ring(&self) -> KeyRing {
+        self.0.read().clone()
+    }
+
+    /// Returns the authentication for handshakes, which follows later replacements.
+    pub fn handshake_keys(&self) -> Auth {
+        Auth::Keys(self.clone())
+    }
+}
+
+impl From<KeyRing> for SharedKeys {
+    fn from(ring: KeyRing) -> SharedKeys {
+        SharedKeys::new(ring)
+    }
+}
+
+impl From<KeyRing> for Auth {
+    fn from(ring: KeyRing) -> Auth {
+        Auth::Keys(ring.into())
+    }
 }
 
 /// A secret and its public ID.
@@ -54,6 +94,16 @@ impl Key {
         rand::fill(&mut key.id).map_err(|_| KeyError::Random)?;
         rand::fill(key.secret.as_mut()).map_err(|_| KeyError::Random)?;
         Ok(key)
+    }
+
+    /// Returns the key, including its secret, as a line of a key file without the line break.
+    pub fn to_line(&self) -> Zeroizing<String> {
+        Zeroizing::new(format!("{} {}", Hex(&self.id), Hex(self.secret())))
+    }
+
+    /// Parses the result of [`Key::to_line`]. Returns `None` if it is invalid.
+    pub fn from_line(line: &str) -> Option<Key> {
+        parse_key(line)
     }
 
     /// Derives an independent secret for `purpose`. Every node with this key derives the same one.
@@ -144,15 +194,8 @@ impl KeyRing {
     /// # Errors
     /// Returns [`KeyError::Exists`] if the path exists. A partially written file is removed.
     pub fn generate_file(path: &Path) -> Result<Self, KeyError> {
-        let key = Key::generate()?;
-        let text = Zeroizing::new(format!(
-            "{VERSION}\n\
-             # ID SECRET: one key a line, the first is used for new connections. Keep this file \
-             private.\n\
-             {} {}\n",
-            Hex(&key.id),
-            Hex(key.secret())
-        ));
+        let ring = KeyRing([Key::generate()?].into());
+        let text = ring.to_file_text();
         let mut file = match OpenOptions::new()
             .write(true)
             .create_new(true)
@@ -174,7 +217,23 @@ impl KeyRing {
             let _ = std::fs::remove_file(path);
             return Err(io_error_mapper(path, "write")(e));
         }
-        Ok(KeyRing([key].into()))
+        Ok(ring)
+    }
+
+    /// Returns the content of a key file with these keys.
+    pub fn to_file_text(&self) -> Zeroizing<String> {
+        // Reserve the space, so that growing the string leaves no copy of a secret behind.
+        let mut text = Zeroizing::new(String::with_capacity(256 + 100 * self.0.len()));
+        text.push_str(VERSION);
+        text.push_str(
+            "\n# ID SECRET: one key a line, the first is used for new connections. Keep this file \
+             private.\n",
+        );
+        for key in self.iter() {
+            text.push_str(&key.to_line());
+            text.push('\n');
+        }
+        text
     }
 
     /// Loads a key file.
@@ -442,7 +501,7 @@ mod tests {
 
     #[test]
     fn the_secret_is_never_printed() {
-        let auth = Auth::Keys(
+        let auth = Auth::from(
             KeyRing::new(vec![Key::new([0xab; 16], [0xcd; 32])]).expect("a valid key ring"),
         );
         let message = format!("{auth:?}");

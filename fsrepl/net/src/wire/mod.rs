@@ -15,7 +15,7 @@ mod tests;
 
 pub use frame::{Frame, FrameReader, Header, Opener, Recv, Sealer};
 pub use handshake::{Channel, Established, HandshakeError, accept, connect};
-pub use keys::{Auth, Key, KeyError, KeyRing};
+pub use keys::{Auth, Key, KeyError, KeyRing, SharedKeys};
 use std::io;
 
 // Errors that end a connection.

@@ -14,7 +14,7 @@ fn make_test_key(n: u8) -> Key {
 }
 
 fn auth_with_keys(numbers: &[u8]) -> Auth {
-    Auth::Keys(
+    Auth::from(
         KeyRing::new(numbers.iter().map(|n| make_test_key(*n)).collect())
             .expect("a valid key ring"),
     )
@@ -248,7 +248,7 @@ fn acceptor_accepts_any_key_in_its_key_ring() {
 #[test]
 fn key_mismatch_is_reported_on_both_sides() {
     let same_id =
-        Auth::Keys(KeyRing::new(vec![Key::new([1; 16], [9; 32])]).expect("a valid key ring"));
+        Auth::from(KeyRing::new(vec![Key::new([1; 16], [9; 32])]).expect("a valid key ring"));
     for far in [auth_with_keys(&[2]), same_id] {
         let (near, far) = handshake_with_auth(auth_with_keys(&[1]), far, Channel::Ordered);
         for end in [near, far] {

@@ -1,0 +1,45 @@
+//! The requests and responses of a key rotation (ADR 93).
+
+use crate::net::KeyFingerprints;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A key with its secret, as a line of a key file. `Debug` does not print it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct SecretKey(pub String);
+
+impl fmt::Debug for SecretKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretKey(..)")
+    }
+}
+
+/// A change of one node's cluster keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyUpdate {
+    /// The keys that the node must have now. Otherwise it refuses the change.
+    pub expected: KeyFingerprints,
+    /// The fingerprints of the keys that it has afterwards, in their new order.
+    pub order: Vec<String>,
+    /// The key in `order` that the node does not have yet, if any.
+    #[serde(default)]
+    pub added: Option<SecretKey>,
+}
+
+/// The cluster keys that a node's key file, daemon and engines all have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeKeys {
+    pub schema: u32,
+    pub keys: KeyFingerprints,
+}
+
+/// The response to [`super::Request::KeyRotate`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRotation {
+    pub schema: u32,
+    /// The nodes whose key was replaced, or would be in a dry run.
+    pub nodes: Vec<String>,
+    /// The fingerprint of the new key, or `None` in a dry run.
+    pub fingerprint: Option<String>,
+}

@@ -1,0 +1,186 @@
+//! Implements `understudy key rotate` (ADR 93).
+//!
+//! All nodes first accept the new key, then use it, and finally drop the others. After each step on
+//! each node, every node accepts the key with which any node opens connections. An interrupted
+//! rotation therefore needs neither a record nor a rollback, and the next rotation completes it.
+
+use super::keys::CANNOT_ROTATE;
+use super::{build_refusal_failure, execute_request_on_node};
+use crate::api::keys::{KeyRotation, KeyUpdate, NodeKeys, SecretKey};
+use crate::api::{Request, SCHEMA};
+use crate::daemon::node::Node;
+use crate::net::{KeyFingerprints, compute_key_fingerprint};
+use cluster_config::NodeConfig;
+use fsrepl::engine::control::decode_response;
+use fsrepl_net::wire::Key;
+use fsrepl_types::report::{Failure, FailureKind};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Replaces the cluster key on all nodes.
+///
+/// # Errors
+/// A node is unreachable or not ready, in which case nothing has changed, or a step has failed.
+pub fn rotate_cluster_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation, Failure> {
+    let members = &node.config.cluster.nodes;
+    let call = |member: &NodeConfig, request: Request| {
+        let response = execute_request_on_node(node, member.id, &request)?;
+        decode_response::<NodeKeys>(&member.name, response).map(|response| response.keys)
+    };
+    let inspected = members
+        .iter()
+        .map(|member| call(member, Request::KeyInspect {}));
+    let rings: Vec<KeyFingerprints> = inspected.collect::<Result<_, _>>()?;
+    let key = Key::generate()
+        .map_err(|err| Failure::new(FailureKind::Failed, CANNOT_ROTATE, err.to_string(), ""))?;
+    let Some(steps) = plan_rotation(rings, &key) else {
+        return Err(build_refusal_failure(
+            CANNOT_ROTATE,
+            "a node does not accept the key that another node uses",
+            "copy the key file of one node to the others, and run `understudy reload` on them",
+        ));
+    };
+    let mut rotation = KeyRotation {
+        schema: SCHEMA,
+        nodes: members.iter().map(|member| member.name.clone()).collect(),
+        fingerprint: None,
+    };
+    if dry_run {
+        return Ok(rotation);
+    }
+    let updates = (steps.into_iter()).map(|(index, update)| (index, Request::KeyUpdate(update)));
+    // An engine that has started in the meantime may have read an earlier key file.
+    let inspections = (0..members.len()).map(|index| (index, Request::KeyInspect {}));
+    for (index, request) in updates.chain(inspections) {
+        call(&members[index], request).map_err(|failure| Failure {
+            hint: format!(
+                "{}; then run `understudy key rotate` again, because the old key may still be \
+                 accepted",
+                failure.hint
+            ),
+            ..failure
+        })?;
+    }
+    let fingerprint = compute_key_fingerprint(&key);
+    tracing::info!(fingerprint, "rotated the cluster key");
+    rotation.fingerprint = Some(fingerprint);
+    Ok(rotation)
+}
+
+/// Returns the steps that replace `rings` by `key`, each with the index of its node. Returns `None`
+/// if a node does not accept the key that another one uses.
+///
+/// Every rotation visits the nodes in the same order, and each step names the keys that it expects.
+/// Of two concurrent rotations, one therefore fails before it can separate the nodes.
+fn plan_rotation(mut rings: Vec<KeyFingerprints>, key: &Key) -> Option<Vec<(usize, KeyUpdate)>> {
+    let first_keys = rings.iter().map(|ring| ring.first().map(str::to_owned));
+    let first_keys: Vec<String> = first_keys.collect::<Option<_>>()?;
+    // Keys that no node uses are dropped at once, so that interruptions do not fill the rings.
+    let in_use: BTreeSet<&String> = first_keys.iter().collect();
+    if !(rings.iter()).all(|ring| in_use.iter().all(|used| ring.contains(used))) {
+        return None;
+    }
+    let (new, mut steps) = (compute_key_fingerprint(key), Vec::new());
+    for phase in [Phase::Accept, Phase::Use, Phase::Retire] {
+        for (index, (ring, first)) in rings.iter_mut().zip(&first_keys).enumerate() {
+            let others = in_use.iter().copied().filter(|used| *used != first);
+            let old = std::iter::once(first).chain(others);
+            let order: Vec<String> = match phase {
+                Phase::Accept => old.chain([&new]).cloned().collect(),
+                Phase::Use => std::iter::once(&new).chain(old).cloned().collect(),
+                Phase::Retire => vec![new.clone()],
+            };
+            let update = KeyUpdate {
+                expected: std::mem::replace(ring, order.clone().into()),
+                order,
+                added: (phase == Phase::Accept).then(|| SecretKey(key.to_line().to_string())),
+            };
+            steps.push((index, update));
+        }
+    }
+    Some(steps)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Accept the new key.
+    Accept,
+    /// Open connections with the new key.
+    Use,
+    /// Stop accepting all other keys.
+    Retire,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::keys::apply_update;
+    use super::*;
+    use fsrepl_net::wire::KeyRing;
+
+    fn create_key(number: u8) -> Key {
+        Key::new([number; 16], [number; 32])
+    }
+
+    fn create_rings(nodes: usize, number: u8) -> Vec<KeyRing> {
+        vec![KeyRing::new(vec![create_key(number)]).unwrap(); nodes]
+    }
+
+    fn plan(rings: &[KeyRing], number: u8) -> Option<Vec<(usize, KeyUpdate)>> {
+        let fingerprints = rings.iter().map(KeyFingerprints::of).collect();
+        plan_rotation(fingerprints, &create_key(number))
+    }
+
+    fn can_communicate(rings: &[KeyRing]) -> bool {
+        rings.iter().all(|dialer| {
+            let id = dialer.key_for_new_connections().id;
+            rings.iter().all(|listener| listener.find(&id).is_some())
+        })
+    }
+
+    /// Performs a step and checks the invariant. Returns false if the node refuses it.
+    fn perform(rings: &mut [KeyRing], (index, update): &(usize, KeyUpdate)) -> bool {
+        let Some(ring) = apply_update(&rings[*index], update) else {
+            return false;
+        };
+        rings[*index] = ring;
+        assert!(can_communicate(rings), "{rings:?}");
+        true
+    }
+
+    #[test]
+    fn rotation_completes_after_two_interruptions_at_any_steps() {
+        for (first, second) in (0..=9).flat_map(|first| (0..=9).map(move |other| (first, other))) {
+            let mut rings = create_rings(3, 1);
+            for (number, count) in [(2, first), (3, second), (4, 9)] {
+                let steps = plan(&rings, number).unwrap();
+                assert!(steps[..count].iter().all(|step| perform(&mut rings, step)));
+            }
+            assert_eq!(rings, create_rings(3, 4));
+        }
+    }
+
+    #[test]
+    fn concurrent_rotations_never_separate_the_nodes() {
+        for (head_start, schedule) in (0..6).flat_map(|at| (0..1 << 12).map(move |bits| (at, bits)))
+        {
+            let mut rings = create_rings(2, 1);
+            let mut earlier = plan(&rings, 2).unwrap().into_iter();
+            for step in earlier.by_ref().take(head_start) {
+                assert!(perform(&mut rings, &step));
+            }
+            let mut rotations = [earlier, plan(&rings, 3).unwrap().into_iter()];
+            for turn in 0..12 {
+                let rotation = &mut rotations[schedule >> turn & 1_usize];
+                if (rotation.next()).is_some_and(|step| !perform(&mut rings, &step)) {
+                    *rotation = Vec::new().into_iter();
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn nodes_with_different_keys_are_refused() {
+        let rings = [create_rings(1, 1), create_rings(1, 2)].concat();
+        assert!(!can_communicate(&rings) && plan(&rings, 3).is_none());
+    }
+}

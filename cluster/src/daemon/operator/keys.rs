@@ -1,0 +1,198 @@
+//! Changes the keys of this node's daemon and engines, at a reload or during a key rotation.
+
+use super::build_refusal_failure;
+use crate::api::SCHEMA;
+use crate::api::keys::{KeyUpdate, NodeKeys};
+use crate::arbiter::QuorumClient;
+use crate::daemon::config_monitor;
+use crate::daemon::node::Node;
+use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine};
+use crate::engine::is_daemon_managed;
+use crate::engine::{SettingsRequest, load_key_ring, request_settings};
+use crate::net::compute_key_fingerprint;
+use crate::net::{KeyFingerprints, SharedKeys};
+use cluster_config::Quorum;
+use cluster_core::failover::State;
+use fsrepl::engine::control::list_running_engines;
+use fsrepl_net::wire::{Key, KeyRing};
+use fsrepl_types::report::{Failure, FailureKind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// The operation in the errors of a key rotation.
+pub const CANNOT_ROTATE: &str = "cannot rotate the cluster key";
+
+/// Rereads the cluster keys and the witness keys from the paths with which the daemon started.
+/// Returns the pseudo-keys of the files that have changed.
+///
+/// # Errors
+/// The cluster's key file is invalid, in which case nothing has changed. An engine that does not
+/// respond is not an error, because the status reports its outdated keys.
+pub fn reload_keys(node: &Node) -> Result<Vec<&'static str>, Failure> {
+    let _key_files = node.running.key_files.lock();
+    let cluster = &node.config.cluster;
+    let mut changed = Vec::new();
+    let mut replace = |name, keys: &SharedKeys, ring: KeyRing| {
+        if ring != keys.key_ring() {
+            keys.replace(ring);
+            changed.push(name);
+        }
+    };
+    replace(
+        CLUSTER_KEY,
+        &node.peers.keys,
+        load_key_ring(&cluster.key_file)?,
+    );
+    if let (Some(Quorum::Witness { key_file, .. }), QuorumClient::Witness { keys, .. }) =
+        (&cluster.quorum, &node.quorum.client)
+    {
+        // The status reports an invalid file. It may also be gone because the witness is being
+        // removed from the configuration.
+        match KeyRing::load(key_file) {
+            Ok(ring) => replace(WITNESS_KEY, keys, ring),
+            Err(err) => tracing::warn!(%err, "failed to reload the witness keys"),
+        }
+    }
+    for module in node.modules.names() {
+        update_engine(node, &module);
+    }
+    Ok(changed)
+}
+
+/// Makes the engine of `module` reread its key files, if it has other keys than the daemon.
+fn update_engine(node: &Node, module: &str) {
+    let Some((pid, running)) = query_engine(node, module) else {
+        return;
+    };
+    let has_current_keys = running.cluster_key == KeyFingerprints::of(&node.peers.keys.key_ring())
+        && (running.witness_key.is_none()
+            || running.witness_key == node.quorum.client.key_fingerprint());
+    if has_current_keys {
+        return;
+    }
+    let response = request_settings(&node.config.paths.run, module, SettingsRequest::Reload {});
+    let mut engines = node.running.engines.lock();
+    match response {
+        Ok(settings) => drop(engines.insert(module.to_owned(), (pid, Arc::new(settings)))),
+        Err(err) => {
+            // The engine may still carry out the request, so its settings are unknown.
+            engines.remove(module);
+            tracing::warn!(module, %err, "failed to pass the keys to the replication engine");
+        }
+    }
+}
+
+/// Returns this node's cluster keys.
+///
+/// # Errors
+/// A mirror is neither in sync nor stopped, or the files differ from what the processes use.
+pub fn inspect_keys(node: &Node) -> Result<NodeKeys, Failure> {
+    let _key_files = node.running.key_files.lock();
+    let running = &node.config.cluster;
+    if !cluster_config::load_cluster(&node.config.dir).is_ok_and(|in_file| {
+        in_file.nodes.len() == running.nodes.len() && in_file.key_file == running.key_file
+    }) {
+        return Err(build_refusal_failure(
+            CANNOT_ROTATE,
+            format!(
+                "cluster.toml on {} is invalid, or has other nodes or another key file than the \
+                 daemon uses",
+                node.name()
+            ),
+            "run `understudy config check` there, and restart the daemon",
+        ));
+    }
+    for handle in node.modules.list() {
+        let name = &handle.module.name;
+        let state = (node.status_store.local_module_status(name)).and_then(|one| one.state.known());
+        let is_settled = matches!(state, Some(State::Prim | State::Second | State::Stop));
+        if handle.peer_of(node.config.local_id).is_some() && !is_settled {
+            return Err(build_refusal_failure(
+                CANNOT_ROTATE,
+                format!("module {name} is not in sync on {}", node.name()),
+                "wait until it is in sync, or stop it on both nodes",
+            ));
+        }
+    }
+    confirm_keys(node)
+}
+
+/// Stores new cluster keys durably, and then passes them to the daemon and the engines.
+///
+/// # Errors
+/// The node does not have the expected keys, the file cannot be written, or an engine has not
+/// confirmed the new keys. In the last case, the file and the daemon have them nevertheless.
+pub fn update_keys(node: &Node, update: &KeyUpdate) -> Result<NodeKeys, Failure> {
+    let key_files = node.running.key_files.lock();
+    let Some(ring) = apply_update(&node.peers.keys.key_ring(), update) else {
+        return Err(build_refusal_failure(
+            CANNOT_ROTATE,
+            format!("the keys of {} were changed in the meantime", node.name()),
+            "make sure that no other rotation is running",
+        ));
+    };
+    let path = &node.config.cluster.key_file;
+    // Replace the target of a symbolic link, so that the old key does not remain there.
+    (path.canonicalize())
+        .and_then(|target| fsrepl::durable::replace_file(&target, ring.to_file_text().as_bytes()))
+        .map_err(|err| {
+            let reason = format!("cannot write {} on {}: {err}", path.display(), node.name());
+            Failure::new(
+                FailureKind::Failed,
+                CANNOT_ROTATE,
+                reason,
+                "repair the cause",
+            )
+        })?;
+    node.peers.keys.replace(ring);
+    for module in node.modules.names() {
+        update_engine(node, &module);
+    }
+    let confirmed = confirm_keys(node);
+    drop(key_files);
+    node.running.reloads.fetch_add(1, SeqCst);
+    config_monitor::refresh(node);
+    confirmed
+}
+
+/// Returns the ring that `update` makes of `ring`, or `None` if it does not apply to that ring.
+pub fn apply_update(ring: &KeyRing, update: &KeyUpdate) -> Option<KeyRing> {
+    if KeyFingerprints::of(ring) != update.expected {
+        return None;
+    }
+    let added = (update.added.as_ref()).and_then(|key| Key::from_line(&key.0));
+    let find = |fingerprint: &String| {
+        (ring.iter().chain(&added)).find(|key| compute_key_fingerprint(key) == *fingerprint)
+    };
+    let keys = update.order.iter().map(|one| find(one).cloned());
+    KeyRing::new(keys.collect::<Option<_>>()?)
+}
+
+/// Returns the daemon's keys if the key file and every running engine have the same ones.
+fn confirm_keys(node: &Node) -> Result<NodeKeys, Failure> {
+    let (ring, name) = (node.peers.keys.key_ring(), node.name());
+    let refuse = |reason: String| {
+        let hint = format!("check `understudy status`, and run `understudy reload` on {name}");
+        Err(build_refusal_failure(CANNOT_ROTATE, reason, &hint))
+    };
+    if load_key_ring(&node.config.cluster.key_file)? != ring {
+        return refuse(format!(
+            "the key file of {name} differs from the keys in use"
+        ));
+    }
+    let (keys, run) = (KeyFingerprints::of(&ring), &node.config.paths.run);
+    for module in list_running_engines(run) {
+        if is_daemon_managed(run, &module)
+            && !request_settings(run, &module, SettingsRequest::Report {})
+                .is_ok_and(|engine| engine.cluster_key == keys)
+        {
+            return refuse(format!(
+                "the engine of {module} on {name} has not confirmed the current keys"
+            ));
+        }
+    }
+    Ok(NodeKeys {
+        schema: SCHEMA,
+        keys,
+    })
+}

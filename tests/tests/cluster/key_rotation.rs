@@ -1,0 +1,182 @@
+//! The procedures for changing the cluster key and the witness key, under client load.
+
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::json;
+use std::fs;
+use std::path::Path;
+use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
+use tests::lab::run_scenario;
+
+/// Returns the line of the first key in a key file.
+fn read_key(file: &Path) -> String {
+    let text = fs::read_to_string(file).expect("read the key file");
+    let mut lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines.nth(1).expect("a key").to_owned()
+}
+
+fn write_keys(file: &Path, keys: &[&str]) {
+    let edited = file.with_extension("key~");
+    // The copy has the mode of the original.
+    fs::copy(file, &edited).expect("copy the key file");
+    let text = format!("understudy-keys 1\n{}\n", keys.join("\n"));
+    fs::write(&edited, text).expect("write the keys");
+    fs::rename(&edited, file).expect("replace the key file");
+}
+
+fn generate_key(site: &Site, file: &Path) -> String {
+    site.nodes[0].run_cli(["keygen", &file.display().to_string()]);
+    read_key(file)
+}
+
+/// Changes a key file that both nodes share, and reloads one node after the other.
+fn install_keys(site: &Site, file: &Path, keys: &[&str]) {
+    write_keys(file, keys);
+    for node in &site.nodes {
+        let output = node.run_cli(["reload"]);
+        assert!(
+            output.contains("the new keys take effect now") && !output.contains("not in effect"),
+            "{output}"
+        );
+    }
+}
+
+/// Regression test: the engines kept the old cluster key, so replication stopped at the secondary's
+/// next restart. After a new witness key, a reload left the pair unable to fail over.
+#[test]
+fn keys_are_rotated_without_restarting_any_process() {
+    run_scenario("c-key-rotation", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            witness: true,
+            ..Setup::default()
+        };
+        let mut site = Site::start_in_sync(lab, setup);
+        let clients = site.start_clients("c-key-rotation");
+        let list_pids = |site: &Site| {
+            (site.nodes.each_ref()).map(|node| (node.engine_pid(), node.application_pid()))
+        };
+        let pids = list_pids(&site);
+        let [cluster_file, witness_file] = site.keys.clone();
+
+        let old = read_key(&cluster_file);
+        site.nodes[0].run_cli(["key", "rotate", "--dry-run"]);
+        assert_eq!(read_key(&cluster_file), old);
+        // An interrupted rotation leaves an additional key behind.
+        let unused = generate_key(&site, &lab.dir.join("unused.key"));
+        write_keys(&cluster_file, &[&old, &unused]);
+        let (code, output) = site.nodes[0].try_run_cli(["key", "rotate"]);
+        assert!(code == Some(3) && output.contains("reload"), "{output}");
+        install_keys(&site, &cluster_file, &[&old, &unused]);
+        for node in &site.nodes {
+            node.run_cli(["key", "rotate"]);
+        }
+        let text = fs::read_to_string(&cluster_file).expect("read the key file");
+        assert!(!text.contains(&old) && !text.contains(&unused));
+
+        let old = read_key(&cluster_file);
+        let new = generate_key(&site, &lab.dir.join("new-cluster.key"));
+        for keys in [&[&*old, &new][..], &[&new, &old], &[&new]] {
+            install_keys(&site, &cluster_file, keys);
+            // This needs a request to the other node.
+            site.nodes[0].run_cli(["config", "diff"]);
+        }
+
+        let old = read_key(&witness_file);
+        let new = generate_key(&site, &lab.dir.join("new-witness.key"));
+        let on_witness = site.hub.dir.join("keys/lab.key");
+        let install_on_witness = |keys: &[&str]| {
+            write_keys(&on_witness, keys);
+            let has_loaded_keys = || {
+                let mut files = fs::read_dir(site.hub.dir.join("state/witness"))
+                    .ok()?
+                    .flatten();
+                let record = files.find(|file| file.path().extension() == Some("json".as_ref()))?;
+                let text = fs::read_to_string(record.path()).ok()?;
+                let record: serde_json::Value = serde_json::from_str(text.lines().next()?).ok()?;
+                (record["keys"].as_array()?.len() == keys.len()).then_some(())
+            };
+            assert!(poll_until_some(REACTION_TIMEOUT, has_loaded_keys).is_some());
+        };
+        install_on_witness(&[&old, &new]);
+        install_keys(&site, &witness_file, &[&new]);
+        install_on_witness(&[&new]);
+
+        site.wait_in_sync_with_primary(0);
+        assert_eq!(list_pids(&site), pids);
+        for (index, node) in site.nodes.iter().enumerate() {
+            let status = node.send_daemon_request("status", &json!({}));
+            let config = &status.expect("the status")["nodes"][index]["config"];
+            assert!(config.is_null(), "{config}");
+        }
+
+        // The primary's engine needs the new witness key to continue, and the new cluster key to
+        // reconnect.
+        site.power_off(1);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        let key = read_key(&cluster_file);
+        assert_eq!(site.nodes[0].try_run_cli(["key", "rotate"]).0, Some(3));
+        assert_eq!(read_key(&cluster_file), key);
+        site.boot(1);
+        site.nodes[1].start_daemon();
+        site.wait_in_sync_with_primary(0);
+        assert_eq!(list_pids(&site)[0], pids[0]);
+        site.power_off(0);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        site.assert_acked_writes_present(1, &clients.stop());
+    });
+}
+
+#[test]
+fn failed_rotation_is_completed_from_the_other_node() {
+    run_scenario("c-key-resume", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        let shared = site.keys[0].display().to_string();
+        let use_local_key_file = |node: &Node| {
+            let toml = node.host.dir.join("config/cluster.toml");
+            let text = fs::read_to_string(&toml).expect("read cluster.toml");
+            fs::write(&toml, text.replace(&shared, "cluster.key")).expect("write cluster.toml");
+            toml.with_file_name("cluster.key")
+        };
+        let files = site.nodes.each_ref().map(use_local_key_file);
+        for file in &files {
+            fs::copy(&shared, file).expect("copy the key");
+        }
+        site.perform_first_start();
+        let clients = site.start_clients("c-key-resume");
+        let old = read_key(&files[0]);
+
+        // A mount point cannot be replaced by a rename.
+        let blocked = files[1].display().to_string();
+        (site.nodes[1].host).run(["mount", "--bind", &blocked, &blocked]);
+        let (code, output) = site.nodes[0].try_run_cli(["key", "rotate"]);
+        assert!(
+            code == Some(1) && output.contains("`understudy key rotate` again"),
+            "{output}"
+        );
+        site.nodes[1].host.run(["umount", &blocked]);
+        site.nodes[0].kill_daemon();
+        site.nodes[0].start_daemon();
+        site.wait_in_sync_with_primary(0);
+
+        site.nodes[1].run_cli(["key", "rotate"]);
+        let texts = (files.each_ref()).map(|file| fs::read_to_string(file).expect("read the keys"));
+        assert!(texts[0] == texts[1] && !texts[0].contains(&old));
+        assert_eq!(
+            texts[0].lines().count(),
+            3,
+            "a version, a comment and a key"
+        );
+        site.nodes[0].run_cli(["config", "push"]);
+
+        site.power_off(1);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        site.boot(1);
+        // Booting a host writes its initial cluster.toml again.
+        use_local_key_file(&site.nodes[1]);
+        site.nodes[1].start_daemon();
+        site.wait_in_sync_with_primary(0);
+        site.power_off(0);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        site.assert_acked_writes_present(1, &clients.stop());
+    });
+}
