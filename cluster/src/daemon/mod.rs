@@ -11,6 +11,7 @@
 //! - `status_store`: observed, desired and advertised state
 //! - `evidence_expiry`: withdraws the OK status of a module whose thread is blocked
 //! - `registry`: loading, starting and stopping modules
+//! - `boot_setting`: applies the `boot` setting of a module once per boot
 //! - `pending_changes` and `config_monitor`: differences between the files and what is running
 //! - `mailbox`: messages for a module's thread
 //! - `mirror`: one thread for each mirror module
@@ -27,6 +28,7 @@
 mod admission;
 mod audit;
 pub mod auxiliary;
+mod boot_setting;
 mod client_network;
 mod config_monitor;
 pub mod console;

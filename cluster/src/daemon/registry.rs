@@ -3,11 +3,11 @@
 use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::mirror::{self, Mirror};
 use super::node::{LocalConfig, ModuleHandle, Modules, Node};
-use super::standalone;
+use super::{boot_setting, standalone};
 use crate::engine::{Engine, EnginePaths};
 use crate::module::unit_guard::DropIns;
 use cluster_config::changes::{KeyChange, list_module_changes};
-use cluster_config::{Boot, Module, ModuleKind};
+use cluster_config::{Module, ModuleKind};
 use cluster_core::failover::{Command, Readiness, ReasonCode, State};
 use crossbeam::channel::bounded;
 use std::collections::BTreeSet;
@@ -140,12 +140,8 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
             reply.clone(),
         ));
     }
-    let starts = match module.boot {
-        Boot::On => true,
-        Boot::Off => false,
-        Boot::Last => desired.started,
-    };
-    if starts {
+    boot_setting::apply_once_per_boot(node, &module);
+    if node.status_store.desired_state(name).started {
         let _ = inputs.send(ModuleMessage::Command(Command::Start, reply));
     }
     Ok(())
@@ -265,6 +261,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
     node.status_store.remove_module(name);
+    boot_setting::remove_marker(node, name);
     remove_systemd_drop_ins(&node.config, |module| module == name);
     "removed".into()
 }
