@@ -98,7 +98,7 @@ pub enum Command {
     Restart(ModuleNodeArgs),
     /// Exchange the primary and secondary roles (alias: switchover)
     #[command(alias = "switchover")]
-    Swap(ModuleArgs),
+    Swap(SwapArgs),
     /// Make a node primary when it is not promoted automatically
     Promote(PromoteArgs),
     /// Enable or disable automatic failover for a module

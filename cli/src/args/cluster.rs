@@ -57,12 +57,15 @@ pub struct ModuleNodeArgs {
     pub pace: OperationOptions,
 }
 
-/// The arguments of a module command that selects its node automatically.
+/// The arguments of `swap`.
 #[derive(Clone, Debug, Args)]
-pub struct ModuleArgs {
+pub struct SwapArgs {
     /// Name of the module, as shown by `understudy status`
     #[arg(value_name = "MODULE")]
     pub module: String,
+    /// Make this node primary, and do nothing if it already is
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<String>,
     #[command(flatten)]
     pub pace: OperationOptions,
 }

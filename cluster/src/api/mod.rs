@@ -171,6 +171,10 @@ pub struct ModuleCommand {
     /// For the first promotion, the node whose files are replaced even if they look like the better
     /// copy.
     pub replace: Option<String>,
+    /// For a switchover, the node that must be primary afterwards. If it already is, nothing is
+    /// done.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
 }
 
 impl Request {
@@ -229,7 +233,8 @@ pub struct CommandResponse {
     /// interruption lasted, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_time: Option<String>,
-    /// For a promotion, false if the node was already primary, so that nothing was done.
+    /// For a promotion, or a switchover to a named node, false if nothing was done because that
+    /// node was already primary or was taking the role.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changed: Option<bool>,
 }

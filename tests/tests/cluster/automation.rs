@@ -1,8 +1,9 @@
 //! Commands can be repeated by configuration management, and their errors can be parsed.
 
 use crate::SCENARIO_TIMEOUT;
-use serde_json::Value;
-use tests::cluster::{MODULE, Node, Setup, Site};
+use serde_json::{Value, json};
+use tests::cluster::{MODULE, Node, REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 /// Runs a command for the module with `--json`. Returns its exit code and its lines.
@@ -50,5 +51,55 @@ fn repeated_promotion_changes_nothing() {
         assert_changed(a, "promote --accept first", false);
         assert_eq!(b.module_state(), "STOP");
         assert_eq!(a.application_pid(), application);
+    });
+}
+
+#[test]
+fn switchover_to_a_named_node_happens_once() {
+    run_scenario("c-swap-to", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        let is_changed = |node: &Node, command: &str| {
+            let (code, lines) = run_json(node, command);
+            let changed = lines.last().and_then(|last| last["changed"].as_bool());
+            (changed.filter(|_| code == Some(0))).unwrap_or_else(|| panic!("{command}: {lines:?}"))
+        };
+        let count_switchovers = |node: &Node| {
+            let codes = node.logged_reason_codes();
+            codes.iter().filter(|code| *code == "swap").count()
+        };
+        let [a, b] = &site.nodes;
+        assert!(!is_changed(a, "swap --to a"));
+        assert!(!is_changed(b, "swap --to a --dry-run"));
+        assert!(is_changed(b, "swap --to b --dry-run"));
+        assert_eq!(run_json(a, "swap --to c").0, Some(2));
+        assert_eq!([a, b].map(count_switchovers), [0, 0]);
+
+        let changed = std::thread::scope(|scope| {
+            [a, b, a, b]
+                .map(|node| scope.spawn(move || is_changed(node, "swap --to b")))
+                .map(|thread| thread.join().expect("the command succeeds"))
+        });
+        assert_eq!(changed.iter().filter(|changed| **changed).count(), 1);
+        site.wait_in_sync_with_primary(1);
+        assert_eq!([a, b].map(count_switchovers), [1, 0]);
+
+        // Repeat the request throughout a switchover.
+        assert!(is_changed(a, "swap --to a --no-wait"));
+        let args = json!({ "to": "a" });
+        let finished = poll_until_some(REACTION_TIMEOUT, || {
+            assert_eq!(
+                b.send_module_request("swap", args.clone())["changed"],
+                false
+            );
+            (a.module_state() == "PRIM" && b.module_state() == "SECOND").then_some(())
+        });
+        assert!(finished.is_some(), "the switchover did not complete");
+        site.wait_in_sync_with_primary(0);
+        assert_eq!([a, b].map(count_switchovers), [1, 1]);
+
+        a.run_cli(["stop", MODULE, "--node", "b"]);
+        assert_eq!(run_json(a, "swap --to b").0, Some(3));
+        site.power_off(1);
+        assert!(!is_changed(&site.nodes[0], "swap --to a"));
     });
 }

@@ -3,7 +3,7 @@
 
 pub mod goal;
 
-use crate::args::{Accept, Global, ModuleArgs, ModuleNodeArgs, OperationOptions, PromoteArgs};
+use crate::args::{Accept, Global, ModuleNodeArgs, OperationOptions, PromoteArgs, SwapArgs};
 use crate::engine::{self, api::ConflictCopies};
 use crate::model::ModuleStatus;
 use crate::{node, output, render};
@@ -59,8 +59,12 @@ pub fn restart_module(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     .execute(global)
 }
 
-pub fn switch_over_module(args: &ModuleArgs, global: &Global) -> EngineResult {
-    Invocation::new(CommandKind::Swap, &args.module, None, &args.pace).execute(global)
+pub fn switch_over_module(args: &SwapArgs, global: &Global) -> EngineResult {
+    Invocation {
+        to: args.to.as_deref(),
+        ..Invocation::new(CommandKind::Swap, &args.module, None, &args.pace)
+    }
+    .execute(global)
 }
 
 pub fn promote_node(args: &PromoteArgs, global: &Global) -> EngineResult {
@@ -99,6 +103,8 @@ struct Invocation<'a> {
     /// The value of `--replace`: the node whose files are overwritten at the first start, even if
     /// they appear newer or more complete than those of the sync source.
     replace: Option<&'a str>,
+    /// The value of `--to`: the node that must be primary after a switchover.
+    to: Option<&'a str>,
     wait_options: &'a OperationOptions,
 }
 
@@ -115,6 +121,7 @@ impl<'a> Invocation<'a> {
             node,
             accept: None,
             replace: None,
+            to: None,
             wait_options,
         }
     }
@@ -127,6 +134,7 @@ impl<'a> Invocation<'a> {
             replace: self.replace.map(str::to_owned),
             dry_run: self.wait_options.dry_run,
             on: None,
+            to: self.to.map(str::to_owned),
         };
         node::call_daemon(
             global,
@@ -167,18 +175,27 @@ impl<'a> Invocation<'a> {
             Some(LogFollower::start(self.module, &names, global))
         };
         let response = self.send_to_daemon(global)?;
+        let targets = nodes_that_accepted_command(&response);
+        // The target of a switchover responds only if it has the primary role already. Its
+        // application may still be starting.
+        let has_role = self.to.is_some_and(|to| targets == [to]);
         let goal = Goal {
-            kind: self.kind,
-            targets: nodes_that_accepted_command(&response),
+            kind: if has_role {
+                CommandKind::Promote
+            } else {
+                self.kind
+            },
+            targets,
             before,
         };
         let is_unchanged = response.changed == Some(false);
         let loss = loss.as_deref().filter(|_| !is_unchanged);
         if is_unchanged && !global.json {
-            let (module, nodes) = (self.module, goal.targets.join(", "));
-            output::print_line(&format!(
-                "{module}: {nodes} is already primary; nothing was changed"
-            ));
+            let reason = match response.nodes.first() {
+                Some(outcome) if self.to.is_some() => output::to_single_line(&outcome.effect),
+                _ => format!("{} is already primary", goal.targets.join(", ")),
+            };
+            output::print_line(&format!("{}: {reason}; nothing was changed", self.module));
         }
         match &mut log_follower {
             Some(log_follower) => {

@@ -215,6 +215,8 @@ pub struct Refusal {
     pub includes_hint: bool,
     /// True if the command was refused only because the state is already as requested.
     pub is_redundant: bool,
+    /// The phase in which the state machine refused the command, if it did.
+    pub phase: Option<Phase>,
 }
 
 impl Refusal {
@@ -228,6 +230,7 @@ impl Refusal {
             reason: step.reason.clone(),
             reason_code: Some(step.reason_code),
             required_accept,
+            phase: Some(machine.phase()),
             // A primary that is giving its role back, or whose peer is primary too, still needs a
             // decision by the operator.
             is_redundant: step.reason_code == ReasonCode::AlreadyPrimary
@@ -254,6 +257,7 @@ impl From<&str> for Refusal {
             required_accept: None,
             includes_hint: false,
             is_redundant: false,
+            phase: None,
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::super::mailbox::{ModuleMessage, Refusal};
 use super::super::node::{LocalConfig, ModuleHandle, Node};
 use super::super::status_store::DesiredState;
-use super::{build_refusal_failure, build_usage_failure, first_start};
+use super::{build_refusal_failure, build_usage_failure, first_start, switchover};
 use crate::api::{
     ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
     SCHEMA, ShutdownResponse,
@@ -35,6 +35,8 @@ const SHUTDOWN_MARGIN: Duration = Duration::from_secs(60);
 enum Target {
     All,
     One(NodeId),
+    /// The nodes of a switchover to a named node.
+    Switchover(switchover::Direction),
 }
 
 /// Determines the nodes that a command affects and sends it to them.
@@ -61,10 +63,14 @@ pub fn route_command(
             "pass one of the module's nodes to --node",
         ));
     }
-    let target = match (request, named) {
-        (_, Some(id)) => Target::One(id),
-        (Request::Promote(_), None) => Target::One(node.config.local_id),
-        (Request::Restart(_) | Request::Swap(_), None) => {
+    let direction = (args.to.as_deref())
+        .map(|to| switchover::resolve_direction(node, &handle, request, to))
+        .transpose()?;
+    let target = match (request, named, direction) {
+        (_, _, Some(direction)) => Target::Switchover(direction),
+        (_, Some(id), _) => Target::One(id),
+        (Request::Promote(_), ..) => Target::One(node.config.local_id),
+        (Request::Restart(_) | Request::Swap(_), ..) => {
             match operator::find_primary(node, module) {
                 Some(id) => Target::One(id),
                 None => {
@@ -76,7 +82,7 @@ pub fn route_command(
                 }
             }
         }
-        (Request::Drain(_), None) => {
+        (Request::Drain(_), ..) => {
             return Err(build_usage_failure(
                 operation(),
                 "no node was specified",
@@ -103,9 +109,16 @@ pub fn route_command(
             nodes: vec![run_command_on_node(node, id, request)?],
             ..CommandResponse::default()
         },
+        Target::Switchover(direction) => CommandResponse {
+            schema: SCHEMA,
+            nodes: vec![switchover::switch_over(args, direction, |id, request| {
+                run_command_on_node(node, id, request)
+            })?],
+            ..CommandResponse::default()
+        },
         Target::All => run_command_on_all_nodes(node, &handle, request, args)?,
     };
-    if matches!(request, Request::Promote(_)) {
+    if matches!(request, Request::Promote(_)) || direction.is_some() {
         response.changed = Some(response.nodes.iter().any(|outcome| !outcome.unchanged));
     }
     if let Some((status, _)) = (args.dry_run && response.changed != Some(false))
@@ -304,6 +317,14 @@ pub fn run_local_command(
             .recv_deadline(deadline)
             .map(|response| response.map(|text| (text, None)))
     };
+    if let (Some(to), Ok(result)) = (&args.to, &response)
+        && let Some(text) = switchover::explain_if_redundant(node.name(), to, result.as_ref().err())
+    {
+        return Ok(NodeOutcome {
+            unchanged: true,
+            ..effect(text)
+        });
+    }
     let operation = || format!("cannot {} {module}", request.command_name());
     match response {
         Ok(Ok((text, code))) => Ok(NodeOutcome {

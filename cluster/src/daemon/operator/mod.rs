@@ -11,6 +11,7 @@ mod keys;
 mod push_failure;
 mod push_notes;
 pub mod status;
+mod switchover;
 
 pub(super) use engine::query_engine_status as engine_status;
 
