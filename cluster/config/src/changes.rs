@@ -11,9 +11,10 @@ use super::{
 use Activation::{
     ClusterRestart, DaemonRestart, ModuleRestart, Reload, Switchover, Unsupported, WhileStopped,
 };
+use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
 use fsrepl_types::volume::VolumeOptions;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use strum::{Display, EnumString, IntoStaticStr};
 
@@ -190,7 +191,8 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
     found.compare("kind", kind, &new.kind, WhileStopped);
     let membership = match kind {
         ModuleKind::Mirror => WhileStopped,
-        ModuleKind::Farm | ModuleKind::Service => ModuleRestart,
+        ModuleKind::Farm => Reload,
+        ModuleKind::Service => ModuleRestart,
     };
     found.compare("nodes", nodes, &new.nodes, membership);
 
@@ -242,7 +244,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         found.compare_optional(&format!("variables.{name}"), &before, &after, Switchover);
     }
     if let (Some(before), Some(after)) = (farm, &new.farm) {
-        compare_farms(&mut found, before, after);
+        compare_farms(&mut found, (before, nodes), (after, &new.nodes));
     }
     found.changes
 }
@@ -379,7 +381,19 @@ fn compare_applications(found: &mut KeyChanges, old: &Application, new: &Applica
     }
 }
 
-fn compare_farms(found: &mut KeyChanges, old: &Farm, new: &Farm) {
+/// Compares two farms, each with its nodes. Weights and priorities are compared only for the nodes
+/// that both have.
+fn compare_farms(
+    found: &mut KeyChanges,
+    (old, old_nodes): (&Farm, &[NodeId]),
+    (new, new_nodes): (&Farm, &[NodeId]),
+) {
+    let select_common = |nodes: &[NodeId], values: &[u32]| -> BTreeMap<NodeId, u32> {
+        let pairs = nodes.iter().copied().zip(values.iter().copied());
+        pairs
+            .filter(|(id, _)| old_nodes.contains(id) && new_nodes.contains(id))
+            .collect()
+    };
     let Farm {
         balance,
         weights,
@@ -388,8 +402,20 @@ fn compare_farms(found: &mut KeyChanges, old: &Farm, new: &Farm) {
         drain_timeout,
     } = old;
     found.compare("load_balancing", balance, &new.balance, Reload);
-    found.compare("farm.weights", weights, &new.weights, Reload);
-    found.compare_optional("farm.priorities", priorities, &new.priorities, Reload);
+    found.compare(
+        "farm.weights",
+        &select_common(old_nodes, weights),
+        &select_common(new_nodes, &new.weights),
+        Reload,
+    );
+    found.compare_optional(
+        "farm.priorities",
+        &priorities.as_ref().map(|all| select_common(old_nodes, all)),
+        &new.priorities
+            .as_ref()
+            .map(|all| select_common(new_nodes, all)),
+        Reload,
+    );
     found.compare(
         "farm.drain_timeout",
         drain_timeout,

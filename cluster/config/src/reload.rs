@@ -3,16 +3,17 @@
 use super::changes::list_module_changes;
 use super::{Module, ReplicateConfig};
 
-/// Returns `old` with those changes of `new` that a running farm can apply: its rules, weights,
-/// priorities and drain timeout. Returns `None` if there is no such change, or if the nodes or
-/// virtual IPs to which they refer have changed too.
+/// Returns `old` with those changes of `new` that a running farm can apply: its nodes, rules,
+/// weights, priorities and drain timeout. Returns `None` if there is no such change, or if the
+/// virtual IPs have changed too.
 pub fn apply_live_farm_changes(old: &Module, new: &Module) -> Option<Module> {
     let (before, mut farm) = (old.farm.as_ref()?, new.farm.clone()?);
     farm.lost_after = before.lost_after;
-    if farm == *before || old.nodes != new.nodes || old.virtual_ips != new.virtual_ips {
+    if (farm == *before && old.nodes == new.nodes) || old.virtual_ips != new.virtual_ips {
         return None;
     }
     let mut module = Module {
+        nodes: new.nodes.clone(),
         farm: Some(farm),
         ..old.clone()
     };

@@ -33,6 +33,8 @@ pub struct Files {
     pub cluster: Cluster,
     /// The modules of this node.
     modules: Vec<Module>,
+    /// The names of the farms that do not list this node.
+    other_farms: Vec<String>,
     cluster_key: KeyFingerprints,
     witness_key: Option<KeyFingerprints>,
 }
@@ -43,12 +45,14 @@ impl Files {
     pub fn load(node: &Node) -> Option<Files> {
         let config = &node.config;
         let cluster = cluster_config::load_cluster(&config.dir).ok()?;
-        let mut modules = Vec::new();
+        let (mut modules, mut other_farms) = (Vec::new(), Vec::new());
         for name in cluster_config::load::list_module_names(&config.dir).ok()? {
             let mut module = cluster_config::load_module(&config.dir, &name, &cluster).ok()?;
             module.resolve_volume_directories(&config.paths.state);
             if module.nodes.contains(&config.local_id) {
                 modules.push(module);
+            } else if module.farm.is_some() {
+                other_farms.push(name);
             }
         }
         let fingerprint = |file: &Path| Some(KeyFingerprints::of(&KeyRing::load(file).ok()?));
@@ -60,6 +64,7 @@ impl Files {
             },
             cluster,
             modules,
+            other_farms,
         })
     }
 }
@@ -110,7 +115,12 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
     for (name, activation) in loaded.chain(engines.into_iter().map(|name| (name, RestoreModule))) {
         if files.modules.iter().all(|module| module.name != name) {
             let mut found = KeyChanges::default();
-            found.push("module", ChangeKind::Removed, activation);
+            if files.other_farms.contains(&name) && node.modules.farms.lock().contains_key(&name) {
+                // A reload stops this node's part of the farm.
+                found.push("nodes", ChangeKind::Changed, Reload);
+            } else {
+                found.push("module", ChangeKind::Removed, activation);
+            }
             (found.changes.into_iter()).for_each(|change| add(Some(&name), change));
         }
     }

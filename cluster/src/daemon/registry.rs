@@ -13,8 +13,12 @@ use crossbeam::channel::bounded;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use vip::manager::Event as AddressEvent;
+
+/// The time for which a reload waits until the farms that this node leaves have stopped. It is
+/// shorter than the timeout of a request from another node.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the modules whose engine, started by an earlier daemon, is running as primary. Their
 /// virtual IPs must not be removed when this daemon starts.
@@ -245,14 +249,37 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
     loaded.into_iter().map(describe).collect()
 }
 
+/// Stops the running farms among `names`, which no longer list this node, as `understudy stop`
+/// would. Waits a limited time until they have handed over their shares and stopped.
+pub fn leave_farms(node: &Node, names: &[String]) {
+    let deadline = Instant::now() + LEAVE_TIMEOUT;
+    let farms = names.iter().filter_map(|name| node.modules.get(name));
+    let stop = |handle: ModuleHandle| {
+        let (reply, response) = bounded(1);
+        let _ = (handle.inputs).send(ModuleMessage::Command(Command::Stop, reply));
+        (handle, response)
+    };
+    let stopping: Vec<_> = farms
+        .filter(|handle| handle.module.kind == ModuleKind::Farm)
+        .map(stop)
+        .collect();
+    for (handle, response) in stopping {
+        // Until the response, the status may precede a start that is still in the mailbox.
+        let _ = response.recv_deadline(deadline);
+        while !is_stopped(node, &handle.module.name) && Instant::now() < deadline {
+            (node.status_store).wait_for_change(Duration::from_millis(200));
+        }
+    }
+}
+
+fn is_stopped(node: &Node, name: &str) -> bool {
+    (node.status_store.local_module_status(name)).is_none_or(|shown| shown.state == State::Stop)
+}
+
 /// Removes a module whose directory no longer exists, if it is stopped. Returns a message for the
 /// operator.
 pub fn remove_module(node: &Node, name: &str) -> String {
-    let stopped = node
-        .status_store
-        .local_module_status(name)
-        .is_none_or(|shown| shown.state == State::Stop);
-    if !stopped {
+    if !is_stopped(node, name) {
         return "removed from the configuration, but still running on this node; stop it, then \
              reload again"
             .into();
@@ -260,6 +287,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     if let Some(handle) = node.modules.handles.write().remove(name) {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
+    node.modules.farms.lock().remove(name);
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);
     remove_systemd_drop_ins(&node.config, |module| module == name);

@@ -1049,9 +1049,9 @@ fn warn_about_farm_settings(module: &ModuleStatus, found: &mut Findings) {
         found.add_warning(
             FindingCode::FarmSettingsPending,
             format!(
-                "the weights, priorities or rules of {name} that are loaded on {} are not in \
-                 force, because other running servers have different ones; run `understudy config \
-                 push` on the node that has the intended files",
+                "the nodes, weights, priorities or rules of {name} that are loaded on {} are not \
+                 in force, because other running servers have different ones; run `understudy \
+                 config push` on the node that has the intended files",
                 farm.pending_settings.join(", ")
             ),
         );
@@ -1068,7 +1068,8 @@ fn warn_about_config_mismatch(module: &ModuleStatus, found: &mut Findings) {
     let Some(first) = known.next() else { return };
     if known.any(|digest| digest != first) {
         let purpose = if module.kind == ModuleKind::Farm {
-            "weights, priorities and rules then change while the farm runs; to apply other settings"
+            "nodes, weights, priorities and rules then change while the farm runs; to apply other \
+             settings"
         } else {
             "to apply it"
         };

@@ -3,6 +3,7 @@
 //! Each client of the shared address must be served by the node that the farm's client hash
 //! selects, also when a server is drained, stopped or dead.
 
+mod membership;
 mod network;
 mod operations;
 mod restart;

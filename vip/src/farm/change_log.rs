@@ -3,8 +3,9 @@
 
 use super::heartbeat::MembershipMap;
 use super::parameters::Parameters;
-use super::settings::{Affinity, Rule, Server};
-use super::share::{Member, Members, Mode, Shares};
+use super::roster::Roster;
+use super::settings::{Affinity, Rule};
+use super::share::{Members, Mode, Shares};
 
 /// The state of the farm that was last reported.
 #[derive(Debug, Default)]
@@ -20,7 +21,7 @@ impl ChangeLog {
     /// external load balancer distributes the connections.
     pub(super) fn describe_changes(
         &mut self,
-        servers: &[Server],
+        roster: &Roster,
         has_addresses: bool,
         drained: Members,
         map: Option<&MembershipMap>,
@@ -31,15 +32,18 @@ impl ChangeLog {
             && self.parameters.as_ref() != Some(new)
             && let Some(old) = self.parameters.replace(new.clone())
         {
+            if old.shares.members() != new.shares.members() {
+                messages.push(describe_servers(roster, &new.shares));
+            }
             if old.shares != new.shares {
-                messages.push(describe_shares(servers, &new.shares));
+                messages.push(describe_shares(roster, &new.shares));
             }
             if old.rules != new.rules {
                 messages.push(describe_rules(&new.rules));
             }
         }
-        for (index, server) in servers.iter().enumerate() {
-            let (member, name) = (index as Member, &server.name);
+        for member in roster.sort_by_name(roster.all_members()) {
+            let name = roster.name(member);
             match (self.drained.contains(member), drained.contains(member)) {
                 (false, true) => messages.push(describe_drain(name, true)),
                 (true, false) => messages.push(describe_drain(name, false)),
@@ -68,13 +72,22 @@ pub fn describe_drain(name: &str, is_drained: bool) -> String {
     }
 }
 
-fn describe_shares(servers: &[Server], shares: &Shares) -> String {
+fn describe_servers(roster: &Roster, shares: &Shares) -> String {
+    let names: Vec<&str> = shares
+        .entries()
+        .map(|(member, _)| roster.name(member))
+        .collect();
+    format!("a new list of nodes is in force: {}", names.join(", "))
+}
+
+fn describe_shares(roster: &Roster, shares: &Shares) -> String {
     let kind = match shares.mode() {
         Mode::Spread => "weights",
         Mode::Chain => "priorities",
     };
-    let values: Vec<String> = (servers.iter().zip(shares.values()))
-        .map(|(server, value)| format!("{} = {value}", server.name))
+    let values: Vec<String> = shares
+        .entries()
+        .map(|(member, value)| format!("{} = {value}", roster.name(member)))
         .collect();
     format!("new {kind} are in force: {}", values.join(", "))
 }
@@ -108,7 +121,7 @@ mod tests {
         let mut log = ChangeLog::default();
         let mut map = MembershipMap::default();
         assert!(
-            log.describe_changes(&[], true, Members::NONE, Some(&map))
+            log.describe_changes(&Roster::default(), true, Members::NONE, Some(&map))
                 .is_empty()
         );
         map.parameters.rules.push(Rule {
@@ -118,11 +131,11 @@ mod tests {
             affinity: Affinity::ClientIp,
         });
         assert_eq!(
-            log.describe_changes(&[], true, Members::NONE, Some(&map)),
+            log.describe_changes(&Roster::default(), true, Members::NONE, Some(&map)),
             ["new load-balancing rules are in force: tcp 80-90 (client-ip)"]
         );
         assert!(
-            log.describe_changes(&[], true, Members::NONE, Some(&map))
+            log.describe_changes(&Roster::default(), true, Members::NONE, Some(&map))
                 .is_empty()
         );
     }

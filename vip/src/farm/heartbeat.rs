@@ -4,6 +4,7 @@
 use super::limits;
 use super::parameters::{Parameters, PastRules};
 use super::reachability::NetworkState;
+use super::roster::Roster;
 use super::share::{Member, Members, Shares};
 use serde::de::{self, Deserializer as _, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 
 /// The format version. Increment it if an older server would misinterpret a heartbeat. Every
 /// version must keep the fields of [`StableFields`].
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 
 /// A MAC address.
 pub type Mac = [u8; 6];
@@ -22,8 +23,8 @@ pub type Mac = [u8; 6];
 pub type ForwardedRequests = BTreeMap<u16, Members>;
 
 /// The version of a membership map. Maps are ordered by epoch (a change counter), and within one
-/// epoch the map of the lower-numbered server wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+/// epoch the map of the first server in name order wins; see [`Roster::rank_version`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MapVersion {
     /// Incremented with every new membership map.
     pub epoch: u64,
@@ -56,7 +57,7 @@ pub struct PastDistribution {
 }
 
 /// The membership map: which servers are alive, which accept connections, and which responds to
-/// ARP. The lowest-numbered live server creates it and all others adopt it.
+/// ARP. The first live server in name order creates it and all others adopt it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MembershipMap {
     /// The version of this membership map.
@@ -70,7 +71,7 @@ pub struct MembershipMap {
     /// Previous assignments of clients to servers, under which live servers may have accepted
     /// connections.
     pub former: Vec<PastDistribution>,
-    /// The weights, priorities and rules in force.
+    /// The servers, weights, priorities and rules in force.
     #[serde(default)]
     pub parameters: Parameters,
     /// Previous sets of rules, newest first, under which live servers may have accepted
@@ -121,8 +122,8 @@ pub struct FarmHeartbeat {
     pub network: NetworkState,
     /// The servers from which the sender receives heartbeats.
     pub hears: Members,
-    /// The lowest-numbered server that has finished joining, among the sender and the servers that
-    /// it is connected to in both directions.
+    /// The first server in name order that has finished joining, among the sender and the servers
+    /// that it is connected to in both directions.
     pub lowest: Option<Member>,
     /// The newest membership map whose rules the sender has loaded. The sender no longer accepts
     /// traffic that this map assigns to other servers.
@@ -146,6 +147,10 @@ pub struct FarmHeartbeat {
     /// The requests that the sender has forwarded in about the last second.
     #[serde(default)]
     pub forwards_to: ForwardedRequests,
+    /// The names for all server numbers in this heartbeat.
+    pub roster: Roster,
+    /// The servers in the sender's configuration.
+    pub listed: Members,
     /// The MTU of the sender's interface for each virtual address, if it is known. The encoding is
     /// positional, so only the last field may be omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -224,7 +229,7 @@ pub enum HeartbeatError {
     )]
     Version(u8),
     /// The content is inconsistent, or does not match this farm.
-    #[error("invalid heartbeat from farm server {0} (numbered from 0 in name order): {1}")]
+    #[error("invalid heartbeat from farm server {0} (as numbered by that server): {1}")]
     Rejected(Member, &'static str),
 }
 
@@ -276,22 +281,25 @@ impl FarmHeartbeat {
         Ok(heartbeat)
     }
 
-    /// Checks that the heartbeat is valid for a farm with `servers` servers and `addresses` virtual
-    /// addresses.
-    pub fn validate(&self, servers: usize, addresses: usize) -> Result<(), HeartbeatError> {
+    /// Checks that the heartbeat is consistent with its roster, and valid for a farm with
+    /// `addresses` virtual addresses.
+    pub fn validate(&self, addresses: usize) -> Result<(), HeartbeatError> {
+        let servers = self.roster.count();
         let is_known = |member: Member| usize::from(member) < servers;
         let all_servers = Members::first_n(servers);
         let within = |members: Members| members.intersection(all_servers) == members;
         let reject = |reason| Err(HeartbeatError::Rejected(self.from, reason));
+        if !self.roster.is_valid() {
+            return reject("its list of server names is invalid");
+        }
         if !is_known(self.from)
+            || !is_known(self.loaded.by.0)
+            || !within(self.listed)
             || !within(self.hears)
             || !within(self.responding_hosts)
             || self.lowest.is_some_and(|member| !is_known(member))
         {
-            return reject(
-                "it refers to a server that is not configured in this farm; use the same \
-                 configuration on all servers",
-            );
+            return reject("it refers to a server that it does not name");
         }
         if self.macs.len() != addresses {
             return reject(
@@ -314,8 +322,15 @@ impl FarmHeartbeat {
     }
 }
 
+impl Roster {
+    /// Returns the key by which map versions are ordered. The greater one is newer.
+    pub fn rank_version(&self, version: MapVersion) -> (u64, Reverse<&str>) {
+        (version.epoch, Reverse(self.name(version.by.0)))
+    }
+}
+
 impl MembershipMap {
-    fn is_valid(&self, servers: usize) -> bool {
+    pub(super) fn is_valid(&self, servers: usize) -> bool {
         let live = self.live_members();
         let within = |members: Members| members.intersection(Members::first_n(servers)) == members;
         live.count() == self.seats.len()
@@ -364,9 +379,9 @@ mod tests {
 
     fn build_largest_heartbeat() -> FarmHeartbeat {
         let high_epoch = limits::MAX_EPOCH - 1;
-        let all_servers = Members::first_n(limits::MAX_MEMBERS);
-        let members = || 0..limits::MAX_MEMBERS as Member;
-        let shares = Shares::new(Mode::Spread, vec![limits::MAX_WEIGHT; limits::MAX_MEMBERS]);
+        let all_servers = Members::first_n(limits::MAX_ROSTER_LEN);
+        let members = || 0..limits::MAX_ROSTER_LEN as Member;
+        let shares = Shares::new(Mode::Chain, vec![u32::MAX; limits::MAX_MEMBERS]);
         let rule = Rule {
             name: String::new(),
             protocol: Protocol::Tcp,
@@ -382,6 +397,10 @@ mod tests {
                 .map(|index| (u16::MAX - index, all_servers))
                 .collect(),
             mtus: vec![Some(u32::MAX); limits::MAX_ADDRESSES],
+            roster: members()
+                .map(|member| format!("{member:0len$}", len = limits::MAX_NAME_LEN))
+                .collect(),
+            listed: all_servers,
             version: VERSION,
             digest: u64::MAX,
             from: 31,
@@ -445,9 +464,7 @@ mod tests {
     #[test]
     fn largest_heartbeat_fits_size_limit() {
         let heartbeat = build_largest_heartbeat();
-        heartbeat
-            .validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES)
-            .unwrap();
+        heartbeat.validate(limits::MAX_ADDRESSES).unwrap();
         let bytes = heartbeat.encode();
         assert!(bytes.len() <= limits::MAX_HEARTBEAT_LEN, "{}", bytes.len());
         assert_eq!(FarmHeartbeat::decode(&bytes).unwrap(), heartbeat);
@@ -496,11 +513,21 @@ mod tests {
         let is_rejected = |change: &dyn Fn(&mut FarmHeartbeat)| {
             let mut heartbeat = build_largest_heartbeat();
             change(&mut heartbeat);
-            heartbeat
-                .validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES)
-                .is_err()
+            heartbeat.validate(limits::MAX_ADDRESSES).is_err()
         };
-        assert!(is_rejected(&|heartbeat| heartbeat.from = 32));
+        assert!(is_rejected(&|heartbeat| heartbeat.from = 64));
+        assert!(is_rejected(&|heartbeat| heartbeat.loaded.by = Reverse(64)));
+        for name in [|_| "a".to_owned(), |n| "a".repeat(n), |n| "a".repeat(n + 1)] {
+            assert!(is_rejected(
+                &|heartbeat| heartbeat.roster = (0..64).map(name).collect()
+            ));
+        }
+        for number in [|_| Some(0), |member| Some(member + 40)] {
+            assert!(is_rejected(&|heartbeat| {
+                let shares = &mut heartbeat.map.as_mut().unwrap().parameters.shares;
+                *shares = shares.renumber(number).unwrap();
+            }));
+        }
         assert!(is_rejected(&|heartbeat| heartbeat.macs = Vec::new()));
         assert!(is_rejected(&|heartbeat| heartbeat.macs[3][0] = 0xff));
         assert!(is_rejected(&|heartbeat| heartbeat.drains[0].member = 77));
@@ -531,13 +558,13 @@ mod tests {
         }
 
         #[test]
-        fn corrupt_heartbeats_do_not_panic(index in 0_usize..8_000, byte in any::<u8>(), truncated_len in 0_usize..9_000) {
+        fn corrupt_heartbeats_do_not_panic(index in 0_usize..16_000, byte in any::<u8>(), truncated_len in 0_usize..17_000) {
             let mut bytes = build_largest_heartbeat().encode();
             let length = bytes.len();
             bytes[index % length] = byte;
             bytes.truncate(truncated_len.min(length).max(1));
             if let Ok(heartbeat) = FarmHeartbeat::decode(&bytes) {
-                let _ = heartbeat.validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES);
+                let _ = heartbeat.validate(limits::MAX_ADDRESSES);
             }
         }
     }

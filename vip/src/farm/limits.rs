@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-/// The maximum number of servers in a farm. A set of servers is a 32-bit mask.
+/// The maximum number of servers in a farm's configuration.
 pub const MAX_MEMBERS: usize = 32;
+/// The maximum number of servers in a roster, which includes those that are being added and those
+/// of previous distributions. A set of servers is a 64-bit mask.
+pub const MAX_ROSTER_LEN: usize = 64;
 /// The number of hash buckets into which traffic is divided.
 ///
 /// As measured for 2 to 32 live servers out of 2 to 32 of equal weight, each share is within 3.7 %
@@ -24,7 +27,7 @@ pub const MAX_FORWARDING_PATHS: usize = 2048;
 pub const MAX_NAME_LEN: usize = 60;
 /// The maximum size of a heartbeat, in bytes. It is sufficient for a farm that has reached all
 /// other limits.
-pub const MAX_HEARTBEAT_LEN: usize = 8 * 1024;
+pub const MAX_HEARTBEAT_LEN: usize = 16 * 1024;
 
 /// The maximum nesting depth in a heartbeat of another format version.
 pub const MAX_HEARTBEAT_DEPTH: usize = 32;

@@ -2,8 +2,8 @@
 //! the time, and its outputs are heartbeats and filter plans, from which the packet filter rules
 //! are generated.
 //!
-//! The lowest-numbered live server is the coordinator and creates the membership maps. Every server
-//! adopts the newest map that it receives (see [`super::heartbeat::MembershipMap`]).
+//! The first live server in name order is the coordinator and creates the membership maps. Every
+//! server adopts the newest map that it receives (see [`super::heartbeat::MembershipMap`]).
 //!
 //! Invariants:
 //!
@@ -18,6 +18,7 @@
 //! - A server does not respond to ARP while it receives heartbeats from another one that does,
 //!   unless only its own map has a serving server. The other one then yields (see `standby`).
 
+mod admission;
 mod arp_claim;
 mod conflict;
 mod detached;
@@ -36,6 +37,7 @@ use super::limits;
 use super::parameters::{Parameters, PastRules};
 use super::plan::{PeerKnowledge, Plan, record_past_client_assignments};
 use super::reachability::{NetworkState, select_members};
+use super::roster::Roster;
 use super::settings::Settings;
 use super::share::{Member, Members};
 use arp_claim::ArpClaim;
@@ -76,6 +78,8 @@ struct Peer {
     mtus: Vec<Option<u32>>,
     /// The digest of the parameters in its configuration.
     configured: u64,
+    /// The servers in its configuration.
+    listed: Members,
     /// The requests that it is forwarding.
     forwards_to: ForwardedRequests,
     /// The run for which the server's kernel last responded to a probe, and the time of the
@@ -123,6 +127,8 @@ pub struct Membership {
     settings: Settings,
     /// The parameters in the local configuration. Those in force are in `map`.
     configured: Parameters,
+    /// The names of the servers. `peers` has an entry for each of them except this one.
+    roster: Roster,
     me: Member,
     run: u64,
     macs: Vec<Mac>,
@@ -171,7 +177,8 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Creates the state machine for server `me`, which starts at `now`.
+    /// Creates the state machine for the server with the index `me` in `settings`, which starts at
+    /// `now`.
     ///
     /// `run` is an ID that must differ for every start of the server. `macs` contains its MAC
     /// address for each virtual address, in the same order. `settings` must have been validated.
@@ -190,6 +197,7 @@ impl Membership {
             .collect();
         Membership {
             configured: Parameters::from_settings(&settings),
+            roster: Roster::from_settings(&settings),
             settings,
             me,
             run,
@@ -230,19 +238,21 @@ impl Membership {
         heartbeat: FarmHeartbeat,
         now: Duration,
     ) -> Result<(), HeartbeatError> {
-        heartbeat.validate(self.settings.servers.len(), self.macs.len())?;
-        let Some(peer) = self.peers.get_mut(&heartbeat.from) else {
+        heartbeat.validate(self.macs.len())?;
+        if heartbeat.roster.name(heartbeat.from) == self.roster.name(self.me) {
             return Err(HeartbeatError::Rejected(
                 heartbeat.from,
                 "the sender has the same name as this server; give each server a unique name",
             ));
-        };
+        }
         if heartbeat.digest != self.settings.compute_digest() {
             let reason = "its farm configuration differs from this server's; use the same \
                           module.toml on all servers";
             return Err(HeartbeatError::Rejected(heartbeat.from, reason));
         }
-        if !peer.is_newer_heartbeat(&heartbeat, now) {
+        let heartbeat = self.import_heartbeat(heartbeat, now)?;
+        let peer = self.peers.get(&heartbeat.from);
+        if !peer.is_some_and(|peer| peer.is_newer_heartbeat(&heartbeat, now)) {
             return Ok(());
         }
         let was_connected = self.is_connected(heartbeat.from, now);
@@ -415,7 +425,7 @@ impl Membership {
                 None,
             );
         }
-        if let Some(conflict) = self.conflicts.get(self.settings.member_name(member)) {
+        if let Some(conflict) = self.conflicts.get(self.roster.name(member)) {
             return (View::Refused, Some(conflict.reason));
         }
         let Some(peer) = self.peers.get(&member) else {
@@ -493,6 +503,7 @@ impl Membership {
     /// meanwhile.
     fn presume_listed_servers_alive_after_reconnect(&mut self, map: &MembershipMap, now: Duration) {
         let until = now + self.settings.lost_after;
+        let rank = |version| self.roster.rank_version(version);
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let serving = map.serving.contains(entry.member);
             // An older membership map may describe the server as it was before a restart, so it
@@ -500,7 +511,7 @@ impl Membership {
             if self
                 .presumed
                 .get(&entry.member)
-                .is_none_or(|known| known.stamp <= map.stamp || known.until <= now)
+                .is_none_or(|known| rank(known.stamp) <= rank(map.stamp) || known.until <= now)
             {
                 self.presumed.insert(
                     entry.member,
@@ -600,9 +611,16 @@ impl Membership {
                 .any(|member| !self.peers[&member].joining)
         };
         let waited = now.saturating_sub(self.started) >= self.settings.lost_after;
+        let is_admitted = || {
+            self.map.as_ref().is_some_and(|map| self.is_in_map(map))
+                && !self.has_unknown_member(now)
+        };
         if self.joining
-            && (!self.is_resuming && self.map.as_ref().is_some_and(|map| self.is_in_map(map))
-                || waited && has_no_joined_peer() && !self.must_wait_for_incompatible_peer())
+            && (!self.is_resuming && is_admitted()
+                || waited
+                    && has_no_joined_peer()
+                    && !self.must_wait_for_restarting_member(now)
+                    && !self.must_wait_for_incompatible_peer())
         {
             self.is_resuming = false;
             self.joining = false;
@@ -615,31 +633,27 @@ impl Membership {
             .is_some_and(|entry| entry.run == self.run)
     }
 
-    /// Returns the lowest-numbered server that has finished joining, among this one and its
+    /// Returns the first server in name order that has finished joining, among this one and its
     /// connected peers.
-    fn lowest_numbered_joined_server(&self, now: Duration) -> Option<Member> {
+    fn find_first_joined_server(&self, now: Duration) -> Option<Member> {
         let local = (!self.joining && !self.leaving).then_some(self.me);
         let settled = self
             .connected_peers(now)
             .iter()
             .filter(|member| !self.peers[member].joining);
-        settled.chain(local).min()
+        self.roster.find_first(settled.chain(local))
     }
 
     /// Returns true if this server creates the membership maps. It does not if a connected peer
-    /// reports a lower-numbered server. Otherwise, two servers that reach a third but not each
+    /// reports a server with a lower name. Otherwise, two servers that reach a third but not each
     /// other would create competing maps forever.
     fn is_coordinator(&self, now: Duration) -> bool {
         let peer_lowest = self
             .connected_peers(now)
             .iter()
             .filter_map(|member| self.peers[&member].lowest);
-        !self.joining
-            && !self.leaving
-            && peer_lowest
-                .chain(self.lowest_numbered_joined_server(now))
-                .min()
-                == Some(self.me)
+        let candidates = peer_lowest.chain(self.find_first_joined_server(now));
+        !self.joining && !self.leaving && self.roster.find_first(candidates) == Some(self.me)
     }
 
     fn update_membership_map(&mut self, now: Duration) {
@@ -649,14 +663,18 @@ impl Membership {
             .keys()
             .copied()
             .filter(|member| self.find_presumed_alive_member(*member, now).is_some());
-        let selected = self.select_by_network_state(connected);
-        let presumed = presumed.filter(|member| !connected.contains(*member));
-        let live: Members = selected.iter().chain(presumed).collect();
+        let presumed = presumed.collect::<Members>().difference(connected);
+        let select_live = |parameters: &Parameters| {
+            let admitted = self.select_admitted_servers(connected, parameters.shares.members());
+            self.select_by_network_state(admitted).union(presumed)
+        };
         let find_liveness_presumption = |member: Member| {
             self.find_presumed_alive_member(member, now)
                 .filter(|_| !connected.contains(member))
         };
-        let parameters = self.select_parameters(live, connected).clone();
+        let live_before = select_live(self.parameters_in_force());
+        let parameters = self.select_parameters(live_before, connected).clone();
+        let live = select_live(&parameters);
         let serves = |member: &Member| {
             parameters.shares.can_serve(*member)
                 && find_liveness_presumption(*member)
@@ -667,8 +685,8 @@ impl Membership {
         let arp = old
             .arp
             .filter(|member| live.contains(*member))
-            .or(serving.lowest())
-            .or(live.lowest());
+            .or(self.roster.find_first(serving.iter()))
+            .or(self.roster.find_first(live.iter()));
         let run_of = |member: Member| match find_liveness_presumption(member) {
             Some(presumed) => presumed.run,
             None if member == self.me => self.run,
@@ -689,7 +707,9 @@ impl Membership {
             .iter()
             .chain(self.find_one_way_members(now).iter())
             .filter(|member| !connected.contains(*member));
-        let seated: Members = live.iter().chain(detached).collect();
+        let outdated = self.find_outdated_servers(connected).iter();
+        let outdated = outdated.filter(|member| self.has_seat(*member));
+        let seated: Members = live.iter().chain(detached).chain(outdated).collect();
         let seats: Vec<MapEntry> = seated.iter().map(entry).collect();
         let is_down = |member: &Member| {
             if connected.contains(*member) {
@@ -767,7 +787,11 @@ impl Membership {
                     .find_member_entry(*member)
                     .is_some_and(|entry| entry.run == *run_id)
         });
-        if self.map.as_ref().is_none_or(|old| map.stamp > old.stamp)
+        let rank = |version| self.roster.rank_version(version);
+        if self
+            .map
+            .as_ref()
+            .is_none_or(|old| rank(map.stamp) > rank(old.stamp))
             && !self.should_defer_adopting_map(&map, now)
         {
             self.presume_new_members_alive(&map, now);
@@ -835,9 +859,12 @@ impl Membership {
             if let Some(peer) = peer.filter(|peer| peer.macs.len() == self.macs.len()) {
                 known.macs.insert(entry.member, peer.macs.clone());
             }
-            let loaded = peer.is_some_and(|peer| peer.loaded >= map.stamp);
+            let rank = |version| self.roster.rank_version(version);
+            let loaded = peer.is_some_and(|peer| rank(peer.loaded) >= rank(map.stamp));
             // A server without a daemon cannot load the map, so its share moves at once.
-            let is_detached = responding.contains(entry.member)
+            // A server that has joined since then knows of it only from the others' reports.
+            let is_detached = (responding.contains(entry.member)
+                || peer.is_none() && self.is_reported_as_responding(entry, now))
                 && !map.serving.contains(entry.member)
                 && !self.is_connected(entry.member, now);
             // A server that does not receive heartbeats from here may follow other maps.
@@ -868,7 +895,7 @@ impl Membership {
                 .copied()
                 .filter(|member| self.is_reachable(*member, now))
                 .collect(),
-            lowest: self.lowest_numbered_joined_server(now),
+            lowest: self.find_first_joined_server(now),
             loaded: self
                 .loaded
                 .as_ref()
@@ -877,10 +904,12 @@ impl Membership {
             mtus: self.mtus.clone(),
             drains: self.list_drain_commands(now),
             map: self.map.clone(),
-            configured: self.configured.compute_digest(),
+            configured: self.configured.compute_digest(&self.roster),
             answers_arp: self.is_answering_arp(now),
             responding_hosts: self.find_locally_probed_hosts(now),
             forwards_to: self.forwards_to.clone(),
+            roster: self.roster.clone(),
+            listed: self.configured.shares.members(),
         }
     }
 }
@@ -920,6 +949,7 @@ impl Peer {
         self.macs.clone_from(&heartbeat.macs);
         self.mtus.clone_from(&heartbeat.mtus);
         self.configured = heartbeat.configured;
+        self.listed = heartbeat.listed;
         self.responding_runs = detached::list_responding_runs(heartbeat);
         self.arp_claim = ArpClaim::from_heartbeat(heartbeat);
         self.has_serving_server =

@@ -9,6 +9,7 @@
 //! - [`share`] assigns clients to servers.
 //! - [`membership`] and [`plan`] track the live servers and their duties.
 //! - [`parameters`] holds the settings that can change while the farm runs.
+//! - [`roster`] assigns local numbers to the servers.
 //! - [`reachability`] selects the servers that can reach the clients.
 //! - `placement` follows changes of the host's interfaces.
 //! - [`rules`] generates the nftables ruleset.
@@ -33,7 +34,9 @@ mod placement;
 pub mod plan;
 mod ports;
 pub mod reachability;
+mod renumbering;
 pub mod responders;
+pub mod roster;
 pub mod rules;
 mod runtime;
 pub mod settings;

@@ -363,10 +363,18 @@ pub(super) fn format_mac(mac: Mac) -> String {
 }
 
 impl RulesetBuilder<'_> {
-    /// Appends the connection-tracking sets for all configured servers, not only the live ones,
-    /// because nftables sets are never removed while the table exists.
+    /// Returns the numbers for which sets are declared: one for each configured server, and those
+    /// of the servers in the plan, which may be higher after a change of the configuration.
+    fn list_servers_with_sets(&self) -> Vec<Member> {
+        let planned = (self.plan.iter())
+            .flat_map(|plan| plan.joined.keys().copied().chain([plan.local_member]));
+        let servers = self.settings.all_members().union(planned.collect());
+        servers.iter().collect()
+    }
+
+    /// Appends the connection-tracking sets. They are never removed while the table exists.
     fn add_flow_tracking_sets(&mut self) {
-        let servers: Vec<Member> = self.settings.all_members().iter().collect();
+        let servers = self.list_servers_with_sets();
         for family in self.used_address_families() {
             for protocol in self.used_protocols() {
                 let timeout = match protocol {

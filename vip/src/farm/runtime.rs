@@ -38,7 +38,6 @@ use tracing::{info, warn};
 #[derive(Debug)]
 pub struct Farm {
     settings: Settings,
-    local_member: Member,
     locals: Vec<LocalAddress>,
     membership: Membership,
     /// `None` if the farm has no addresses and therefore no filter.
@@ -127,7 +126,8 @@ pub struct FarmStatus {
     /// One sentence for each node that is incompatible with this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
-    /// The servers that have loaded weights, priorities or rules other than those in force.
+    /// The servers that have loaded a list of servers, weights, priorities or rules other than
+    /// those in force.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pending_settings: Vec<String>,
 }
@@ -146,7 +146,8 @@ impl Farm {
 
     /// Like [`Farm::new`], but keeps a record of the farm in `record_directory`, if given. If the
     /// record of a previous daemon matches the settings, its addresses, rules and connections are
-    /// adopted instead of removed.
+    /// adopted instead of removed. The list of servers may differ from the recorded one, and takes
+    /// effect when all live members have the same list.
     ///
     /// # Errors
     /// See [`Farm::new`].
@@ -159,7 +160,8 @@ impl Farm {
         let record_path = record_directory
             .map(|directory| adoption::build_record_path(directory, &settings.module));
         let settings = settings.validate()?;
-        let local_member = member_by_name(&settings, node)?;
+        let local_member = (settings.find_member_by_name(node))
+            .ok_or_else(|| build_unknown_server_error(&settings, node))?;
         let virtual_ips: Vec<IpAddr> = settings
             .addresses
             .iter()
@@ -181,7 +183,6 @@ impl Farm {
                 now,
             ),
             settings,
-            local_member,
             locals,
             schedule: FarmSchedule::default(),
             retry_at: now,
@@ -254,11 +255,11 @@ impl Farm {
         Ok(removals.into_iter().collect::<Result<(), _>>()?)
     }
 
-    /// Processes a heartbeat from the server `from`. Call [`Farm::tick`] afterwards.
+    /// Processes a heartbeat from the node `from`, which the local settings need not list. Call
+    /// [`Farm::tick`] afterwards.
     ///
     /// # Errors
-    /// `from` is not a server of the farm, or the heartbeat is malformed, names another sender, or
-    /// is rejected by the membership protocol.
+    /// The heartbeat is malformed, names another sender, or is rejected by the membership protocol.
     pub fn handle_heartbeat(
         &mut self,
         from: &str,
@@ -274,10 +275,9 @@ impl Farm {
             self.restart_announcements(now);
         }
         let heartbeat = heartbeat?;
-        let from = member_by_name(&self.settings, from)?;
-        if heartbeat.from != from {
+        if heartbeat.roster.name(heartbeat.from) != from {
             return Err(HeartbeatError::Rejected(
-                from,
+                heartbeat.from,
                 "the sender named in the heartbeat is not the server that sent it; use the same \
                  configuration on all servers",
             )
@@ -351,7 +351,7 @@ impl Farm {
         let context = TrafficContext {
             locals: &self.locals,
             rules: &rules,
-            servers: self.settings.all_members(),
+            servers: self.membership.roster().all_members(),
             is_serving: self.is_serving(),
             forwarded_here: self.membership.list_classes_forwarded_here(now),
         };
@@ -554,14 +554,16 @@ impl Farm {
         self.membership.set_application_up(ready, now);
     }
 
-    /// Applies the weights, priorities, rules and drain timeout of `settings`. The first three take
-    /// effect when all live servers have the same ones. Established connections are preserved.
+    /// Applies the servers, weights, priorities, rules and drain timeout of `settings`. All but the
+    /// last take effect when all live members have the same ones. Established connections are
+    /// preserved.
     ///
     /// # Errors
-    /// The settings are invalid, or have other servers or addresses. Nothing is changed.
+    /// The settings are invalid, have other addresses, or omit this node. Nothing is changed.
     pub fn reconfigure(&mut self, settings: Settings, now: Duration) -> Result<(), FarmError> {
-        self.settings = self.settings.with_parameters_of(settings)?;
-        self.membership.reconfigure(self.settings.clone(), now);
+        let settings = self.settings.with_parameters_of(settings)?;
+        self.membership.reconfigure(settings.clone(), now)?;
+        self.settings = settings;
         Ok(())
     }
 
@@ -577,7 +579,9 @@ impl Farm {
         drained: bool,
         now: Duration,
     ) -> Result<(), FarmError> {
-        let member = member_by_name(&self.settings, node)?;
+        let member = (self.membership.roster().find(node))
+            .filter(|member| self.membership.list_current_servers().contains(*member))
+            .ok_or_else(|| build_unknown_server_error(&self.settings, node))?;
         self.membership.set_drained(member, drained, now);
         Ok(())
     }
@@ -606,7 +610,7 @@ impl Farm {
                 (Affinity::ClientPort, None) => return None,
             };
             let owner = self.membership.loaded_plan()?.bucket_owner(bucket)?;
-            Some(self.settings.member_name(owner).to_owned())
+            Some(self.membership.roster().name(owner).to_owned())
         };
         let rules = self.membership.list_rules_in_force();
         rules
@@ -629,11 +633,12 @@ impl Farm {
     /// Returns a message for each drain, undrain, passed drain deadline and change of the
     /// parameters in force since the previous call.
     pub fn take_change_messages(&mut self) -> Vec<String> {
-        let drained: share::Members = (self.settings.all_members().iter())
+        let roster = self.membership.roster();
+        let drained: share::Members = (roster.all_members().iter())
             .filter(|member| self.membership.is_drained(*member))
             .collect();
         self.change_log.describe_changes(
-            &self.settings.servers,
+            roster,
             !self.locals.is_empty(),
             drained,
             self.membership.membership_map(),
@@ -642,10 +647,11 @@ impl Farm {
 
     /// Returns the status of the farm as seen from this node.
     pub fn status(&self, now: Duration) -> FarmStatus {
-        let servers = self
-            .settings
-            .all_members()
-            .iter()
+        let roster = self.membership.roster();
+        let pending = self.membership.find_servers_with_pending_parameters(now);
+        let servers = roster
+            .sort_by_name(self.membership.list_current_servers())
+            .into_iter()
             .map(|member| self.server_status(member, now))
             .collect();
         FarmStatus {
@@ -665,11 +671,8 @@ impl Farm {
                 .into_iter()
                 .map(|(name, reason)| format!("{name} is incompatible: {reason}"))
                 .collect(),
-            pending_settings: self
-                .membership
-                .find_servers_with_pending_parameters(now)
-                .iter()
-                .map(|member| self.settings.member_name(member).to_owned())
+            pending_settings: (roster.sort_by_name(pending).into_iter())
+                .map(|member| roster.name(member).to_owned())
                 .collect(),
         }
     }
@@ -678,7 +681,7 @@ impl Farm {
     pub fn is_serving(&self) -> bool {
         self.membership
             .membership_map()
-            .is_some_and(|map| map.serving.contains(self.local_member))
+            .is_some_and(|map| map.serving.contains(self.membership.local_member()))
             && self.membership.loaded_plan().is_some()
     }
 
@@ -686,7 +689,7 @@ impl Farm {
     /// false while a server with a higher priority receives all of them. All rules use the same
     /// assignment.
     pub fn has_share(&self) -> bool {
-        let owner = Some(self.local_member);
+        let owner = Some(self.membership.local_member());
         self.is_serving()
             && (self.membership.loaded_plan())
                 .is_some_and(|plan| plan.ranges.iter().any(|range| range.owner == owner))
@@ -701,7 +704,7 @@ impl Farm {
         let owned_buckets = plan
             .ranges
             .iter()
-            .filter(|range| range.owner == Some(self.local_member))
+            .filter(|range| range.owner == Some(self.membership.local_member()))
             .map(|range| range.to - range.from + 1)
             .sum::<u32>();
         let accepted_buckets = plan
@@ -725,16 +728,21 @@ impl Farm {
                 .map(|range| range.to - range.from + 1)
                 .sum()
         });
+        let name = self.membership.roster().name(member);
+        let configured = self
+            .settings
+            .servers
+            .iter()
+            .find(|server| server.name == name);
         ServerStatus {
-            name: self.settings.member_name(member).to_owned(),
+            name: name.to_owned(),
             view,
             serving: map.is_some_and(|map| map.serving.contains(member)),
             drained: self.membership.is_drained(member),
-            weight: self
-                .settings
-                .servers
-                .get(usize::from(member))
-                .map_or(0, |server| server.weight),
+            weight: configured.map_or_else(
+                || self.membership.find_weight_in_force(member),
+                |server| server.weight,
+            ),
             share: f64::from(buckets) / f64::from(limits::BUCKETS),
             answers_arp: map.is_some_and(|map| map.arp == Some(member))
                 && !self.membership.is_yielding(now),
@@ -776,19 +784,13 @@ const REPAIRED_NOTICE: &str = "another program removed or changed the farm's rul
      on this server (`nft flush ruleset`, a firewall restart, `ip addr flush`); they were \
      restored, but active connections may have been interrupted";
 
-fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> {
-    settings
-        .find_member_by_name(name)
-        .ok_or_else(|| FarmError::UnknownServer {
-            module: settings.module.clone(),
-            name: name.to_owned(),
-            servers: settings
-                .servers
-                .iter()
-                .map(|server| server.name.as_str())
-                .collect::<Vec<_>>()
-                .join(", "),
-        })
+fn build_unknown_server_error(settings: &Settings, name: &str) -> FarmError {
+    let servers = settings.servers.iter().map(|server| server.name.as_str());
+    FarmError::UnknownServer {
+        module: settings.module.clone(),
+        name: name.to_owned(),
+        servers: servers.collect::<Vec<_>>().join(", "),
+    }
 }
 
 /// Returns a random ID that distinguishes this run of the farm from earlier ones. The randomness

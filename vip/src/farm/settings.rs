@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The settings of one farm. The server names and the addresses must be equal on all its servers.
-/// Weights, priorities and rules may differ for a while; see [`super::parameters`].
+/// The settings of one farm. The addresses must be equal on all its servers. The list of servers,
+/// weights, priorities and rules may differ for a while; see [`super::parameters`].
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The name of the module.
@@ -128,7 +128,7 @@ impl Settings {
         }
     }
 
-    /// Validates the settings and sorts the servers by name, which determines their numbers.
+    /// Validates the settings and sorts the servers by name.
     ///
     /// # Errors
     /// The first invalid setting, with a description of the valid values.
@@ -276,14 +276,15 @@ impl Settings {
         Ok(())
     }
 
-    fn make_settings_error(&self, reason: String) -> SettingsError {
+    pub(super) fn make_settings_error(&self, reason: String) -> SettingsError {
         SettingsError {
             module: self.module.clone(),
             reason,
         }
     }
 
-    /// Returns the number of the server `name`. The settings must have been validated.
+    /// Returns the index of the server `name`. The settings must have been validated. A running
+    /// farm takes its numbers from its [`Roster`](super::roster::Roster) instead.
     pub fn find_member_by_name(&self, member_name: &str) -> Option<Member> {
         self.servers
             .iter()
@@ -334,33 +335,26 @@ impl Settings {
     }
 
     /// Returns a digest of the settings that cannot change while the farm runs. Heartbeats with a
-    /// different digest are rejected. The high half covers the servers, and the low half the
-    /// addresses, so that a conflict can be named.
+    /// different digest are rejected.
     pub fn compute_digest(&self) -> u64 {
-        let names: Vec<&str> = self
-            .servers
-            .iter()
-            .map(|server| server.name.as_str())
-            .collect();
         let ips: Vec<String> = self
             .addresses
             .iter()
             .map(|address| address.ip.to_string())
             .collect();
-        let servers = format!("{} {} {}", self.module, limits::BUCKETS, names.join(" "));
-        (hash_bytes(servers.as_bytes()) << 32) | (hash_bytes(ips.join(" ").as_bytes()) >> 32)
+        hash_bytes(format!("{} {} {}", self.module, limits::BUCKETS, ips.join(" ")).as_bytes())
     }
 
-    /// Returns these settings with the weights, priorities, rules and drain timeout of `new`.
+    /// Returns these settings with the servers, weights, priorities, rules and drain timeout of
+    /// `new`.
     ///
     /// # Errors
-    /// `new` is invalid, or has other servers or addresses.
+    /// `new` is invalid, or has other addresses.
     pub fn with_parameters_of(&self, new: Settings) -> Result<Settings, SettingsError> {
         let new = new.validate()?;
         if new.compute_digest() != self.compute_digest() {
             return Err(self.make_settings_error(
-                "the servers and virtual IPs cannot change while the farm is running; stop it first"
-                    .into(),
+                "the virtual IPs cannot change while the farm is running; stop it first".into(),
             ));
         }
         Ok(Settings {
@@ -507,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_digest_covers_only_servers_and_addresses() {
+    fn settings_digest_covers_only_the_addresses() {
         let digest = |change: &dyn Fn(&mut Settings)| {
             let mut farm = make_farm_settings();
             change(&mut farm);
@@ -519,7 +513,7 @@ mod tests {
             baseline,
             digest(&|farm| farm.addresses[0].interface = Some("eth7".into()))
         );
-        assert_ne!(baseline, digest(&|farm| farm.servers[0].name = "c".into()));
+        assert_eq!(baseline, digest(&|farm| farm.servers[0].name = "c".into()));
         assert_ne!(
             baseline,
             digest(&|farm| farm.addresses[0].ip = "10.0.0.101".parse().unwrap())

@@ -15,7 +15,7 @@
 //! is the content of the expression's registers: addresses in network byte order, and a port as two
 //! bytes in network byte order followed by two zero bytes.
 
-use super::limits::{BUCKETS, MAX_MEMBERS, MAX_WEIGHT};
+use super::limits::{BUCKETS, MAX_MEMBERS, MAX_ROSTER_LEN, MAX_WEIGHT};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::IpAddr;
@@ -35,15 +35,38 @@ pub enum Mode {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shares {
     mode: Mode,
-    /// The weight (spread mode) or priority (chain mode) of each server.
+    /// The weight (spread mode) or priority (chain mode) of each server, in name order.
     values: Vec<u32>,
+    /// The server to which each of `values` belongs. The table depends on this order and not on the
+    /// numbers, which differ between servers.
+    #[serde(default)]
+    members: Vec<Member>,
 }
 
 impl Shares {
     /// Creates the table. `values` are weights in [`Mode::Spread`], where 0 means that the server
-    /// never serves, and priorities in [`Mode::Chain`].
+    /// never serves, and priorities in [`Mode::Chain`]. The servers are numbered from 0.
     pub fn new(mode: Mode, values: Vec<u32>) -> Shares {
-        Shares { mode, values }
+        let members = (0..values.len() as Member).collect();
+        Shares {
+            mode,
+            values,
+            members,
+        }
+    }
+
+    /// Returns the same table with other numbers, or `None` if `translate` lacks one.
+    pub fn renumber(&self, translate: impl Fn(Member) -> Option<Member>) -> Option<Shares> {
+        let members = self.members.iter().map(|member| translate(*member));
+        Some(Shares {
+            members: members.collect::<Option<_>>()?,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the servers that the table lists, including those with the weight 0.
+    pub fn members(&self) -> Members {
+        self.members.iter().copied().collect()
     }
 
     /// Returns how traffic is distributed.
@@ -51,22 +74,27 @@ impl Shares {
         self.mode
     }
 
-    /// Returns the weight or priority of each server.
-    pub fn values(&self) -> &[u32] {
-        &self.values
+    /// Returns each server with its weight or priority, in name order.
+    pub fn entries(&self) -> impl Iterator<Item = (Member, u32)> {
+        (self.members.iter().copied()).zip(self.values.iter().copied())
     }
 
-    /// Returns true if the table is valid for a farm of `servers` servers.
+    /// Returns true if the table is valid for a roster of `servers` servers.
     pub fn is_valid(&self, servers: usize) -> bool {
-        self.values.len() == servers
+        (1..=MAX_MEMBERS).contains(&self.values.len())
+            && self.members.len() == self.values.len()
+            && self
+                .members()
+                .intersection(Members::first_n(servers))
+                .count()
+                == self.values.len()
             && (self.mode == Mode::Chain || self.values.iter().all(|weight| *weight <= MAX_WEIGHT))
     }
 
     /// Returns true if the table allows `member` to receive new connections.
     pub fn can_serve(&self, member: Member) -> bool {
-        self.values
-            .get(usize::from(member))
-            .is_some_and(|value| self.mode == Mode::Chain || *value > 0)
+        self.entries()
+            .any(|(listed, value)| listed == member && (self.mode == Mode::Chain || value > 0))
     }
 
     /// Returns the server that owns each client hash bucket when the servers in `serving` are
@@ -76,41 +104,32 @@ impl Shares {
         match self.mode {
             Mode::Chain => owners.fill(self.highest_priority_server(serving)),
             Mode::Spread => {
-                let members: Vec<Member> = (0..self.values.len() as Member)
-                    .filter(|m| self.values[usize::from(*m)] > 0)
-                    .collect();
-                if members.iter().any(|member| serving.contains(*member)) {
-                    self.divide_hash_buckets_among_servers(&mut owners, 0, &members, serving);
+                let members: Vec<_> = self.entries().filter(|(_, weight)| *weight > 0).collect();
+                if members.iter().any(|(member, _)| serving.contains(*member)) {
+                    Self::divide_hash_buckets_among_servers(&mut owners, 0, &members, serving);
                 }
             }
         }
         owners
     }
 
-    /// Returns the serving server with the highest priority. The lowest number wins a tie.
+    /// Returns the serving server with the highest priority. The first in name order wins a tie.
     fn highest_priority_server(&self, serving: Members) -> Option<Member> {
-        let configured = serving
-            .iter()
-            .filter(|member| usize::from(*member) < self.values.len());
-        configured.max_by_key(|member| {
-            (
-                self.values[usize::from(*member)],
-                std::cmp::Reverse(*member),
-            )
-        })
+        self.entries()
+            .filter(|(member, _)| serving.contains(*member))
+            .min_by_key(|(_, priority)| std::cmp::Reverse(*priority))
+            .map(|(member, _)| member)
     }
 
-    /// Divides `buckets`, which begins at bucket `from`, among `members`. At least one of them must
-    /// be serving.
+    /// Divides `buckets`, which begins at bucket `from`, among `members` by their weights. At least
+    /// one of them must be serving.
     fn divide_hash_buckets_among_servers(
-        &self,
         buckets: &mut [Option<Member>],
         from: u32,
-        members: &[Member],
+        members: &[(Member, u32)],
         serving: Members,
     ) {
-        let weight = |member: Member| u64::from(self.values[usize::from(member)]);
-        let total: u64 = members.iter().map(|member| weight(*member)).sum();
+        let total: u64 = members.iter().map(|(_, weight)| u64::from(*weight)).sum();
         let length = buckets.len() as u64;
         let pseudo_random =
             scramble_bits(u64::from(from) << 40 | length << 8 | members.len() as u64);
@@ -120,8 +139,8 @@ impl Shares {
         let fraction = (pseudo_random >> 20) % total;
         let (mut cumulative_weight, mut at) = (0, 0);
         for turn in 0..members.len() {
-            let member = members[(first + turn) % members.len()];
-            cumulative_weight += weight(member);
+            let (member, weight) = members[(first + turn) % members.len()];
+            cumulative_weight += u64::from(weight);
             let to = if cumulative_weight == total {
                 length
             } else {
@@ -132,12 +151,12 @@ impl Shares {
                 if serving.contains(member) {
                     part.fill(Some(member));
                 } else {
-                    let others: Vec<Member> = members
+                    let others: Vec<_> = members
                         .iter()
                         .copied()
-                        .filter(|other| *other != member)
+                        .filter(|(other, _)| *other != member)
                         .collect();
-                    self.divide_hash_buckets_among_servers(
+                    Self::divide_hash_buckets_among_servers(
                         part,
                         from + at as u32,
                         &others,
@@ -159,13 +178,13 @@ pub(super) fn scramble_bits(value: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// The number of a server: its index among the farm's servers sorted by name. It is equal on every
-/// node.
+/// The number of a server: its index in a [`Roster`](super::roster::Roster). It may differ between
+/// nodes.
 pub type Member = u8;
 
 /// A set of servers.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Members(u32);
+pub struct Members(u64);
 
 impl Members {
     /// The empty set.
@@ -173,18 +192,20 @@ impl Members {
 
     /// Returns the set of the first `count` servers.
     pub fn first_n(count: usize) -> Members {
-        (0..count.min(MAX_MEMBERS)).map(|n| n as Member).collect()
+        (0..count.min(MAX_ROSTER_LEN))
+            .map(|n| n as Member)
+            .collect()
     }
 
     /// Returns true if the set contains `member`.
     pub fn contains(self, member: Member) -> bool {
-        usize::from(member) < MAX_MEMBERS && self.0 & (1 << member) != 0
+        usize::from(member) < MAX_ROSTER_LEN && self.0 & (1 << member) != 0
     }
 
     /// Returns the set with `member` added.
     #[must_use]
     pub fn with(self, member: Member) -> Members {
-        if usize::from(member) < MAX_MEMBERS {
+        if usize::from(member) < MAX_ROSTER_LEN {
             Members(self.0 | 1 << member)
         } else {
             self
@@ -194,7 +215,7 @@ impl Members {
     /// Returns the set with `member` removed.
     #[must_use]
     pub fn without(self, member: Member) -> Members {
-        if usize::from(member) < MAX_MEMBERS {
+        if usize::from(member) < MAX_ROSTER_LEN {
             Members(self.0 & !(1 << member))
         } else {
             self
@@ -205,6 +226,18 @@ impl Members {
     #[must_use]
     pub fn intersection(self, other: Members) -> Members {
         Members(self.0 & other.0)
+    }
+
+    /// Returns the servers that are in either set.
+    #[must_use]
+    pub fn union(self, other: Members) -> Members {
+        Members(self.0 | other.0)
+    }
+
+    /// Returns the servers that are not in `other`.
+    #[must_use]
+    pub fn difference(self, other: Members) -> Members {
+        Members(self.0 & !other.0)
     }
 
     /// Returns true if the set is empty.
@@ -219,12 +252,7 @@ impl Members {
 
     /// Iterates over the servers in ascending order.
     pub fn iter(self) -> impl Iterator<Item = Member> {
-        (0..MAX_MEMBERS as Member).filter(move |member| self.contains(*member))
-    }
-
-    /// Returns the server with the lowest number, or `None` if the set is empty.
-    pub fn lowest(self) -> Option<Member> {
-        self.iter().next()
+        (0..MAX_ROSTER_LEN as Member).filter(move |member| self.contains(*member))
     }
 }
 

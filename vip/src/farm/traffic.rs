@@ -88,7 +88,7 @@ pub(super) struct TrafficContext<'a> {
     pub locals: &'a [LocalAddress],
     /// The load-balancing rules in force.
     pub rules: &'a [Rule],
-    /// All configured servers.
+    /// All servers in the roster.
     pub servers: Members,
     /// True if this server is expected to answer.
     pub is_serving: bool,

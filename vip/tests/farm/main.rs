@@ -11,6 +11,7 @@ mod interfaces;
 mod nodes;
 mod protocols;
 mod restart;
+mod server_list;
 mod traffic;
 
 use clients::{

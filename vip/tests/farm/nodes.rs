@@ -96,9 +96,9 @@ impl Servers {
         Servers::start_with_rules(servers, clients, build_farm_settings(servers).rules)
     }
 
-    /// Like [`Servers::start`], but with the given load-balancing rules.
-    pub fn start_with_rules(servers: usize, clients: usize, rules: Vec<Rule>) -> Servers {
-        let mut all = Servers {
+    /// Creates the hosts without starting a server.
+    pub fn create_hosts(servers: usize, clients: usize) -> Servers {
+        Servers {
             lan: Lan::new(servers + clients).unwrap(),
             settings: build_farm_settings(servers),
             nodes: (0..servers).map(|_| None).collect(),
@@ -107,7 +107,12 @@ impl Servers {
             blocked_links: Arc::default(),
             start: Instant::now(),
             records: tempfile::tempdir().unwrap(),
-        };
+        }
+    }
+
+    /// Like [`Servers::start`], but with the given load-balancing rules.
+    pub fn start_with_rules(servers: usize, clients: usize, rules: Vec<Rule>) -> Servers {
+        let mut all = Servers::create_hosts(servers, clients);
         all.settings.rules = rules;
         // The first server to start becomes the ARP responder and keeps that role.
         all.boot_server(1);

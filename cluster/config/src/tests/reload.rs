@@ -37,3 +37,20 @@ fn running_farm_applies_only_its_distribution_settings() {
     let new = load("10.0.0.101", "weights = { node1 = 3 }");
     assert_eq!(apply_live_farm_changes(&old, &new), None);
 }
+
+#[test]
+fn running_farm_applies_its_nodes_and_keeps_the_weights_by_name() {
+    let load = |nodes: &str| {
+        load_module_from_text(&format!(
+            "schema = 1\nkind = \"farm\"\nnodes = {nodes}\n[farm]\nweights = {{ node1 = 3 }}\n"
+        ))
+    };
+    let (old, new) = (load(r#"["node1", "node2"]"#), load(r#"["node2", "node1"]"#));
+    let changes = list_module_changes(&old, &new);
+    assert_eq!(changes.len(), 1, "{changes:?}");
+    assert_eq!(changes[0].key, "nodes");
+    assert_eq!(changes[0].activation, crate::changes::Activation::Reload);
+    let applied = apply_live_farm_changes(&old, &new).unwrap();
+    assert_eq!((applied.nodes, applied.farm), (new.nodes, new.farm));
+    assert_eq!(applied.digest, new.digest);
+}

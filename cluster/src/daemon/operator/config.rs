@@ -273,7 +273,7 @@ fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
     }
     let names = cluster_config::load::list_module_names(&node.config.dir)
         .map_err(|problem| invalid(vec![problem]))?;
-    let mut loaded = Vec::new();
+    let (mut loaded, mut left_farms) = (Vec::new(), Vec::new());
     for name in &names {
         let Ok(module) = cluster_config::load_module(&node.config.dir, name, &node.config.cluster)
         else {
@@ -283,8 +283,11 @@ fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
         };
         if module.nodes.contains(&node.config.local_id) {
             loaded.push((name.clone(), module));
+        } else if module.farm.is_some() {
+            left_farms.push(name.clone());
         }
     }
+    registry::leave_farms(node, &left_farms);
     // A module that no longer lists this node is removed here like a deleted one.
     let names: Vec<String> = loaded.iter().map(|(name, _)| name.clone()).collect();
     for (name, module) in loaded {

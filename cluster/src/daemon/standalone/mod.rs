@@ -28,7 +28,7 @@ use heartbeat_parts::{Reassembly, split_heartbeat};
 use network::NetworkHealth;
 use parking_lot::Mutex;
 use start_backoff::StartBackoff;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -413,9 +413,11 @@ struct FarmMembership {
     start_backoff: Mutex<StartBackoff>,
     /// The serial number that marks the parts of the next heartbeat.
     heartbeat_serial: AtomicU8,
-    /// The time of the last heartbeat from each node that the module does not list. Such a node
-    /// receives heartbeats too, because otherwise it would start a second farm.
-    unlisted_senders: Mutex<BTreeMap<NodeId, Duration>>,
+    /// The nodes that the module lists now. Those in `module` date from the start of the thread.
+    listed_nodes: Mutex<Vec<NodeId>>,
+    /// The time of the last heartbeat from each node. A node that the module does not list receives
+    /// heartbeats while it sends them, because otherwise it would start a second farm.
+    recent_senders: Mutex<BTreeMap<NodeId, Duration>>,
     /// The incomplete heartbeat of each sender.
     reassemblies: Mutex<BTreeMap<NodeId, Reassembly>>,
     /// The time at which the farm of a previous daemon is removed if the module is stopped. `None`
@@ -431,6 +433,7 @@ impl FarmMembership {
         let adoption_deadline = node.time_since_daemon_start() + leftover_farms::ADOPTION_TIMEOUT;
         let (node, module) = (node.clone(), module.clone());
         let membership = Arc::new(FarmMembership {
+            listed_nodes: Mutex::new(module.nodes.clone()),
             node,
             module,
             settings: Mutex::new(settings),
@@ -439,7 +442,7 @@ impl FarmMembership {
             last_error: Mutex::new(None),
             start_backoff: Mutex::default(),
             heartbeat_serial: AtomicU8::new(0),
-            unlisted_senders: Mutex::default(),
+            recent_senders: Mutex::default(),
             reassemblies: Mutex::default(),
             adoption_deadline: Mutex::new(Some(adoption_deadline)),
         });
@@ -562,34 +565,32 @@ impl FarmMembership {
         let Some(beats) = self.node.peers.heartbeats.get() else {
             return;
         };
-        let unlisted = self.list_recent_unlisted_senders();
-        for &id in self
-            .module
-            .nodes
-            .iter()
-            .chain(&unlisted)
-            .filter(|&&id| id != self.node.config.local_id)
-        {
+        for id in self.list_heartbeat_recipients() {
             if let Err(err) = beats.send_load_balancing_datagram(id, &packet) {
                 tracing::debug!(module = self.module.name, %err, "failed to send a farm heartbeat");
             }
         }
     }
 
-    fn list_recent_unlisted_senders(&self) -> Vec<NodeId> {
+    fn list_heartbeat_recipients(&self) -> BTreeSet<NodeId> {
         let now = self.node.time_since_daemon_start();
         let lost_after = self.settings.lock().lost_after;
-        let mut senders = self.unlisted_senders.lock();
+        let mut senders = self.recent_senders.lock();
         senders.retain(|_, last_seen| now.saturating_sub(*last_seen) < lost_after);
-        senders.keys().copied().collect()
+        let listed = self.listed_nodes.lock();
+        let recipients = listed.iter().chain(senders.keys()).copied();
+        recipients
+            .filter(|id| *id != self.node.config.local_id)
+            .collect()
     }
 
-    /// Applies the weights, priorities, rules and drain timeout of `module`.
+    /// Applies the nodes, weights, priorities, rules and drain timeout of `module`.
     pub fn reconfigure(&self, module: &Module) {
         let Some(settings) = module.build_farm_settings(&self.node.config.cluster) else {
             return;
         };
         *self.settings.lock() = settings.clone();
+        self.listed_nodes.lock().clone_from(&module.nodes);
         let now = self.node.time_since_daemon_start();
         let result = self
             .farm
@@ -607,10 +608,8 @@ impl FarmMembership {
 
     /// Handles a part of a farm heartbeat from another server.
     pub fn handle_heartbeat(&self, from: NodeId, part: &[u8]) {
-        if !self.module.nodes.contains(&from) {
-            let now = self.node.time_since_daemon_start();
-            self.unlisted_senders.lock().insert(from, now);
-        }
+        let now = self.node.time_since_daemon_start();
+        self.recent_senders.lock().insert(from, now);
         let complete = self
             .reassemblies
             .lock()

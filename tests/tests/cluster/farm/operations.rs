@@ -10,7 +10,7 @@ use tests::hosts::{Host, interface_name};
 use tests::lab::{Lab, run_scenario};
 
 /// Creates an unconfigured node with the address 10.77.0.`number` on the hub's bridge.
-fn create_node(lab: &Arc<Lab>, hub: &Host, name: &'static str, number: u8) -> Node {
+pub(super) fn create_node(lab: &Arc<Lab>, hub: &Host, name: &'static str, number: u8) -> Node {
     let host = lab.start_host(name);
     let [port, nic] = lab.create_veth_pair(hub, &host);
     let (port, nic) = (interface_name(port), interface_name(nic));
@@ -22,7 +22,7 @@ fn create_node(lab: &Arc<Lab>, hub: &Host, name: &'static str, number: u8) -> No
     node
 }
 
-fn join_and_start_daemon(inviter: &Node, guest: &mut Node) {
+pub(super) fn join_and_start_daemon(inviter: &Node, guest: &mut Node) {
     let invitation = inviter.create_invitation(&[]);
     guest.join_cluster(&invitation);
     invitation.wait_for_exit();
@@ -64,7 +64,7 @@ fn wait_for_text(node: &Node, expected: &str, read: impl Fn() -> String) {
     assert!(found.is_some(), "{}: no `{expected}` in {last}", node.name);
 }
 
-fn wait_for_output(node: &Node, command: &str, expected: &str) {
+pub(super) fn wait_for_output(node: &Node, command: &str, expected: &str) {
     wait_for_text(node, expected, || node.try_run_cli(command.split(' ')).1);
 }
 
@@ -144,10 +144,8 @@ fn third_server_is_added_as_documented() {
         wait_for_output(&b, "status early", "c is serving (33 %");
         wait_for_output(&b, "status web", "a is serving (50 %");
         wait_for_output(&a, "status early", "is running on a, b, c.");
-        a.run_cli(["stop", "web"]);
         write_farm(&a, "web", &["a", "b", "c"], "");
         a.run_cli(["config", "push"]);
-        a.run_cli(["start", "web"]);
         wait_for_output(&b, "status web", "c is serving (33 %");
     });
 }

@@ -44,13 +44,13 @@ fn assert_connections_work(connections: &mut [TcpStream], event: &str) {
     assert!(errors.is_empty(), "{event}: {errors:?}");
 }
 
-fn wait_until(event: &str, condition: impl Fn() -> bool) {
+pub(super) fn wait_until(event: &str, condition: impl Fn() -> bool) {
     let happened = poll_until_some(REACTION_TIMEOUT, || condition().then_some(()));
     assert!(happened.is_some(), "timed out waiting until {event}");
 }
 
 /// Returns true if the rules that `node` has loaded assign clients to exactly `count` servers.
-fn is_sharing_among(node: &Node, count: usize) -> bool {
+pub(super) fn is_sharing_among(node: &Node, count: usize) -> bool {
     let Ok(status) = node.send_daemon_request("status", &serde_json::json!({ "module": "web" }))
     else {
         return false;

@@ -54,7 +54,10 @@ impl Membership {
             ArpClaim::Designated if self.is_connected(member, now) => true,
             // Without a fixed order, owners that receive each other's heartbeats in a cycle would
             // all yield and resume together.
-            ArpClaim::Designated => member < self.me && self.is_reachable(member, now),
+            ArpClaim::Designated => {
+                self.roster.name(member) < self.roster.name(self.me)
+                    && self.is_reachable(member, now)
+            }
             ArpClaim::Responding => self.is_reachable(member, now),
         };
         self.map.as_ref().and_then(|map| map.arp) == Some(self.me)

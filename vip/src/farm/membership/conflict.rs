@@ -1,7 +1,7 @@
 //! Keeps incompatible servers from becoming a second ARP owner.
 //!
-//! Servers with different server lists, addresses or protocol versions cannot share a membership
-//! map. Their server numbers may differ too, so they are identified by name.
+//! Servers with different addresses or protocol versions cannot share a membership map. They need
+//! not be in the roster, so they are identified by name.
 //!
 //! - A starting server does not create a farm while an incompatible one is running.
 //! - Among incompatible servers that start together, the first in name order creates the farm.
@@ -13,11 +13,11 @@ use super::super::heartbeat::{FarmHeartbeat, HeartbeatError, StableFields, VERSI
 use super::super::plan::Plan;
 use super::super::reachability::NetworkState;
 use super::Membership;
+use super::admission::TOO_MANY_SERVERS;
 use super::arp_claim::ArpClaim;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-const OTHER_SERVERS: &str = "its module.toml lists different nodes";
 const OTHER_ADDRESSES: &str = "its module.toml lists different virtual IPs, or another order";
 const OTHER_PROTOCOL: &str = "it runs a release with a different farm protocol";
 
@@ -81,17 +81,21 @@ impl Membership {
         now: Duration,
     ) -> Result<FarmHeartbeat, HeartbeatError> {
         let digest = self.settings.compute_digest();
+        // An invalid heartbeat is no conflict, and is rejected by `on_heartbeat`.
+        let exceeds_roster = |heartbeat: &FarmHeartbeat| {
+            heartbeat.validate(self.macs.len()).is_ok()
+                && self.extend_roster_for(heartbeat, now).is_none()
+        };
         let (reason, claim, arp_claim, err) = match FarmHeartbeat::decode(bytes) {
-            Ok(heartbeat) if heartbeat.digest == digest => {
+            Ok(heartbeat) if heartbeat.digest == digest && !exceeds_roster(&heartbeat) => {
                 self.conflicts.remove(from);
                 return Ok(heartbeat);
             }
             Ok(heartbeat) => {
-                let has_same_servers = (heartbeat.digest >> 32) == (digest >> 32);
-                let reason = if has_same_servers {
-                    OTHER_ADDRESSES
+                let reason = if heartbeat.digest == digest {
+                    TOO_MANY_SERVERS
                 } else {
-                    OTHER_SERVERS
+                    OTHER_ADDRESSES
                 };
                 let claim = if heartbeat.joining {
                     Claim::Starting
@@ -174,7 +178,7 @@ impl Membership {
 
     /// Returns true if this starting server must not create a farm.
     pub(super) fn must_wait_for_incompatible_peer(&self) -> bool {
-        let local_name = self.settings.member_name(self.me);
+        let local_name = self.roster.name(self.me);
         self.conflicts
             .iter()
             .any(|(name, conflict)| conflict.claim != Claim::Starting || name.as_str() < local_name)

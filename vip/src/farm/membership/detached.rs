@@ -9,7 +9,9 @@
 //! yet. All servers therefore probe, and report the responses in their heartbeats.
 
 use super::super::heartbeat::{FarmHeartbeat, Mac, MapEntry, MembershipMap, PastDistribution};
+use super::super::parameters::Parameters;
 use super::super::reachability::NetworkState;
+use super::super::roster::Roster;
 use super::super::share::{Member, Members};
 use super::{Membership, Peer};
 use serde::{Deserialize, Serialize};
@@ -24,6 +26,9 @@ const HEARTBEAT_NUMBER_GAP: u64 = 1 << 36;
 pub struct SavedMembership {
     run: u64,
     heartbeat_number: u64,
+    /// The names for the server numbers in this state and in the kernel's sets.
+    #[serde(default)]
+    roster: Roster,
     map: Option<MembershipMap>,
     past_distributions: Vec<PastDistribution>,
     /// The number, run ID and MAC addresses of the other servers in `map`.
@@ -57,6 +62,7 @@ impl Membership {
         SavedMembership {
             run: self.run,
             heartbeat_number: self.heartbeat_number,
+            roster: self.roster.clone(),
             map: self.map.clone(),
             past_distributions: self.past_distributions.clone(),
             peers: peers.collect(),
@@ -64,12 +70,45 @@ impl Membership {
         }
     }
 
-    /// Continues the run of a previous daemon with the same settings. Call it before the first
-    /// tick, and save the state again before sending a heartbeat.
+    /// Returns the saved roster with the configured servers added, this server's number in it, and
+    /// the configured parameters. Returns `None` if the run cannot be continued.
+    fn extend_saved_roster(&self, saved: &SavedMembership) -> Option<(Roster, Member, Parameters)> {
+        let me = saved.roster.find(self.roster.name(self.me))?;
+        let servers = saved.roster.count();
+        if !saved.roster.is_valid() || saved.map.as_ref().is_some_and(|map| !map.is_valid(servers))
+        {
+            return None;
+        }
+        let in_use = (saved.map.iter().map(MembershipMap::list_referenced_servers))
+            .chain((saved.past_distributions.iter()).map(PastDistribution::list_referenced_servers))
+            .fold(Members::NONE, Members::union);
+        let required = self.configured.shares.members();
+        let roster = saved
+            .roster
+            .with_servers_of(&self.roster, required, in_use)?;
+        let configured = Parameters::from_settings_with_roster(&self.settings, &roster)?;
+        Some((roster, me, configured))
+    }
+
+    /// Returns true if `saved` is a valid state of this server, and its roster has capacity for the
+    /// configured servers.
+    pub fn can_resume(&self, saved: &SavedMembership) -> bool {
+        self.extend_saved_roster(saved).is_some()
+    }
+
+    /// Continues the run of a previous daemon with the same virtual addresses. Call it directly
+    /// after [`Membership::new`], and save the state again before sending a heartbeat. Does nothing
+    /// unless [`Membership::can_resume`] is true.
     ///
     /// The saved map may be outdated. No rules are loaded from it until a running server has
     /// confirmed or replaced it, or none has responded for twice `lost_after`.
     pub fn resume(&mut self, saved: SavedMembership, now: Duration) {
+        let Some(extended) = self.extend_saved_roster(&saved) else {
+            return;
+        };
+        (self.roster, self.me, self.configured) = extended;
+        let others = self.roster.all_members().without(self.me).iter();
+        self.peers = others.map(|member| (member, Peer::default())).collect();
         self.run = saved.run;
         self.heartbeat_number = saved.heartbeat_number.saturating_add(HEARTBEAT_NUMBER_GAP);
         self.past_distributions = saved.past_distributions;
@@ -125,11 +164,15 @@ impl Membership {
     /// Returns the servers in the map whose kernel responds to this server or to a reachable one.
     pub(super) fn find_responding_hosts(&self, now: Duration) -> Members {
         self.select_seats(|seat, peer| {
-            self.has_recent_probe_response(peer, now)
-                || self.peers.iter().any(|(member, reporter)| {
-                    reporter.responding_runs.contains(&(seat.member, seat.run))
-                        && self.is_reachable(*member, now)
-                })
+            self.has_recent_probe_response(peer, now) || self.is_reported_as_responding(seat, now)
+        })
+    }
+
+    /// Returns true if a reachable server reports that the kernel of `seat` responds to its probes.
+    pub(super) fn is_reported_as_responding(&self, seat: &MapEntry, now: Duration) -> bool {
+        self.peers.iter().any(|(member, reporter)| {
+            reporter.responding_runs.contains(&(seat.member, seat.run))
+                && self.is_reachable(*member, now)
         })
     }
 

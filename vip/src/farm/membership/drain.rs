@@ -75,10 +75,13 @@ impl Membership {
             .collect()
     }
 
-    /// Starts the deadline of each server to which `map` gives the weight 0.
+    /// Starts the deadline of each server to which `map` gives the weight 0, or which it contains
+    /// although the list of servers in force does not.
     pub(super) fn update_zero_weight_deadlines(&mut self, map: &MembershipMap, now: Duration) {
-        for member in self.settings.all_members().iter() {
-            if map.parameters.shares.can_serve(member) {
+        let shares = &map.parameters.shares;
+        let current = shares.members().union(map.live_members());
+        for member in self.roster.all_members().iter() {
+            if shares.can_serve(member) || !current.contains(member) {
                 self.zero_weight_deadlines.remove(&member);
             } else if map.evicted.contains(member) {
                 self.zero_weight_deadlines.insert(member, now);

@@ -32,7 +32,7 @@ impl Membership {
             }
             let servers: Vec<String> = mtus
                 .iter()
-                .map(|(member, mtu)| format!("{} has {mtu}", self.settings.member_name(*member)))
+                .map(|(member, mtu)| format!("{} has {mtu}", self.roster.name(*member)))
                 .collect();
             Some(format!(
                 "the MTUs of the interfaces for {} differ ({}), so large requests are lost while \

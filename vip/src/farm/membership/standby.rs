@@ -21,8 +21,9 @@ impl Membership {
 
     /// Returns true if this server responds to ARP only while no other host does.
     pub fn is_on_standby(&self, now: Duration) -> bool {
+        let others = self.list_current_servers().without(self.me);
         (self.map.as_ref()).is_some_and(|map| map.arp == Some(self.me) && map.serving.is_empty())
-            && self.connected_peers(now).count() < self.peers.len()
+            && !others.difference(self.connected_peers(now)).is_empty()
     }
 
     /// Returns true if a server on standby responds to ARP although this one does not yield to it.

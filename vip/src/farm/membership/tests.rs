@@ -5,6 +5,7 @@
 mod changes;
 mod one_way;
 mod restart;
+mod server_list;
 
 use super::super::limits::BUCKETS;
 use super::super::settings::{Affinity, Protocol, Rule, VirtualAddress};

@@ -43,8 +43,7 @@ impl RulesetBuilder<'_> {
             limits::UDP_FLOW_TIMEOUT,
             limits::MAX_FLOWS
         );
-        let servers: Vec<Member> = self.settings.all_members().iter().collect();
-        for member in servers {
+        for member in self.list_servers_with_sets() {
             self.add_set(&client_set_name(family, member), &definition);
         }
     }

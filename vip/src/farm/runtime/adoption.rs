@@ -20,7 +20,7 @@ const RECORD_SUFFIX: &str = ".json";
 /// The record of a farm that is running in this host's kernel.
 #[derive(Serialize, Deserialize)]
 struct FarmRecord {
-    /// The digest of the servers and virtual addresses.
+    /// The digest of the virtual addresses.
     digest: u64,
     locals: Vec<LocalAddress>,
     membership: SavedMembership,
@@ -112,12 +112,13 @@ impl Farm {
     /// Returns true if the recorded rules fit the current settings and interfaces. A missing
     /// address indicates a reboot, in case the record has survived one.
     ///
-    /// Weights, rules, MAC addresses and host addresses may differ, because they can also change in
-    /// a running farm.
+    /// Servers, weights, rules, MAC addresses and host addresses may differ, because they can also
+    /// change in a running farm.
     fn can_adopt(&self, record: &FarmRecord) -> bool {
         let hook =
             |local: &LocalAddress| (local.ip, local.interface.clone(), local.interface_index);
         record.digest == self.settings.compute_digest()
+            && self.membership.can_resume(&record.membership)
             && record
                 .locals
                 .iter()

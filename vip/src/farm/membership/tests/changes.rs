@@ -17,7 +17,7 @@ impl SimFarm {
         change(&mut self.settings);
         for node in self.nodes.iter_mut().flatten() {
             if member.is_none_or(|member| member == node.me) {
-                node.reconfigure(self.settings.clone(), self.now);
+                node.reconfigure(self.settings.clone(), self.now).unwrap();
             }
         }
     }
@@ -269,12 +269,14 @@ fn incompatible_server_waits_until_the_running_farm_has_stopped() {
 }
 
 #[test]
-fn unlisted_or_undecodable_sender_keeps_a_server_from_starting_a_farm() {
+fn incompatible_or_undecodable_sender_keeps_a_server_from_starting_a_farm() {
     let mut now = Duration::ZERO;
-    let mut unlisted = Membership::new(build_settings(3), 2, 1, vec![[2; 6]], now);
+    let mut settings = build_settings(3);
+    settings.addresses[0].ip = [10, 0, 0, 101].into();
+    let mut unlisted = Membership::new(settings, 2, 1, vec![[2; 6]], now);
     unlisted.joining = false;
     let foreign = unlisted.build_heartbeat(now).encode();
-    for (bytes, reason) in [(foreign, "nodes"), (vec![0x91, 9], "protocol")] {
+    for (bytes, reason) in [(foreign, "virtual IPs"), (vec![0x91, 9], "protocol")] {
         let mut node = Membership::new(build_settings(2), 0, 2, vec![[2; 6]], now);
         for _ in 0..200 {
             now += STEP;
