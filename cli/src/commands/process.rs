@@ -73,6 +73,7 @@ fn build_receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveO
         snapshot_budget: args.keep_budget,
 
         dirs: global.runtime_dirs(),
+        clustered: None,
     })
 }
 

@@ -213,14 +213,16 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         found.compare_optional(&key, &before, &after, DaemonRestart);
     }
 
-    // An engine reads these keys when it starts.
-    found.compare("ack", ack, &new.ack, Switchover);
+    // A restarted daemon passes this key to the running engine.
     found.compare_optional(
         "resync_max_rate",
         resync_max_rate,
         &new.resync_max_rate,
-        Switchover,
+        DaemonRestart,
     );
+
+    // An engine reads these keys when it starts.
+    found.compare("ack", ack, &new.ack, Switchover);
     found.compare_optional(
         "keep_budget",
         snapshot_budget,
@@ -474,7 +476,7 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     found.affects_arbitration = true;
     found.compare_optional("quorum", quorum, &new.quorum, DaemonRestart);
     found.compare_optional("fence", fence, &new.fence, DaemonRestart);
-    compare_timings(&mut found, profile, &new.profile, DaemonRestart);
+    compare_timings(&mut found, profile, &new.profile);
     // The content of the file decides whether the nodes can still communicate.
     found.compare("key_file", key_file, &new.key_file, DaemonRestart);
     found.compare("name", name, &new.name, ClusterRestart);
@@ -512,7 +514,7 @@ fn compare_nodes(found: &mut KeyChanges, old: &[NodeConfig], new: &[NodeConfig])
             &format!("{key}.addresses"),
             networks,
             &after.networks,
-            ClusterRestart,
+            DaemonRestart,
         );
         found.affects_arbitration = false;
     }
@@ -522,14 +524,8 @@ fn compare_nodes(found: &mut KeyChanges, old: &[NodeConfig], new: &[NodeConfig])
     }
 }
 
-/// Compares the timings. `degrade_activation` applies to `degrade`, which an engine reads only when
-/// it starts.
-pub fn compare_timings(
-    found: &mut KeyChanges,
-    old: &Profile,
-    new: &Profile,
-    degrade_activation: Activation,
-) {
+/// Compares the timings.
+pub fn compare_timings(found: &mut KeyChanges, old: &Profile, new: &Profile) {
     let Profile {
         heartbeat_interval,
         degrade,
@@ -543,8 +539,8 @@ pub fn compare_timings(
         settle,
         disk_timeout,
     } = old;
-    found.compare("times.degrade", degrade, &new.degrade, degrade_activation);
     for (name, before, after) in [
+        ("degrade", degrade, &new.degrade),
         ("pulse", heartbeat_interval, &new.heartbeat_interval),
         ("promote", promote, &new.promote),
         ("patience", peer_timeout, &new.peer_timeout),

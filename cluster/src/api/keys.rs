@@ -32,6 +32,10 @@ pub struct KeyUpdate {
 pub struct NodeKeys {
     pub schema: u32,
     pub keys: KeyFingerprints,
+    /// In an inspection, a mirror that is neither stopped nor in sync over a connection with the
+    /// current settings.
+    #[serde(default)]
+    pub unsettled_module: Option<String>,
 }
 
 /// The response to [`super::Request::KeyRotate`].

@@ -48,6 +48,7 @@ mod quorum_poller;
 mod registry;
 mod replaced;
 mod rpc;
+mod session_renewal;
 mod standalone;
 pub mod status_store;
 mod warnings;
@@ -213,6 +214,7 @@ pub fn run(
         tracing::warn!(%err, "failed to start the thread that checks the modes of scripts");
     }
     evidence_expiry::spawn_monitor(&node).map_err(build_startup_failure)?;
+    session_renewal::spawn_thread(&node).map_err(build_startup_failure)?;
     let report_start_failure = |feature, err| {
         let cause = format!("cannot start a thread ({err}); restart the daemon");
         node.faults.report(feature, "", cause);

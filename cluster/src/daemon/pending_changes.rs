@@ -211,6 +211,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         peer,
         peer_addresses,
         replication_addresses,
+        source_addresses,
         quorum,
         fence,
         profile,
@@ -227,12 +228,13 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
     let new = EngineSpec::from_config(&files.cluster, module, node.config.local_id, role.clone());
     found.compare("name", cluster, &new.cluster, ClusterRestart);
     found.compare("nodes", peer, &new.peer, ModuleRestart);
-    found.compare(
-        "node.addresses",
-        &(peer_addresses, replication_addresses),
-        &(&new.peer_addresses, &new.replication_addresses),
-        ModuleRestart,
-    );
+    // An engine from an earlier build does not choose its source address.
+    let has_same_source = source_addresses.is_empty() || *source_addresses == new.source_addresses;
+    if (peer_addresses, replication_addresses) != (&new.peer_addresses, &new.replication_addresses)
+        || !has_same_source
+    {
+        found.push("node.addresses", ChangeKind::Changed, DaemonRestart);
+    }
     found.compare(
         CLUSTER_KEY,
         &running.cluster_key,
@@ -244,7 +246,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
     }
     found.compare("quorum", quorum, &new.quorum, DaemonRestart);
     found.compare_optional("fence", fence, &new.fence, DaemonRestart);
-    compare_timings(found, profile, &new.profile, Switchover);
+    compare_timings(found, profile, &new.profile);
     found.compare(
         "replicate",
         &without_creation_keys(directories),
@@ -259,7 +261,7 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         "resync_max_rate",
         resync_max_rate,
         &new.resync_max_rate,
-        Switchover,
+        DaemonRestart,
     );
     found.compare_optional("keep_budget", keep_budget, &new.keep_budget, Switchover);
     found.compare(

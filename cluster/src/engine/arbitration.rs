@@ -24,8 +24,6 @@ pub(super) struct EngineArbiter {
     pub local_node: NodeId,
     /// True if acknowledged writes are on both disks.
     pub durable: bool,
-    /// The silence after which the secondary is considered lost.
-    pub peer_timeout: Duration,
 }
 
 impl std::fmt::Debug for EngineArbiter {
@@ -57,26 +55,40 @@ impl Arbiter for EngineArbiter {
         silent: bool,
         is_cancelled: &dyn Fn() -> bool,
     ) -> ArbiterDecision {
-        let loss = PeerLoss {
+        let mut loss = PeerLoss {
             is_late: !silent,
             since_contact: if silent {
-                self.peer_timeout
+                self.settings.session_timeout()
             } else {
                 Duration::ZERO
             },
         };
-        // An engine receives no heartbeats, so the callback that reports whether the peer is
-        // reachable always returns false.
-        match (self.settings.load_current_arbiter())
-            .expect("the settings of a primary include an arbiter")
-            .request_new_generation(
-                identity.set,
-                describe_local_node_for_arbitration(self.local_node, identity, self.durable),
-                next,
-                loss,
-                &|| false,
-                is_cancelled,
-            ) {
+        let decision = loop {
+            let addresses = self.settings.peer_addresses();
+            let has_peer_moved = || self.settings.peer_addresses() != addresses;
+            // An engine receives no heartbeats, so the callback that reports whether the peer is
+            // reachable always returns false.
+            let decision = (self.settings.load_current_arbiter())
+                .expect("the settings of a primary include an arbiter")
+                .request_new_generation(
+                    identity.set,
+                    describe_local_node_for_arbitration(self.local_node, identity, self.durable),
+                    next,
+                    loss,
+                    &|| false,
+                    &|| is_cancelled() || has_peer_moved(),
+                );
+            if decision != arbiter::ArbiterDecision::Cancelled || is_cancelled() {
+                break decision;
+            }
+            // Repeat the request for the same generation at the peer's new addresses, like after a
+            // crash. The peer may have continued alone in the meantime.
+            loss = PeerLoss {
+                is_late: true,
+                since_contact: Duration::ZERO,
+            };
+        };
+        match decision {
             arbiter::ArbiterDecision::Granted { superseded, by } => {
                 tracing::info!(
                     new_data_generation = %next,

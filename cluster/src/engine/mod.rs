@@ -5,7 +5,8 @@
 //!   of `fsrepl::engine` in the engine's process.
 //! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
 //!   engine's status (`fsrepl::engine::control::api`) by long polling on the control socket.
-//! - `settings` reports and updates the settings of a running engine.
+//! - `settings` reports and updates the settings of a running engine, and `session` holds those
+//!   that are fixed for one replication session.
 //! - `health` measures whether the engine and its disks respond.
 //! - `service_guard` renews the virtual IPs, and ends the service when the engine is fenced.
 //! - `arbitration` contains the requests that an engine makes without the daemon, to the peer and
@@ -17,6 +18,7 @@ mod link_choice;
 mod process;
 mod run;
 mod service_guard;
+mod session;
 mod settings;
 mod spec;
 
@@ -27,7 +29,8 @@ pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,
 };
 pub use run::{PeerDialer, load_key_ring, run};
-pub use settings::{RunningSettings, SettingsRequest, request_settings};
+pub use session::OutdatedSetting;
+pub use settings::{RunningSettings, SettingsRequest, has_settings_socket, request_settings};
 pub use spec::{EngineSpec, GenerationSpec, RoleSpec};
 
 use fsrepl::engine::control::api::{RecordResponse, Request};

@@ -7,6 +7,7 @@ use super::link_choice::{LinkAdvice, SwitchPolicy};
 use super::process::{record_clean_exit, record_start, write_exit_reason_file};
 use super::settings::LiveSettings;
 use super::spec::{EngineSpec, RoleSpec, read_spec};
+use crate::net::client::connect_replication_over;
 use fsrepl::engine::options::{
     Ack, ClusterOptions, Dial, EngineResult, Listen, MountOptions, Promotion, ReceiveOptions,
     RuntimeDirs,
@@ -19,7 +20,7 @@ use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Runs the engine that the file `spec` describes, until it is stopped or fails.
 pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
@@ -54,7 +55,8 @@ fn run_engine_as_primary_or_secondary(
             primary::run(options, report)
         }
         RoleSpec::Secondary { discard } => {
-            secondary::run(build_secondary_options(spec, auth, dirs, *discard), report)
+            let options = build_secondary_options(spec, settings, auth, dirs, *discard);
+            secondary::run(options, report)
         }
     }
 }
@@ -92,12 +94,11 @@ fn build_primary_options(
         settings: settings.clone(),
         local_node: spec.me,
         durable: spec.ack == Ack::Disk,
-        peer_timeout: spec.profile.degrade,
     };
     let dial = PeerDialer {
         engine: spec.module.clone(),
         peer: spec.peer_name.clone(),
-        addresses: spec.replication_addresses.clone(),
+        settings: settings.clone(),
         advice_file: LinkAdvice::path(&dirs.run, spec.peer),
         switch_policy: Mutex::default(),
         started: Instant::now(),
@@ -136,6 +137,7 @@ fn build_primary_options(
 
 fn build_secondary_options(
     spec: &EngineSpec,
+    settings: Arc<LiveSettings>,
     auth: Auth,
     dirs: RuntimeDirs,
     discard: bool,
@@ -151,6 +153,7 @@ fn build_secondary_options(
         snapshot_budget: spec.keep_budget,
 
         dirs,
+        clustered: Some(settings),
     }
 }
 
@@ -161,8 +164,8 @@ pub struct PeerDialer {
     pub engine: String,
     /// The name of the peer.
     pub peer: String,
-    /// The peer's replication addresses.
-    pub addresses: Vec<SocketAddr>,
+    /// The source of the addresses, the timeout and the rate limit.
+    settings: Arc<LiveSettings>,
     /// The file in which the daemon names the lossy networks.
     advice_file: PathBuf,
     switch_policy: Mutex<SwitchPolicy>,
@@ -170,17 +173,29 @@ pub struct PeerDialer {
 }
 
 impl Dial for PeerDialer {
+    fn begin_session(&self) -> Duration {
+        self.settings.begin_session()
+    }
+
+    fn resync_max_rate(&self) -> u64 {
+        self.settings.resync_max_rate()
+    }
+
     fn dial(&self) -> io::Result<TcpStream> {
-        let addresses = LinkAdvice::load(&self.advice_file).sort_by_preference(&self.addresses);
-        crate::net::connect_replication(&addresses, &self.engine)
+        let mut routes = self.settings.session_routes();
+        let addresses: Vec<SocketAddr> = routes.iter().map(|route| route.peer).collect();
+        let preferred = LinkAdvice::load(&self.advice_file).sort_by_preference(&addresses);
+        routes.sort_by_key(|route| preferred.iter().position(|peer| *peer == route.peer));
+        connect_replication_over(&routes, &self.engine)
     }
 
     fn select_switch_target(&self, current: &[SocketAddr]) -> Option<SocketAddr> {
-        if self.addresses.len() < 2 {
+        let addresses = self.settings.replication_addresses();
+        if addresses.len() < 2 {
             return None;
         }
         let (now, advice) = (self.started.elapsed(), LinkAdvice::load(&self.advice_file));
-        (self.switch_policy.lock()).select_switch_target(now, &advice, current, &self.addresses)
+        (self.switch_policy.lock()).select_switch_target(now, &advice, current, &addresses)
     }
 
     fn peer_label(&self) -> String {

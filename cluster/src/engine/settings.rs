@@ -6,17 +6,19 @@
 //! rereads its arbiters before each arbitration, in case that request was lost.
 
 use super::process::spec_path;
+use super::session::{OutdatedSetting, SessionSettings};
 use super::spec::{EngineSpec, RoleSpec, read_spec};
 use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
 use crate::fencer::Fencer;
+use crate::net::client::Route;
 use crate::net::{KeyFingerprints, NodeIdentity, Serials};
 use fsrepl::engine::control::{self, ControlServer};
-use fsrepl::engine::options::RuntimeDirs;
+use fsrepl::engine::options::{ReceiveSettings, RuntimeDirs};
 use fsrepl_net::wire::keys::{KeyError, KeyRing, SharedKeys};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +37,10 @@ pub struct RunningSettings {
     pub cluster_key: KeyFingerprints,
     /// The fingerprint of the witness keys. Only a primary with a witness has them.
     pub witness_key: Option<KeyFingerprints>,
+    /// Set if a primary's last replication session was opened with earlier settings. Unlike the
+    /// other fields, this changes without a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outdated_session: Option<OutdatedSetting>,
 }
 
 /// A request to an engine's settings socket. Each returns [`RunningSettings`].
@@ -51,6 +57,13 @@ pub enum SettingsRequest {
 /// for an engine's control socket.
 fn socket_directory(run: &Path) -> PathBuf {
     run.join("settings")
+}
+
+/// Returns true if an engine of `module` has created a settings socket.
+pub fn has_settings_socket(run: &Path, module: &str) -> bool {
+    socket_directory(run)
+        .join(format!("{module}.sock"))
+        .exists()
 }
 
 /// Sends a request to the settings socket of the engine of `module`.
@@ -78,6 +91,24 @@ pub(super) struct LiveSettings {
     dirs: RuntimeDirs,
     /// Never held during I/O, so that a hung disk cannot block the renewal of the virtual IPs.
     current: Mutex<Current>,
+    /// The settings of a primary's last session. Its lock is taken after that of `current`.
+    session: Mutex<Option<SessionSettings>>,
+}
+
+impl std::fmt::Debug for LiveSettings {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("LiveSettings")
+    }
+}
+
+impl ReceiveSettings for LiveSettings {
+    fn peer_timeout(&self) -> Duration {
+        self.current.lock().settings.spec.profile.degrade
+    }
+
+    fn primary_addresses(&self) -> Vec<IpAddr> {
+        self.peer_addresses().iter().map(SocketAddr::ip).collect()
+    }
 }
 
 impl LiveSettings {
@@ -92,6 +123,7 @@ impl LiveSettings {
             keys,
             dirs,
             current,
+            session: Mutex::default(),
         }))
     }
 
@@ -111,11 +143,48 @@ impl LiveSettings {
     }
 
     fn report(&self) -> RunningSettings {
+        let (current, keys) = (self.current.lock(), self.keys.key_ring());
         RunningSettings {
             // A reload may have replaced these keys before it failed.
-            cluster_key: KeyFingerprints::of(&self.keys.key_ring()),
-            ..self.current.lock().settings.clone()
+            cluster_key: KeyFingerprints::of(&keys),
+            outdated_session: (self.session.lock().as_ref())
+                .and_then(|session| session.find_outdated(&current.settings.spec, &keys)),
+            ..current.settings.clone()
         }
+    }
+
+    /// Fixes the current settings for a primary's next session, and returns its timeout.
+    pub(super) fn begin_session(&self) -> Duration {
+        let spec = &self.current.lock().settings.spec;
+        let session = SessionSettings::new(spec, &self.keys.key_ring());
+        self.session.lock().insert(session).timeout
+    }
+
+    /// Returns the timeout of the last session, or zero if there has been none.
+    pub(super) fn session_timeout(&self) -> Duration {
+        (self.session.lock().as_ref()).map_or(Duration::ZERO, |session| session.timeout)
+    }
+
+    /// Returns the networks that the current session may use.
+    pub(super) fn session_routes(&self) -> Vec<Route> {
+        (self.session.lock().as_ref()).map_or_else(Vec::new, |session| session.routes.clone())
+    }
+
+    /// Returns the peer's current addresses for replication.
+    pub(super) fn replication_addresses(&self) -> Vec<SocketAddr> {
+        let spec = &self.current.lock().settings.spec;
+        spec.replication_addresses.clone()
+    }
+
+    /// Returns the peer's current addresses on all networks.
+    pub(super) fn peer_addresses(&self) -> Vec<SocketAddr> {
+        self.current.lock().settings.spec.peer_addresses.clone()
+    }
+
+    /// Returns the current resync rate limit in bytes per second, or 0 for no limit.
+    pub(super) fn resync_max_rate(&self) -> u64 {
+        let spec = &self.current.lock().settings.spec;
+        spec.resync_max_rate.unwrap_or(0)
     }
 
     /// Returns the virtual IPs that a primary renews, and those of them whose connections are
@@ -176,7 +245,8 @@ impl LiveSettings {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reload {
     All,
-    /// Only the quorum and the fence agent, because the application's I/O is suspended meanwhile.
+    /// Only the quorum, the fence agent and the addresses, because the application's I/O is
+    /// suspended meanwhile.
     Arbiters,
 }
 
@@ -200,6 +270,7 @@ fn build_current(
             spec,
             cluster_key: KeyFingerprints::of(&keys.key_ring()),
             witness_key,
+            outdated_session: None,
         },
     })
 }

@@ -1,6 +1,7 @@
 //! The specification of an engine: one file with everything that it needs at startup. The engine
 //! does not read the configuration, so a half-edited configuration cannot prevent a failover.
 
+use crate::net::client::Route;
 use cluster_config::{Cluster, Fence, Launch, Module, Network, Quorum, VirtualIp};
 use cluster_core::NodeId;
 use cluster_core::heartbeat::Profile;
@@ -34,6 +35,9 @@ pub struct EngineSpec {
     pub peer_addresses: Vec<SocketAddr>,
     /// The addresses that replication may use.
     pub replication_addresses: Vec<SocketAddr>,
+    /// This node's address on the network of each of `replication_addresses`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub source_addresses: Vec<IpAddr>,
     /// The path of the cluster key.
     pub key_file: PathBuf,
     /// The quorum that arbitrates between partitioned nodes.
@@ -85,6 +89,11 @@ impl EngineSpec {
                 .map(|network| SocketAddr::new(network.advertise, cluster.ports.control))
                 .collect()
         };
+        let local_node = cluster.nodes.get(usize::from(local.0));
+        let source_addresses = (local_node.into_iter().flat_map(|node| &node.networks))
+            .filter(|network| network.replication)
+            .map(|network| network.bind)
+            .collect();
         let interface_ips = |filter: fn(&VirtualIp) -> bool| {
             (module.virtual_ips.iter())
                 .filter(|ip| ip.script.is_none() && filter(ip))
@@ -102,6 +111,7 @@ impl EngineSpec {
             peer_name: cluster.node_name(peer).to_owned(),
             peer_addresses: peer_addresses(|_| true),
             replication_addresses: peer_addresses(|network| network.replication),
+            source_addresses,
             key_file: cluster.key_file.clone(),
             quorum: cluster.quorum.clone().unwrap_or(Quorum::Disabled),
             fence: cluster.fence_config_if_used_instead_of_quorum().cloned(),
@@ -123,20 +133,32 @@ impl EngineSpec {
         }
     }
 
-    /// Copies the quorum and the fence agent from `new`.
+    /// Returns the networks that replication may use, in the configured order.
+    pub(super) fn replication_routes(&self) -> Vec<Route> {
+        (self.replication_addresses.iter().enumerate())
+            .map(|(index, &peer)| Route {
+                peer,
+                local: self.source_addresses.get(index).copied(),
+            })
+            .collect()
+    }
+
+    /// Copies the quorum, the fence agent and the addresses of both nodes from `new`.
     pub fn adopt_arbiters(&mut self, new: &EngineSpec) {
         (self.quorum, self.fence) = (new.quorum.clone(), new.fence.clone());
+        // An engine keeps its peer until it is restarted.
+        if (&self.cluster, self.me, self.peer) == (&new.cluster, new.me, new.peer) {
+            self.peer_addresses.clone_from(&new.peer_addresses);
+            (self.replication_addresses).clone_from(&new.replication_addresses);
+            self.source_addresses.clone_from(&new.source_addresses);
+        }
     }
 
     /// Copies the settings that a running engine can change from `new`.
     pub fn adopt_live_settings(&mut self, new: &EngineSpec) {
         self.adopt_arbiters(new);
         self.key_file.clone_from(&new.key_file);
-        self.profile = Profile {
-            // The replication threads hold their own copy.
-            degrade: self.profile.degrade,
-            ..new.profile
-        };
+        (self.profile, self.resync_max_rate) = (new.profile, new.resync_max_rate);
         (self.leased_ips, self.reset_ips) = (new.leased_ips.clone(), new.reset_ips.clone());
     }
 }

@@ -15,8 +15,9 @@ use cluster_core::NodeId;
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl_net::wire::{Channel, HandshakeError};
 use parking_lot::Mutex;
+use socket2::{Domain, Socket, Type};
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -97,25 +98,55 @@ impl Client {
 /// # Errors
 /// Returns the last error if no address can be reached within [`limits::CONNECT_TIMEOUT`].
 pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result<TcpStream> {
+    let routes = addresses.iter().map(|&peer| Route { peer, local: None });
+    connect_replication_over(&routes.collect::<Vec<_>>(), module)
+}
+
+/// The two ends of a connection over one network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The address of the other node.
+    pub peer: SocketAddr,
+    /// The source address. The kernel chooses one if this is `None` or is not assigned to this node.
+    pub local: Option<IpAddr>,
+}
+
+impl Route {
+    fn connect(&self, timeout: Duration) -> io::Result<TcpStream> {
+        let socket = Socket::new(Domain::for_address(self.peer), Type::STREAM, None)?;
+        // While a node has both its old and its new address, the kernel would choose the old one,
+        // and the connection would stall when that is removed.
+        if let Some(local) = self.local
+            && let Err(err) = socket.bind(&SocketAddr::new(local, 0).into())
+        {
+            tracing::debug!(%err, %local, "cannot use this node's address as the source address");
+        }
+        socket.connect_timeout(&self.peer.into(), timeout)?;
+        Ok(socket.into())
+    }
+}
+
+/// Like [`connect_replication`], with a source address for each network.
+pub fn connect_replication_over(routes: &[Route], module: &str) -> io::Result<TcpStream> {
     let preface = Preface::Replication {
         module: module.to_owned(),
     };
     preface.encode()?;
-    let attempt = move |address: &SocketAddr, deadline: Instant| -> io::Result<TcpStream> {
+    let attempt = move |route: &Route, deadline: Instant| -> io::Result<TcpStream> {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let stream = TcpStream::connect_timeout(address, remaining.max(Duration::from_millis(1)))?;
+        let stream = route.connect(remaining.max(Duration::from_millis(1)))?;
         super::configure_stream(&stream)?;
         Ok(stream)
     };
     let deadline = Instant::now() + limits::CONNECT_TIMEOUT;
-    match race_connection_attempts(addresses, limits::HEAD_START, deadline, attempt) {
+    match race_connection_attempts(routes, limits::HEAD_START, deadline, attempt) {
         Ok((_, stream)) => {
             preface.write(&stream, limits::PREFACE_TIMEOUT)?;
             Ok(stream)
         }
         Err(mut failed) => Err(match failed.pop() {
             Some((at, error)) => {
-                io::Error::new(error.kind(), format!("{}: {error}", addresses[at]))
+                io::Error::new(error.kind(), format!("{}: {error}", routes[at].peer))
             }
             None => io::Error::new(
                 io::ErrorKind::TimedOut,

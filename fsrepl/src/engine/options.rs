@@ -98,6 +98,14 @@ pub fn select_directories(
 /// Connects a clustered primary to its secondary, over any of several networks and through the port
 /// that all modules share.
 pub trait Dial: Send + Sync + std::fmt::Debug {
+    /// Begins an attempt to establish a session with the cluster's current settings. Returns the
+    /// session's timeout, which replaces [`MountOptions::peer_timeout`].
+    fn begin_session(&self) -> Duration;
+
+    /// Returns the current value that replaces [`MountOptions::resync_max_rate`]. This must not
+    /// block.
+    fn resync_max_rate(&self) -> u64;
+
     /// Opens a new connection to the secondary's engine.
     fn dial(&self) -> io::Result<TcpStream>;
 
@@ -108,6 +116,15 @@ pub trait Dial: Send + Sync + std::fmt::Debug {
 
     /// Returns the secondary's name for messages.
     fn peer_label(&self) -> String;
+}
+
+/// The settings of a clustered secondary that can change while it runs. No method may block.
+pub trait ReceiveSettings: Send + Sync + std::fmt::Debug {
+    /// Returns the current value that replaces [`ReceiveOptions::peer_timeout`].
+    fn peer_timeout(&self) -> Duration;
+
+    /// Returns the current addresses that replace those of [`Listen::FromDaemon`].
+    fn primary_addresses(&self) -> Vec<IpAddr>;
 }
 
 /// The cluster's decision to make this node primary.
@@ -186,6 +203,19 @@ impl MountOptions {
         }
     }
 
+    /// Begins an attempt to establish a session, and returns the session's timeout.
+    pub(super) fn begin_session(&self) -> Duration {
+        (self.clustered.as_ref()).map_or(self.peer_timeout, |cluster| cluster.dial.begin_session())
+    }
+
+    /// Returns the current resync rate limit in bytes per second, or 0 for no limit.
+    pub(super) fn current_resync_max_rate(&self) -> u64 {
+        match &self.clustered {
+            Some(clustered) => clustered.dial.resync_max_rate(),
+            None => self.resync_max_rate,
+        }
+    }
+
     /// Returns the path of the first directory, which stands for the replica in messages.
     pub(super) fn first_path(&self) -> &Path {
         &self.directories[0].path
@@ -232,6 +262,17 @@ pub struct ReceiveOptions {
     pub snapshot_budget: Option<u64>,
     /// The state and run directories.
     pub dirs: RuntimeDirs,
+    /// The cluster's current settings, if a cluster started this engine.
+    pub clustered: Option<Arc<dyn ReceiveSettings>>,
+}
+
+impl ReceiveOptions {
+    /// Returns the current timeout of a session whose primary uses `primary_timeout`. It is the
+    /// longer of the two, so that neither side times out sooner than it is configured to.
+    pub(super) fn session_timeout(&self, primary_timeout: Duration) -> Duration {
+        let current = self.clustered.as_ref().map(|one| one.peer_timeout());
+        current.unwrap_or(self.peer_timeout).max(primary_timeout)
+    }
 }
 
 /// The result of running an engine.

@@ -133,6 +133,8 @@ pub struct ResyncSource<'a> {
     query_count: u64,
     responses: FxHashMap<u64, QueryResult>,
     send_window: SendWindow,
+    /// Returns the current rate limit in bytes per second, or 0 for no limit.
+    read_max_rate: &'a dyn Fn() -> u64,
 }
 
 /// The queues of objects whose content or attributes may differ.
@@ -200,7 +202,12 @@ impl SendWindow {
         Some(seq)
     }
 
-    fn rate_limit_delay(&self) -> Option<Duration> {
+    /// Returns how long to pause so that the send rate stays below `max_rate`.
+    fn rate_limit_delay(&mut self, max_rate: u64) -> Option<Duration> {
+        if max_rate != self.max_rate {
+            // Data that was sent under the previous limit must cause neither a pause nor a burst.
+            (self.max_rate, self.sent, self.started_at) = (max_rate, 0, Instant::now());
+        }
         if self.max_rate == 0 {
             return None;
         }
@@ -212,15 +219,15 @@ impl SendWindow {
 }
 
 impl<'a> ResyncSource<'a> {
-    /// Prepares the resync of session `epoch`. `max_rate` is the rate limit in bytes per second, or
-    /// 0 for no limit.
+    /// Prepares the resync of session `epoch`. `read_max_rate` returns the current rate limit in
+    /// bytes per second, or 0 for no limit.
     pub fn new(
         volume: &'a ReplicatedDir,
         stream: &'a impl ResyncStream,
         progress: &'a Progress,
         epoch: u32,
         plan: Plan,
-        max_rate: u64,
+        read_max_rate: &'a dyn Fn() -> u64,
     ) -> ResyncSource<'a> {
         ResyncSource {
             volume,
@@ -247,8 +254,9 @@ impl<'a> ResyncSource<'a> {
                 bytes_in_flight: 0,
                 sent: 0,
                 started_at: Instant::now(),
-                max_rate,
+                max_rate: read_max_rate(),
             },
+            read_max_rate,
         }
     }
 
@@ -542,7 +550,7 @@ impl<'a> ResyncSource<'a> {
                 return Err(ResyncError::Connection);
             }
         }
-        while let Some(pause) = self.send_window.rate_limit_delay() {
+        while let Some(pause) = self.send_window.rate_limit_delay((self.read_max_rate)()) {
             if !self.stream.flush_pending() {
                 return Err(ResyncError::Connection);
             }

@@ -1,5 +1,6 @@
 //! The procedures for changing the cluster key and the witness key, under client load.
 
+use crate::live_settings::{list_pids, read_generation, report_longest_gap, wait_for_new_session};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs;
@@ -44,7 +45,7 @@ fn install_keys(site: &Site, file: &Path, keys: &[&str]) {
 /// Regression test: the engines kept the old cluster key, so replication stopped at the secondary's
 /// next restart. After a new witness key, a reload left the pair unable to fail over.
 #[test]
-fn keys_are_rotated_without_restarting_any_process() {
+fn keys_are_rotated_while_the_primary_keeps_running() {
     run_scenario("c-key-rotation", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             witness: true,
@@ -52,9 +53,6 @@ fn keys_are_rotated_without_restarting_any_process() {
         };
         let mut site = Site::start_in_sync(lab, setup);
         let clients = site.start_clients("c-key-rotation");
-        let list_pids = |site: &Site| {
-            (site.nodes.each_ref()).map(|node| (node.engine_pid(), node.application_pid()))
-        };
         let pids = list_pids(&site);
         let [cluster_file, witness_file] = site.keys.clone();
 
@@ -68,18 +66,29 @@ fn keys_are_rotated_without_restarting_any_process() {
         assert!(code == Some(3) && output.contains("reload"), "{output}");
         install_keys(&site, &cluster_file, &[&old, &unused]);
         for node in &site.nodes {
+            report_longest_gap(&clients, "before the rotation");
+            let generation = read_generation(&site);
             node.run_cli(["key", "rotate"]);
+            // The command returns only after the connection with the old key has been replaced.
+            let status = site.nodes[0]
+                .query_engine("status")
+                .expect("the engine's status");
+            assert_eq!(status["reason_code"], "in_sync");
+            assert_ne!(read_generation(&site), generation);
+            report_longest_gap(&clients, "cluster key rotated");
         }
         let text = fs::read_to_string(&cluster_file).expect("read the key file");
         assert!(!text.contains(&old) && !text.contains(&unused));
 
         let old = read_key(&cluster_file);
         let new = generate_key(&site, &lab.dir.join("new-cluster.key"));
+        let generation = read_generation(&site);
         for keys in [&[&*old, &new][..], &[&new, &old], &[&new]] {
             install_keys(&site, &cluster_file, keys);
             // This needs a request to the other node.
             site.nodes[0].run_cli(["config", "diff"]);
         }
+        wait_for_new_session(&site, &generation);
 
         let old = read_key(&witness_file);
         let new = generate_key(&site, &lab.dir.join("new-witness.key"));
@@ -119,7 +128,7 @@ fn keys_are_rotated_without_restarting_any_process() {
         site.boot(1);
         site.nodes[1].start_daemon();
         site.wait_in_sync_with_primary(0);
-        assert_eq!(list_pids(&site)[0], pids[0]);
+        assert_eq!(list_pids(&site), pids);
         site.power_off(0);
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         site.assert_acked_writes_present(1, &clients.stop());

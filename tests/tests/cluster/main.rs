@@ -46,6 +46,7 @@ mod isolated;
 mod joining;
 mod key_rotation;
 mod link_cut;
+mod live_settings;
 mod lossy_network;
 mod many_modules;
 mod mapped_writes;

@@ -56,8 +56,8 @@ fn module_changes_are_classified() {
             "failback: changed: DaemonRestart",
             "check.ping: added: DaemonRestart",
             "check.sql: changed: DaemonRestart",
+            "resync_max_rate: added: DaemonRestart",
             "ack: changed: Switchover",
-            "resync_max_rate: added: Switchover",
             "replicate.data.exclude: changed: ModuleRestart",
             "virtual_ip.10.0.0.100: removed: DaemonRestart",
             "virtual_ip.10.0.0.101: added: DaemonRestart",
@@ -117,7 +117,7 @@ fn cluster_changes_are_classified() {
         [
             "notify.webhook: added: Reload",
             "ports.http: changed: DaemonRestart",
-            "node.node2.addresses: changed: ClusterRestart!",
+            "node.node2.addresses: changed: DaemonRestart!",
             "quorum: removed: DaemonRestart!",
             "fence: added: DaemonRestart!",
             "times.settle: changed: DaemonRestart!",

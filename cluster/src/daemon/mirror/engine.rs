@@ -116,7 +116,9 @@ impl Mirror {
         });
         let cause = match written {
             Ok(()) if is_reachable => {
-                match request_settings(&paths.run, module, SettingsRequest::Reload {}) {
+                let response = request_settings(&paths.run, module, SettingsRequest::Reload {});
+                crate::daemon::session_renewal::schedule_check(&self.node);
+                match response {
                     Ok(_) => return,
                     Err(failure) => failure.without_hint(),
                 }

@@ -5,11 +5,13 @@ use crate::api::status::ConfigStatus;
 use crate::engine::RunningSettings;
 use crate::io_queue::IoQueue;
 use cluster_config::Notify;
+use fsrepl::event_flag::EventFlag;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 /// What this node is known to run, in addition to the settings with which the daemon started.
 #[derive(Default)]
@@ -23,6 +25,10 @@ pub struct RunningConfig {
     /// The PID and the settings of each module's last queried engine. They change only at this
     /// daemon's request, so one query for each engine is enough.
     pub engines: Mutex<BTreeMap<String, (u32, Arc<RunningSettings>)>>,
+    /// Wakes the thread that reopens outdated replication sessions.
+    pub is_session_check_due: Arc<EventFlag>,
+    /// The modules with an outdated replication session, and when each was first found.
+    pub outdated_sessions: Mutex<BTreeMap<String, Instant>>,
     /// Held while the key files are reloaded or changed, and while a push relinks them.
     pub key_files: Mutex<()>,
     /// Runs a comparison for each item. It is set once the modules are loaded.

@@ -16,8 +16,14 @@ use fsrepl_net::wire::Key;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-/// Replaces the cluster key on all nodes.
+/// The time that the mirrors have to reconnect with the new key and to get in sync again.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(240);
+/// The interval at which they are inspected meanwhile.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Replaces the cluster key on all nodes, and waits until every mirror has reconnected with it.
 ///
 /// # Errors
 /// A node is unreachable or not ready, in which case nothing has changed, or a step has failed.
@@ -25,12 +31,28 @@ pub fn rotate_cluster_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation
     let members = &node.config.cluster.nodes;
     let call = |member: &NodeConfig, request: Request| {
         let response = execute_request_on_node(node, member.id, &request)?;
-        decode_response::<NodeKeys>(&member.name, response).map(|response| response.keys)
+        decode_response::<NodeKeys>(&member.name, response)
     };
-    let inspected = members
-        .iter()
-        .map(|member| call(member, Request::KeyInspect {}));
-    let rings: Vec<KeyFingerprints> = inspected.collect::<Result<_, _>>()?;
+    let inspect = |member: &NodeConfig, deadline: Instant| loop {
+        let response = call(member, Request::KeyInspect {})?;
+        let Some(module) = response.unsettled_module else {
+            return Ok(response.keys);
+        };
+        if Instant::now() >= deadline {
+            return Err(build_refusal_failure(
+                CANNOT_ROTATE,
+                format!(
+                    "module {module} is not in sync on {}, or its replication connection still \
+                     uses earlier settings",
+                    member.name
+                ),
+                "wait until `understudy status` is OK, or stop the module on both nodes",
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    let inspected = members.iter().map(|member| inspect(member, Instant::now()));
+    let rings: Vec<KeyFingerprints> = inspected.collect::<Result<_, Failure>>()?;
     let key = Key::generate()
         .map_err(|err| Failure::new(FailureKind::Failed, CANNOT_ROTATE, err.to_string(), ""))?;
     let Some(steps) = plan_rotation(rings, &key) else {
@@ -48,18 +70,20 @@ pub fn rotate_cluster_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation
     if dry_run {
         return Ok(rotation);
     }
-    let updates = (steps.into_iter()).map(|(index, update)| (index, Request::KeyUpdate(update)));
-    // An engine that has started in the meantime may have read an earlier key file.
-    let inspections = (0..members.len()).map(|index| (index, Request::KeyInspect {}));
-    for (index, request) in updates.chain(inspections) {
-        call(&members[index], request).map_err(|failure| Failure {
-            hint: format!(
-                "{}; then run `understudy key rotate` again, because the old key may still be \
-                 accepted",
-                failure.hint
-            ),
-            ..failure
-        })?;
+    let advise_to_repeat = |failure: Failure| Failure {
+        hint: format!(
+            "{}; then run `understudy key rotate` again, because the old key may still be accepted",
+            failure.hint
+        ),
+        ..failure
+    };
+    for (index, update) in steps {
+        call(&members[index], Request::KeyUpdate(update)).map_err(advise_to_repeat)?;
+    }
+    // This also detects an engine that has started in the meantime with an earlier key file.
+    let deadline = Instant::now() + RESYNC_TIMEOUT;
+    for member in members {
+        inspect(member, deadline).map_err(advise_to_repeat)?;
     }
     let fingerprint = compute_key_fingerprint(&key);
     tracing::info!(fingerprint, "rotated the cluster key");

@@ -4,20 +4,25 @@ use super::build_refusal_failure;
 use crate::api::SCHEMA;
 use crate::api::keys::{KeyUpdate, NodeKeys};
 use crate::arbiter::QuorumClient;
-use crate::daemon::config_monitor;
 use crate::daemon::node::Node;
 use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine};
+use crate::daemon::{config_monitor, session_renewal};
 use crate::engine::is_daemon_managed;
 use crate::engine::{SettingsRequest, load_key_ring, request_settings};
 use crate::net::compute_key_fingerprint;
 use crate::net::{KeyFingerprints, SharedKeys};
 use cluster_config::Quorum;
-use cluster_core::failover::State;
 use fsrepl::engine::control::list_running_engines;
 use fsrepl_net::wire::{Key, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+/// The time that an engine has to confirm the keys. It may be starting or exiting.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which the engines are queried meanwhile.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The operation in the errors of a key rotation.
 pub const CANNOT_ROTATE: &str = "cannot rotate the cluster key";
@@ -71,6 +76,7 @@ fn update_engine(node: &Node, module: &str) {
         return;
     }
     let response = request_settings(&node.config.paths.run, module, SettingsRequest::Reload {});
+    session_renewal::schedule_check(node);
     let mut engines = node.running.engines.lock();
     match response {
         Ok(settings) => drop(engines.insert(module.to_owned(), (pid, Arc::new(settings)))),
@@ -85,7 +91,7 @@ fn update_engine(node: &Node, module: &str) {
 /// Returns this node's cluster keys.
 ///
 /// # Errors
-/// A mirror is neither in sync nor stopped, or the files differ from what the processes use.
+/// The files differ from what the processes use.
 pub fn inspect_keys(node: &Node) -> Result<NodeKeys, Failure> {
     let _key_files = node.running.key_files.lock();
     let running = &node.config.cluster;
@@ -102,19 +108,12 @@ pub fn inspect_keys(node: &Node) -> Result<NodeKeys, Failure> {
             "run `understudy config check` there, and restart the daemon",
         ));
     }
-    for handle in node.modules.list() {
-        let name = &handle.module.name;
-        let state = (node.status_store.local_module_status(name)).and_then(|one| one.state.known());
-        let is_settled = matches!(state, Some(State::Prim | State::Second | State::Stop));
-        if handle.peer_of(node.config.local_id).is_some() && !is_settled {
-            return Err(build_refusal_failure(
-                CANNOT_ROTATE,
-                format!("module {name} is not in sync on {}", node.name()),
-                "wait until it is in sync, or stop it on both nodes",
-            ));
-        }
-    }
-    confirm_keys(node)
+    // Check this first, because the engines of settled mirrors have finished starting.
+    let unsettled_module = session_renewal::find_unsettled_mirror(node);
+    Ok(NodeKeys {
+        unsettled_module,
+        ..confirm_keys(node)?
+    })
 }
 
 /// Stores new cluster keys durably, and then passes them to the daemon and the engines.
@@ -181,18 +180,33 @@ fn confirm_keys(node: &Node) -> Result<NodeKeys, Failure> {
         ));
     }
     let (keys, run) = (KeyFingerprints::of(&ring), &node.config.paths.run);
-    for module in list_running_engines(run) {
-        if is_daemon_managed(run, &module)
-            && !request_settings(run, &module, SettingsRequest::Report {})
-                .is_ok_and(|engine| engine.cluster_key == keys)
-        {
+    let has_keys = |module: &str, request| {
+        request_settings(run, module, request).is_ok_and(|engine| engine.cluster_key == keys)
+    };
+    let confirms = |module: &str| {
+        if has_keys(module, SettingsRequest::Report {}) {
+            return true;
+        }
+        // An engine that was starting during the last update may have read the previous file.
+        let is_updated = has_keys(module, SettingsRequest::Reload {});
+        node.running.engines.lock().remove(module);
+        session_renewal::schedule_check(node);
+        is_updated
+    };
+    let deadline = Instant::now() + CONFIRM_TIMEOUT;
+    while let Some(module) = (list_running_engines(run).into_iter())
+        .find(|module| is_daemon_managed(run, module) && !confirms(module))
+    {
+        if Instant::now() >= deadline {
             return refuse(format!(
                 "the engine of {module} on {name} has not confirmed the current keys"
             ));
         }
+        std::thread::sleep(CONFIRM_INTERVAL);
     }
     Ok(NodeKeys {
         schema: SCHEMA,
         keys,
+        unsettled_module: None,
     })
 }

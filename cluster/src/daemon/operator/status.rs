@@ -8,7 +8,7 @@ use crate::api::codes::FailoverReason;
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::daemon::{config_monitor, packet_loss, warnings};
+use crate::daemon::{config_monitor, packet_loss, session_renewal, warnings};
 use crate::health::incidents::IncidentDebouncer;
 use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
@@ -94,6 +94,7 @@ fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
     let config = &node.config;
     [
         packet_loss::collect_warnings(node),
+        session_renewal::collect_warnings(node),
         warnings::collect_outdated_daemon_warnings(&config.paths.program),
         warnings::collect_free_space_warnings(&config.paths.state, &config.paths.run),
         warnings::collect_read_only_warnings(&config.paths.state),

@@ -29,6 +29,9 @@ pub struct SessionConnections {
     pub bulk: BulkClient,
     /// The secondary's handshake response.
     pub welcome: Welcome,
+    /// The time without traffic after which the secondary counts as lost. It is fixed for the
+    /// session, because the secondary relies on the keepalives that follow from it.
+    pub timeout: Duration,
 }
 
 /// The reason why a session could not be established.
@@ -132,7 +135,7 @@ pub fn connect_to_secondary(
     run_info: RunInfo,
     record_session: impl FnOnce(&Welcome) -> Result<(), Failure>,
 ) -> Result<SessionConnections, ConnectError> {
-    let session = Uuid::new_v4();
+    let (session, timeout) = (Uuid::new_v4(), options.begin_session());
     let hello = Hello::Ordered {
         session,
         // The pins are local, and a secondary of an earlier version rejects an additional field.
@@ -144,7 +147,7 @@ pub fn connect_to_secondary(
 
         lost_power: run_info.lost_power,
 
-        timeout_ms: options.peer_timeout.as_millis() as u64,
+        timeout_ms: timeout.as_millis() as u64,
         directories: run_info.directories,
     };
     let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
@@ -182,6 +185,7 @@ pub fn connect_to_secondary(
             directory: 0,
         },
         welcome,
+        timeout,
     })
 }
 

@@ -688,7 +688,8 @@ impl Supervisor {
             directory.objects().table.reserve_ids_below(welcome.next);
         }
         let reason = format!("resync of the secondary: {}", connected.welcome.reason);
-        keepalive::spawn_session_monitor(&shared, self.epoch, links, reason.clone());
+        let timeout = connected.timeout;
+        keepalive::spawn_session_monitor(&shared, self.epoch, links, timeout, reason.clone());
         if let Some(first_contact) = self.first_contact.take() {
             // From now on, writes are tracked in the activity log and do not wait for the
             // secondary, which has recorded itself as inconsistent until the resync completes.
@@ -847,7 +848,7 @@ impl Supervisor {
             self.report_full_comparison(directory, progress, reason);
         }
         let replicated_dir = &directory.replicated_dir;
-        let max_rate = self.shared.options.resync_max_rate;
+        let max_rate = || self.shared.options.current_resync_max_rate();
         let is_queue_empty = || replicated_dir.resync_queue.lock().is_empty();
         let mut source = ResyncSource::new(
             replicated_dir,
@@ -855,7 +856,7 @@ impl Supervisor {
             progress,
             self.epoch,
             plan,
-            max_rate,
+            &max_rate,
         );
         let last_failure = self.shared.resync_failure.lock().current();
         if last_failure.is_some_and(|failure| !failure.on_primary) {

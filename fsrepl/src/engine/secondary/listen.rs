@@ -87,6 +87,9 @@ fn accept_loop(
         let Ok(from) = stream.peer_addr() else {
             continue;
         };
+        if let Some(settings) = &shared.options.clustered {
+            slots.trust_addresses(settings.primary_addresses());
+        }
         let Some(slot) = slots.acquire(from.ip(), &stream) else {
             continue;
         };

@@ -58,6 +58,7 @@ struct AdmittedPrimary {
     session_id: Uuid,
     sender: Identity,
     from: SocketAddr,
+    /// The timeout that the primary uses for this session.
     timeout: Duration,
     incarnation: Uuid,
     directories: Vec<AdmittedDirectory>,

@@ -481,7 +481,14 @@ impl Pair {
             responses: VecDeque::new(),
             query_count: &query_count,
         };
-        let mut sync = ResyncSource::new(&self.primary, &self.pipe, &progress, self.epoch, plan, 0);
+        let mut sync = ResyncSource::new(
+            &self.primary,
+            &self.pipe,
+            &progress,
+            self.epoch,
+            plan,
+            &|| 0,
+        );
         sync.unlocked_hook = Some(between);
         if self.releases_space_first {
             sync.release_space_first();

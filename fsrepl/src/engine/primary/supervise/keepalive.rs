@@ -22,11 +22,12 @@ pub(super) fn spawn_session_monitor(
     shared: &Arc<PrimaryShared>,
     epoch: u32,
     links: [Arc<Link>; 2],
+    timeout: Duration,
     resync_reason: String,
 ) {
     let watched = shared.clone();
     let monitor = move || {
-        monitor_session(&watched, epoch, &links, resync_reason);
+        monitor_session(&watched, epoch, &links, timeout, resync_reason);
         // Unblock any thread that is sending a query or waiting for a response on the bulk
         // connection.
         links[1].shutdown();
@@ -43,10 +44,10 @@ fn monitor_session(
     shared: &Arc<PrimaryShared>,
     epoch: u32,
     links: &[Arc<Link>; 2],
+    timeout: Duration,
     resync_reason: String,
 ) {
     let primary = &shared.primary;
-    let timeout = shared.options.peer_timeout;
     let (started, mut resync_reason) = (Instant::now(), Some(resync_reason));
     let mut keepalive = Keepalive::new(timeout, primary.time_since_start());
     keepalive.align_to_wakeup_grid(primary.time_since_start(), read_host_clock());

@@ -98,10 +98,7 @@ impl Secondary {
                     volume: hello.volume,
                 })
                 .collect();
-                // Use the longer of the two timeouts, so that neither side times out sooner than it
-                // is configured to.
-                let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000))
-                    .max(self.options.peer_timeout);
+                let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000));
                 let mut current = self.current.lock();
                 if self.restoring.load(SeqCst) {
                     return Err(build_refusal(

@@ -12,29 +12,39 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Starts monitoring `session`. The primary is considered lost after `timeout` of silence.
+/// Starts monitoring `session`. The primary is considered lost after a silence of
+/// `primary_timeout` or of this node's current timeout, whichever is longer.
 pub(super) fn spawn_monitor(
     secondary: Arc<Secondary>,
     session: Arc<Session>,
-    timeout: Duration,
+    primary_timeout: Duration,
 ) -> io::Result<JoinHandle<()>> {
-    let flushes = session.create_flush_monitors(timeout);
+    let flushes = session.create_flush_monitors(secondary.options.session_timeout(primary_timeout));
     std::thread::Builder::new()
         .name("keepalive".into())
-        .spawn(move || monitor_session(&secondary, &session, timeout, flushes))
+        .spawn(move || monitor_session(&secondary, &session, primary_timeout, flushes))
 }
 
 fn monitor_session(
     secondary: &Secondary,
     session: &Session,
-    timeout: Duration,
+    primary_timeout: Duration,
     mut flushes: Vec<FlushMonitor>,
 ) {
     let mut resync_reported = false;
-    let mut keepalive = Keepalive::new_responder(timeout, session.elapsed());
-    let mut bulk_stall = StallDetector::new(timeout);
-    crate::sys::set_timer_slack(keepalive.timer_slack());
+    let start_timers = |timeout| {
+        let keepalive = Keepalive::new_responder(timeout, session.elapsed());
+        crate::sys::set_timer_slack(keepalive.timer_slack());
+        (keepalive, StallDetector::new(timeout))
+    };
+    let mut timeout = secondary.options.session_timeout(primary_timeout);
+    let (mut keepalive, mut bulk_stall) = start_timers(timeout);
     loop {
+        let current = secondary.options.session_timeout(primary_timeout);
+        if current != timeout {
+            timeout = current;
+            (keepalive, bulk_stall) = start_timers(timeout);
+        }
         let (last_received, last_sent) = session.last_receive_and_send_times();
         let now = session.elapsed();
         let delay = flushes.iter().fold(

@@ -84,6 +84,7 @@ impl TestReplica {
             peer_timeout: Duration::from_secs(1),
             snapshot_budget: None,
             dirs,
+            clustered: None,
         };
         let (store, identity) = self.open_store();
         Secondary::new(
