@@ -127,6 +127,7 @@ pub enum FindingCode {
     #[strum(serialize = "kept")]
     ConflictCopies,
     HttpUnavailable,
+    KeyMismatch,
     NearlyFull,
     Network,
     NoQuorum,
@@ -144,6 +145,7 @@ pub enum FindingCode {
     UnreplicatedMount,
     UnsafeScript,
     Version,
+    WitnessKeyMismatch,
 }
 
 /// The reason why a failover is or is not possible.

@@ -34,6 +34,7 @@ mod config_monitor;
 pub mod console;
 mod evidence_expiry;
 pub mod http;
+mod key_mismatch;
 mod mailbox;
 mod mirror;
 mod module_digests;

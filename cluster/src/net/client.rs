@@ -19,7 +19,7 @@ use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// A client for one node over all its networks. It may be shared between threads.
@@ -76,6 +76,11 @@ impl Client {
         self.pool
             .send_and_await_response(kinds, &[], timeout)
             .map(drop)
+    }
+
+    /// Returns true if the node rejected this node's key at the last attempt to connect.
+    pub fn is_key_rejected(&self) -> bool {
+        self.pool.is_key_rejected()
     }
 
     /// Returns the node's addresses.
@@ -245,6 +250,7 @@ pub struct ConnectionPool {
     preferred: AtomicUsize,
     idle: Mutex<Vec<IdleConnection>>,
     next_request_id: AtomicU64,
+    is_key_rejected: AtomicBool,
 }
 
 struct IdleConnection {
@@ -266,7 +272,13 @@ impl ConnectionPool {
             preferred: AtomicUsize::new(0),
             idle: Mutex::default(),
             next_request_id: AtomicU64::new(1),
+            is_key_rejected: AtomicBool::new(false),
         }
+    }
+
+    /// Returns true if the remote side rejected the key at the last attempt to connect.
+    pub fn is_key_rejected(&self) -> bool {
+        self.is_key_rejected.load(Ordering::Relaxed)
     }
 
     /// Returns the addresses to which this pool connects, in the order in which they are
@@ -380,7 +392,12 @@ impl ConnectionPool {
         let attempt = move |address: &SocketAddr, deadline| {
             open_connection(&purpose, &keys, *address, deadline)
         };
-        match race_connection_attempts(&candidates, limits::HEAD_START, deadline, attempt) {
+        let outcome = race_connection_attempts(&candidates, limits::HEAD_START, deadline, attempt);
+        let mut failures = outcome.as_ref().err().into_iter().flatten();
+        let is_rejected =
+            failures.any(|(_, err)| matches!(err, HandshakeError::DifferentKeys { .. }));
+        self.is_key_rejected.store(is_rejected, Ordering::Relaxed);
+        match outcome {
             Ok((winner, secure)) => {
                 self.preferred.store(order[winner], Ordering::Relaxed);
                 Ok(secure)

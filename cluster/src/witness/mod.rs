@@ -119,6 +119,11 @@ impl WitnessClient {
         }
     }
 
+    /// Returns true if the witness rejected this node's key at the last attempt to connect.
+    pub fn is_key_rejected(&self) -> bool {
+        matches!(&self.backend, Backend::Process(pool) if pool.is_key_rejected())
+    }
+
     /// Sends a request about the replicated set `module` and waits up to `timeout` for the reply.
     /// Requests are idempotent: a repeated request gets the same reply as long as nothing else has
     /// been granted.

@@ -4,7 +4,7 @@ use crate::live_settings::{list_pids, read_generation, report_longest_gap, wait_
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
@@ -40,6 +40,49 @@ fn install_keys(site: &Site, file: &Path, keys: &[&str]) {
             "{output}"
         );
     }
+}
+
+/// The indexes of the two kinds of key in [`Site::keys`].
+const CLUSTER: usize = 0;
+const WITNESS: usize = 1;
+
+/// Makes the `cluster.toml` of a node name a key file in its own directory, and returns its path.
+fn use_local_key_file(site: &Site, index: usize, kind: usize) -> PathBuf {
+    let (shared, name) = (
+        site.keys[kind].display().to_string(),
+        ["cluster.key", "witness.key"][kind],
+    );
+    let toml = site.nodes[index].host.dir.join("config/cluster.toml");
+    let text = fs::read_to_string(&toml).expect("read cluster.toml");
+    fs::write(&toml, text.replace(&shared, name)).expect("write cluster.toml");
+    toml.with_file_name(name)
+}
+
+/// Gives each node its own copy of a key file.
+fn separate_key_files(site: &Site, kind: usize) -> [PathBuf; 2] {
+    [0, 1].map(|index| {
+        let file = use_local_key_file(site, index, kind);
+        fs::copy(&site.keys[kind], &file).expect("copy the key");
+        file
+    })
+}
+
+/// Waits until the status of `node` has exactly these warnings about keys, each given by its code
+/// and a part of its text.
+fn wait_for_key_warnings(node: &Node, expected: &[(&str, &str)]) {
+    let mut last = json!(null);
+    let found = poll_until_some(REACTION_TIMEOUT, || {
+        last = node.send_daemon_request("status", &json!({})).ok()?["warnings"].take();
+        let warnings = (last.as_array().into_iter().flatten())
+            .filter_map(|one| Some((one["code"].as_str()?, one["text"].as_str()?)));
+        let warnings: Vec<_> = warnings
+            .filter(|(code, _)| code.ends_with("key_mismatch"))
+            .collect();
+        let mut pairs = warnings.iter().zip(expected);
+        let is_expected = pairs.all(|(one, other)| one.0 == other.0 && one.1.contains(other.1));
+        (warnings.len() == expected.len() && is_expected).then_some(())
+    });
+    assert!(found.is_some(), "expected {expected:?}: {last}");
 }
 
 /// Regression test: the engines kept the old cluster key, so replication stopped at the secondary's
@@ -139,17 +182,7 @@ fn keys_are_rotated_while_the_primary_keeps_running() {
 fn failed_rotation_is_completed_from_the_other_node() {
     run_scenario("c-key-resume", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::create_without_starting(lab, Setup::default());
-        let shared = site.keys[0].display().to_string();
-        let use_local_key_file = |node: &Node| {
-            let toml = node.host.dir.join("config/cluster.toml");
-            let text = fs::read_to_string(&toml).expect("read cluster.toml");
-            fs::write(&toml, text.replace(&shared, "cluster.key")).expect("write cluster.toml");
-            toml.with_file_name("cluster.key")
-        };
-        let files = site.nodes.each_ref().map(use_local_key_file);
-        for file in &files {
-            fs::copy(&shared, file).expect("copy the key");
-        }
+        let files = separate_key_files(&site, CLUSTER);
         site.perform_first_start();
         let clients = site.start_clients("c-key-resume");
         let old = read_key(&files[0]);
@@ -181,11 +214,51 @@ fn failed_rotation_is_completed_from_the_other_node() {
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         site.boot(1);
         // Booting a host writes its initial cluster.toml again.
-        use_local_key_file(&site.nodes[1]);
+        use_local_key_file(&site, 1, CLUSTER);
         site.nodes[1].start_daemon();
         site.wait_in_sync_with_primary(0);
         site.power_off(0);
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         site.assert_acked_writes_present(1, &clients.stop());
+    });
+}
+
+/// Regression test: a node or a witness with another key was only reported as unreachable.
+#[test]
+fn status_names_a_key_mismatch() {
+    run_scenario("c-key-mismatch", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            witness: true,
+            ..Setup::default()
+        };
+        let mut site = Site::create_without_starting(lab, setup);
+        let files = [CLUSTER, WITNESS].map(|kind| separate_key_files(&site, kind));
+        site.perform_first_start();
+        let clients = site.start_clients("c-key-mismatch");
+        let [a, b] = &site.nodes;
+        let other = generate_key(&site, &lab.dir.join("other.key"));
+        let [cluster_key, witness_key] = site.keys.each_ref().map(|file| read_key(file));
+        let install_on_b = |kind: usize, keys: &[&str]| {
+            write_keys(&files[kind][1], keys);
+            b.run_cli(["reload"]);
+        };
+
+        install_on_b(CLUSTER, &[&other, &cluster_key]);
+        wait_for_key_warnings(
+            a,
+            &[("key_mismatch", "b is running, but uses a cluster key")],
+        );
+        wait_for_key_warnings(b, &[("key_mismatch", "a is running, but does not accept")]);
+        let output = a.try_run_cli(["status"]).1;
+        assert!(output.contains("install the same"), "{output}");
+        install_on_b(CLUSTER, &[&cluster_key]);
+        install_on_b(WITNESS, &[&other]);
+        wait_for_key_warnings(a, &[]);
+        wait_for_key_warnings(b, &[("witness_key_mismatch", "does not accept")]);
+        install_on_b(WITNESS, &[&witness_key]);
+        wait_for_key_warnings(b, &[]);
+
+        site.wait_in_sync_with_primary(0);
+        site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }

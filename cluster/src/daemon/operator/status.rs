@@ -8,7 +8,7 @@ use crate::api::codes::FailoverReason;
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
-use crate::daemon::{config_monitor, packet_loss, session_renewal, warnings};
+use crate::daemon::{config_monitor, key_mismatch, packet_loss, session_renewal, warnings};
 use crate::health::incidents::IncidentDebouncer;
 use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
@@ -93,6 +93,7 @@ pub fn reset_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
 fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
     let config = &node.config;
     [
+        key_mismatch::collect_warnings(node),
         packet_loss::collect_warnings(node),
         session_renewal::collect_warnings(node),
         warnings::collect_outdated_daemon_warnings(&config.paths.program),

@@ -104,6 +104,7 @@ pub struct LinkView {
 struct PeerView {
     presence: Presence,
     links: Vec<LinkView>,
+    uses_unknown_key: bool,
 }
 
 /// Sends and receives heartbeats until it is dropped.
@@ -196,6 +197,14 @@ impl HeartbeatService {
             .lock()
             .get(&node)
             .map_or(Presence::Unknown, |view| view.presence)
+    }
+
+    /// Returns true if `node` is not reachable, while datagrams with a key that this node does not
+    /// accept arrive from its address. They are not authenticated, so this is only a diagnosis.
+    pub fn uses_unknown_key(&self, node: NodeId) -> bool {
+        let views = self.shared.views.lock();
+        (views.get(&node))
+            .is_some_and(|view| view.uses_unknown_key && view.presence != Presence::Reachable)
     }
 
     /// Returns the state of each network path to `node`.
@@ -440,6 +449,8 @@ struct TrackedPeer {
     steady: bool,
     ranking: NetworkRanking,
     window: ReplayWindow,
+    /// When the last datagram with an unknown key arrived from one of the peer's addresses.
+    unknown_key_at: Option<Moment>,
 }
 
 struct HeartbeatThread {
@@ -483,6 +494,7 @@ impl HeartbeatThread {
                     steady: false,
                     ranking: NetworkRanking::default(),
                     window: ReplayWindow::default(),
+                    unknown_key_at: None,
                 },
             )
         };
@@ -564,7 +576,11 @@ impl HeartbeatThread {
             for _ in 0..limits::DATAGRAM_BATCH {
                 match self.shared.links.sockets[socket].recv_from(&mut buffer) {
                     Ok((length, from)) => {
-                        if let Err(err) = self.handle_datagram(socket, &mut buffer[..length])
+                        let outcome = self.handle_datagram(socket, &mut buffer[..length]);
+                        if matches!(outcome, Err(DatagramError::UnknownKey)) {
+                            self.record_unknown_key(from);
+                        }
+                        if let Err(err) = outcome
                             && let Some(suppressed) = self.invalid_log.try_acquire_permit()
                         {
                             tracing::warn!(
@@ -577,6 +593,17 @@ impl HeartbeatThread {
                     Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
                     Err(_) => break,
                 }
+            }
+        }
+    }
+
+    fn record_unknown_key(&mut self, from: SocketAddr) {
+        let now = self.now();
+        for (node, routes) in &self.shared.links.routes {
+            if (routes.iter().flatten()).any(|route| route.to.ip() == from.ip())
+                && let Some(other) = self.peers.get_mut(node)
+            {
+                other.unknown_key_at = Some(now);
             }
         }
     }
@@ -710,6 +737,8 @@ impl HeartbeatThread {
                 PeerView {
                     presence: other.peer.reachability(),
                     links,
+                    uses_unknown_key: (other.unknown_key_at)
+                        .is_some_and(|at| now.saturating_sub(at) < self.profile.promote),
                 },
             );
         }
