@@ -293,6 +293,7 @@ const KEY_EXAMPLES: &str = "\
 Examples:
   Check that the key can be replaced now:   understudy key rotate --dry-run
   Replace it on all nodes:                  understudy key rotate
+  Replace the witness key:                  understudy key rotate --witness
 
 All nodes must be reachable, and every mirror must be in sync or stopped. No service is interrupted.
 If the command fails, run it again.";
@@ -308,6 +309,9 @@ pub struct KeyArgs {
 pub enum KeyCommand {
     /// Generate a new cluster key, install it on all nodes, and stop accepting the old one
     Rotate {
+        /// Replace the witness key instead, on the witness and on all nodes
+        #[arg(long)]
+        witness: bool,
         /// Only check that all nodes are ready
         #[arg(long)]
         dry_run: bool,

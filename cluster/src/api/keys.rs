@@ -3,6 +3,7 @@
 use crate::net::KeyFingerprints;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::net::SocketAddr;
 
 /// A key with its secret, as a line of a key file. `Debug` does not print it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,7 +16,7 @@ impl fmt::Debug for SecretKey {
     }
 }
 
-/// A change of one node's cluster keys.
+/// A change of one node's cluster keys or witness keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyUpdate {
     /// The keys that the node must have now. Otherwise it refuses the change.
@@ -27,7 +28,7 @@ pub struct KeyUpdate {
     pub added: Option<SecretKey>,
 }
 
-/// The cluster keys that a node's key file, daemon and engines all have.
+/// The cluster keys or witness keys that a node's key file, daemon and engines all have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeKeys {
     pub schema: u32,
@@ -36,9 +37,12 @@ pub struct NodeKeys {
     /// current settings.
     #[serde(default)]
     pub unsettled_module: Option<String>,
+    /// The address of the witness that the node uses, if any.
+    #[serde(default)]
+    pub witness: Option<SocketAddr>,
 }
 
-/// The response to [`super::Request::KeyRotate`].
+/// The response to [`super::Request::KeyRotate`] and [`super::Request::WitnessKeyRotate`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyRotation {
     pub schema: u32,

@@ -150,6 +150,15 @@ pub enum Request {
     KeyInspect {},
     /// Performs one step of a key rotation on this node. Returns [`keys::NodeKeys`].
     KeyUpdate(keys::KeyUpdate),
+    /// Replaces the witness key on the witness and on all nodes. Returns [`keys::KeyRotation`].
+    WitnessKeyRotate {
+        #[serde(default)]
+        dry_run: bool,
+    },
+    /// Like [`Request::KeyInspect`], for the witness key.
+    WitnessKeyInspect {},
+    /// Like [`Request::KeyUpdate`], for the witness key.
+    WitnessKeyUpdate(keys::KeyUpdate),
 }
 
 /// The arguments of a command to a module.

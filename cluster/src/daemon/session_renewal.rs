@@ -115,7 +115,7 @@ fn is_primary(node: &Node, module: &str) -> bool {
     )
 }
 
-/// Returns true if the pair is in sync, and the peer will consent at once to the loss of the session.
+/// Returns true if the pair is in sync, and the peer can consent to the loss of the session.
 fn is_pair_ready(node: &Node, module: &str, peer: NodeId, setting: OutdatedSetting) -> bool {
     let (Some(heartbeats), Some(remote)) = (
         node.peers.heartbeats.get(),
@@ -136,8 +136,8 @@ fn is_pair_ready(node: &Node, module: &str, peer: NodeId, setting: OutdatedSetti
         && (heartbeats.link_states_to(peer).iter()).any(|link| link.state == LinkState::Up)
 }
 
-/// Returns the name of a mirror of this node that is neither stopped nor in sync over a session with
-/// the current settings, if there is one. Queries the engines.
+/// Returns the name of a mirror of this node that is neither stopped nor in sync over a session
+/// with the current settings, if there is one. Queries the engines.
 pub fn find_unsettled_mirror(node: &Node) -> Option<String> {
     let run = &node.config.paths.run;
     let is_settled = |module: &str| match read_local_state(node, module) {

@@ -112,7 +112,7 @@ pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result
 pub struct Route {
     /// The address of the other node.
     pub peer: SocketAddr,
-    /// The source address. The kernel chooses one if this is `None` or is not assigned to this node.
+    /// The source address. The kernel chooses one if this is `None` or not assigned to this node.
     pub local: Option<IpAddr>,
 }
 

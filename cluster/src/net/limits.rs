@@ -63,6 +63,11 @@ pub const CLUSTER_CONNECTIONS: usize = 512;
 pub const MAX_RECORD_BYTES: u64 = 8 * 1024 * 1024;
 /// Interval at which a witness checks for new and changed keys.
 pub const KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum requests about its keys that a cluster may send to a witness per [`KEY_REQUEST_WINDOW`].
+/// Each can delay the other clusters for a few disk flushes.
+pub const MAX_KEY_REQUESTS: u32 = 60;
+/// The period to which [`MAX_KEY_REQUESTS`] applies.
+pub const KEY_REQUEST_WINDOW: Duration = Duration::from_secs(600);
 /// The number of digits in an invitation code. The chance of guessing one of a hundred million
 /// codes in [`MAX_GUESSES`] attempts is negligible.
 pub const CODE_DIGITS: usize = 8;

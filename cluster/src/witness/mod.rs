@@ -7,11 +7,13 @@
 //! [`crate::net::secure`]: a two-byte version followed by MessagePack with field names.
 
 mod etcd;
+mod keys;
 mod server;
 #[cfg(test)]
 mod tests;
 
 pub use etcd::EtcdSettings;
+pub use keys::{KeyRequest, KeyResponse};
 pub use server::WitnessServer;
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use server::WitnessedCluster;
@@ -122,6 +124,21 @@ impl WitnessClient {
     /// Returns true if the witness rejected this node's key at the last attempt to connect.
     pub fn is_key_rejected(&self) -> bool {
         matches!(&self.backend, Backend::Process(pool) if pool.is_key_rejected())
+    }
+
+    /// Sends a request about this cluster's keys and waits up to `timeout` for the response.
+    pub fn send_key_request(
+        &self,
+        request: &KeyRequest,
+        timeout: Duration,
+    ) -> Result<KeyResponse, CallError> {
+        let Backend::Process(pool) = &self.backend else {
+            return Err(CallError::Refused("etcd does not use a witness key".into()));
+        };
+        let response = pool.send_raw_request(&request.encode(), timeout)?;
+        KeyResponse::decode(&response).ok_or_else(|| {
+            CallError::Malformed("the witness runs a version that cannot rotate keys".into())
+        })
     }
 
     /// Sends a request about the replicated set `module` and waits up to `timeout` for the reply.

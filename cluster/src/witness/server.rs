@@ -2,14 +2,15 @@
 //! and one that reloads the keys.
 
 use super::WitnessQuery;
+use super::keys::{KeyRequest, KeyResponse, RotationStore};
 use crate::net::secure::{MessageKind, SecureConnection, SecureError};
-use crate::net::{Acceptor, NewConnection, limits};
+use crate::net::{Acceptor, KeyFingerprints, NewConnection, limits};
 use crate::witness;
 use cluster_core::quorum::witness::{Reply, Witness, WitnessRequest};
 use crossbeam::channel::{RecvTimeoutError, Sender, bounded};
 use fsrepl::durable;
 use fsrepl_net::connection_limiter::LogRateLimiter;
-use fsrepl_net::wire::{Auth, Channel, KeyRing};
+use fsrepl_net::wire::{Auth, Channel, Key, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::{Mutex, RwLock};
 use rustix::fs::{FlockOperation, flock};
@@ -265,7 +266,10 @@ impl VoteHandler {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => (
                 MessageKind::Response,
-                witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
+                match KeyRequest::decode(&message.bytes) {
+                    Some(request) => self.change_keys(cluster, key, &request)?.encode(),
+                    None => witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
+                },
             ),
             MessageKind::Response | MessageKind::Pong => {
                 return Err(SecureError::Malformed(
@@ -279,6 +283,20 @@ impl VoteHandler {
             &response,
             Instant::now() + limits::RESPONSE_TIMEOUT,
         )
+    }
+
+    fn change_keys(
+        &self,
+        cluster: &WitnessedCluster,
+        key: &KeyId,
+        request: &KeyRequest,
+    ) -> io::Result<KeyResponse> {
+        if !cluster.try_count_key_request() {
+            return Ok(KeyResponse::Throttled);
+        }
+        (self.store.write().change_keys(key, request)).inspect_err(|error| {
+            tracing::error!(%error, "failed to change the keys of {}", cluster.path().display())
+        })
     }
 
     fn evaluate_query(
@@ -313,6 +331,15 @@ impl VoteHandler {
 /// The file attributes used to detect a change: inode, size, mtime, ctime and mode.
 type Fingerprint = (u64, u64, i64, i64, i64, i64, u32);
 
+/// The keys of one cluster.
+#[derive(Clone)]
+struct ClusterKeys {
+    /// The content of its key file.
+    file: KeyRing,
+    /// The keys that are accepted. They differ from the file after a rotation.
+    accepted: KeyRing,
+}
+
 /// The clusters, indexed by their keys.
 pub struct ClusterStore {
     keys_dir: PathBuf,
@@ -321,6 +348,9 @@ pub struct ClusterStore {
     /// ensures that a cluster's state is never loaded into memory twice.
     clusters: Vec<Arc<WitnessedCluster>>,
     by_key: HashMap<KeyId, Arc<WitnessedCluster>>,
+    /// The content of each valid key file, and the keys that are accepted in its place.
+    rings: Vec<ClusterKeys>,
+    rotations: RotationStore,
     ring: Option<KeyRing>,
     key_files: Option<BTreeMap<OsString, Fingerprint>>,
 }
@@ -352,6 +382,8 @@ impl ClusterStore {
             state: state.into(),
             clusters,
             by_key,
+            rings: Vec::new(),
+            rotations: RotationStore::open(state)?,
             ring: None,
             key_files: None,
         })
@@ -375,9 +407,9 @@ impl ClusterStore {
         }
         let (mut by_key, mut rings, mut complete) = (HashMap::new(), Vec::new(), true);
         for name in key_files.keys().take(limits::MAX_CLUSTERS) {
-            match self.load_key_file(&self.keys_dir.join(name), &by_key) {
+            match self.load_key_file(&self.keys_dir.join(name), &rings) {
                 Ok((ring, cluster)) => {
-                    by_key.extend(ring.iter().map(|key| (key.id, cluster.clone())));
+                    by_key.extend(ring.accepted.iter().map(|key| (key.id, cluster.clone())));
                     if !self
                         .clusters
                         .iter()
@@ -414,20 +446,59 @@ impl ClusterStore {
             "loaded the keys in {}",
             self.keys_dir.display()
         );
-        self.ring = KeyRing::merge_rings(&rings);
-        self.by_key = by_key;
+        self.ring = KeyRing::merge_rings(rings.iter().map(|keys| &keys.accepted));
+        (self.by_key, self.rings) = (by_key, rings);
         // After a disk error, the next scan retries even if no file has changed.
         self.key_files = complete.then_some(key_files);
         Ok(())
     }
 
+    /// Carries out a request of the client that has authenticated with `key`.
+    fn change_keys(&mut self, key: &KeyId, request: &KeyRequest) -> io::Result<KeyResponse> {
+        self.reload_keys()?;
+        let found = (self.rings.iter()).find_map(|keys| Some((keys, keys.accepted.find(key)?)));
+        let generated = Key::generate().map_err(io::Error::other)?;
+        let Some((keys, next)) = found.and_then(|(keys, client)| {
+            Some((
+                keys.clone(),
+                request.apply(&keys.accepted, client, &generated)?,
+            ))
+        }) else {
+            return Ok(KeyResponse::Conflict);
+        };
+        if next != keys.accepted {
+            self.rotations.store(&keys.file, &next)?;
+            self.key_files = None;
+            self.reload_keys()?;
+            if !self.rings.iter().any(|keys| keys.accepted == next) {
+                return Err(io::Error::other("the changed keys could not be loaded"));
+            }
+        }
+        Ok(KeyResponse::Keys {
+            accepted: KeyFingerprints::of(&next),
+            added: (next.find(&generated.id)).map(|key| key.to_line().to_string()),
+        })
+    }
+
     fn load_key_file(
         &self,
         path: &Path,
-        taken: &HashMap<KeyId, Arc<WitnessedCluster>>,
-    ) -> Result<(KeyRing, Arc<WitnessedCluster>), KeyFileError> {
-        let ring = KeyRing::load(path).map_err(|err| KeyFileError::Invalid(err.to_string()))?;
-        if ring.iter().any(|key| taken.contains_key(&key.id)) {
+        loaded: &[ClusterKeys],
+    ) -> Result<(ClusterKeys, Arc<WitnessedCluster>), KeyFileError> {
+        let file = KeyRing::load(path).map_err(|err| KeyFileError::Invalid(err.to_string()))?;
+        let accepted = self.rotations.find_accepted_keys(&file).ok_or_else(|| {
+            KeyFileError::Invalid(
+                "after the last key rotation, it leaves no key or too many; replace it with the \
+                 witness key file of a node"
+                    .into(),
+            )
+        })?;
+        // The record also lists the retired keys, so that either file leads to it.
+        let added = accepted.iter().filter(|key| file.find(&key.id).is_none());
+        let ids: Vec<KeyId> = file.iter().chain(added).map(|key| key.id).collect();
+        let ring = ClusterKeys { file, accepted };
+        let mut taken = loaded.iter().flat_map(|keys| [&keys.file, &keys.accepted]);
+        if taken.any(|other| ids.iter().any(|id| other.find(id).is_some())) {
             return Err(KeyFileError::Invalid(
                 "one of its keys is also in another key file; remove the duplicate".into(),
             ));
@@ -435,19 +506,19 @@ impl ClusterStore {
         let mut matching = self
             .clusters
             .iter()
-            .filter(|cluster| cluster.has_any_key(&ring));
+            .filter(|cluster| cluster.has_any_key(&ids));
         let transient_error = |err: io::Error| {
             KeyFileError::Transient(format!("failed to write the cluster's state file: {err}"))
         };
         match (matching.next(), matching.next()) {
             (Some(cluster), None) => {
-                cluster.update_keys(&ring).map_err(transient_error)?;
+                cluster.update_keys(&ids).map_err(transient_error)?;
                 Ok((ring, cluster.clone()))
             }
             (None, _) => Ok((
                 ring.clone(),
                 Arc::new(
-                    WitnessedCluster::create_unregistered(&self.state, &ring)
+                    WitnessedCluster::create_unregistered(&self.state, &ids)
                         .map_err(transient_error)?,
                 ),
             )),
@@ -522,8 +593,8 @@ pub type KeyId = [u8; 16];
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordFile {
     schema: u32,
-    /// The IDs of the keys in the cluster's key file, as UUIDs. They link the record to that key
-    /// file, also during a key rotation.
+    /// The IDs of the keys in the cluster's key file and of those that a rotation has added, as
+    /// UUIDs. They link the record to that key file, also during a key rotation.
     keys: Vec<Uuid>,
     memory: Witness,
 }
@@ -553,6 +624,8 @@ pub struct WitnessedCluster {
     path: PathBuf,
     content: Mutex<RecordFile>,
     connections: AtomicUsize,
+    /// The start of the current period, and the number of requests about keys since then.
+    key_requests: Mutex<(Instant, u32)>,
 }
 
 impl WitnessedCluster {
@@ -575,13 +648,14 @@ impl WitnessedCluster {
             path: path.into(),
             content: Mutex::new(content),
             connections: AtomicUsize::new(0),
+            key_requests: Mutex::new((Instant::now(), 0)),
         })
     }
 
     /// Creates the record of an unknown cluster. It refuses all requests to continue without the
     /// peer until an in-sync pair registers. The record is durable when this returns.
-    pub fn create_unregistered(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
-        let keys = key_ids(ring);
+    pub fn create_unregistered(state: &Path, ids: &[KeyId]) -> io::Result<WitnessedCluster> {
+        let keys = to_uuids(ids);
         let path = state.join(format!("{}.{RECORD_EXTENSION}", keys[0].simple()));
         let content = RecordFile {
             schema: SCHEMA,
@@ -593,20 +667,20 @@ impl WitnessedCluster {
             path,
             content: Mutex::new(content),
             connections: AtomicUsize::new(0),
+            key_requests: Mutex::new((Instant::now(), 0)),
         })
     }
 
     /// Returns true if the record lists one of these keys.
-    pub fn has_any_key(&self, ring: &KeyRing) -> bool {
+    pub fn has_any_key(&self, ids: &[KeyId]) -> bool {
         let content = self.content.lock();
-        ring.iter()
-            .any(|key| content.keys.contains(&Uuid::from_bytes(key.id)))
+        to_uuids(ids).iter().any(|id| content.keys.contains(id))
     }
 
     /// Durably updates the key IDs after a key rotation.
-    pub fn update_keys(&self, ring: &KeyRing) -> io::Result<()> {
+    pub fn update_keys(&self, ids: &[KeyId]) -> io::Result<()> {
         let mut content = self.content.lock();
-        let keys = key_ids(ring);
+        let keys = to_uuids(ids);
         if content.keys == keys {
             return Ok(());
         }
@@ -644,6 +718,16 @@ impl WitnessedCluster {
         (before < limits::CLUSTER_CONNECTIONS).then_some(slot)
     }
 
+    /// Counts a request about keys. Returns false if there have been too many recently.
+    fn try_count_key_request(&self) -> bool {
+        let mut requests = self.key_requests.lock();
+        if requests.0.elapsed() >= limits::KEY_REQUEST_WINDOW {
+            *requests = (Instant::now(), 0);
+        }
+        requests.1 = requests.1.saturating_add(1);
+        requests.1 <= limits::MAX_KEY_REQUESTS
+    }
+
     /// Returns the path of the record file.
     pub fn path(&self) -> &Path {
         &self.path
@@ -659,8 +743,8 @@ impl Drop for ConnectionSlot<'_> {
     }
 }
 
-fn key_ids(ring: &KeyRing) -> Vec<Uuid> {
-    ring.iter().map(|key| Uuid::from_bytes(key.id)).collect()
+fn to_uuids(ids: &[KeyId]) -> Vec<Uuid> {
+    ids.iter().copied().map(Uuid::from_bytes).collect()
 }
 
 fn encode_record(content: &RecordFile) -> String {

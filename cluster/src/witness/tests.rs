@@ -1,10 +1,10 @@
 use super::*;
-use crate::net::{CallError, SharedKeys};
+use crate::net::{CallError, KeyFingerprints, SharedKeys, compute_key_fingerprint};
 use cluster_core::NodeId;
 use cluster_core::quorum::witness::{
     MAX_LINEAGE, MAX_SETS_PER_QUERY, Record, Reply, WitnessRequest,
 };
-use fsrepl_net::wire::KeyRing;
+use fsrepl_net::wire::{Key, KeyRing};
 use fsrepl_types::report::FailureKind;
 use proptest::prelude::*;
 use std::fs;
@@ -367,6 +367,110 @@ fn keys_are_added_rotated_and_removed_without_restart() {
         new.send_request(MODULE, &WitnessRequest::Query, LONG)
             .is_err()
     });
+}
+
+/// Sends a request about keys. Returns the accepted keys and the added one, or `None` if the
+/// witness reports a conflict.
+fn change_keys(
+    client: &WitnessClient,
+    request: &KeyRequest,
+) -> Option<(KeyFingerprints, Option<KeyRing>)> {
+    match client.send_key_request(request, LONG).unwrap() {
+        KeyResponse::Keys { accepted, added } => {
+            let to_ring = |line: String| KeyRing::new(vec![Key::from_line(&line).unwrap()]);
+            Some((accepted, added.and_then(to_ring)))
+        }
+        KeyResponse::Conflict => None,
+        KeyResponse::Throttled => panic!("the request was throttled"),
+    }
+}
+
+fn build_add_request(in_use: &KeyRing) -> KeyRequest {
+    let in_use = in_use.iter().map(compute_key_fingerprint).collect();
+    KeyRequest::AddKey { in_use }
+}
+
+fn connect(server: &WitnessServer, ring: &KeyRing) -> WitnessClient {
+    WitnessClient::new(server.address().unwrap(), ring.clone().into())
+}
+
+fn is_accepted(server: &WitnessServer, ring: &KeyRing) -> bool {
+    let client = connect(server, ring);
+    let response = client.send_request(MODULE, &WitnessRequest::Query, LONG);
+    assert_eq!(response.is_err(), client.is_key_rejected());
+    response.is_ok()
+}
+
+#[test]
+fn rotated_key_survives_restarts_and_is_revoked_with_its_file() {
+    let dirs = WitnessDirs::new(&["one", "two"]);
+    let [old, other] = ["one", "two"].map(|name| dirs.load_cluster_keys(name).key_ring());
+    let restart = |server: WitnessServer| {
+        drop(server);
+        dirs.start_witness()
+    };
+    let server = dirs.start_witness();
+    register_both_nodes(&connect(&server, &old));
+    let storage = query_witness_storage_id(&connect(&server, &old));
+    let (expected, new) = change_keys(&connect(&server, &old), &build_add_request(&old)).unwrap();
+    let (new, server) = (new.unwrap(), restart(server));
+
+    let open = connect(&server, &old);
+    assert_eq!(query_witness_storage_id(&open), storage);
+    change_keys(
+        &connect(&server, &new),
+        &KeyRequest::RetireKeys { expected },
+    )
+    .unwrap();
+    assert!(
+        open.send_request(MODULE, &WitnessRequest::Query, LONG)
+            .is_err()
+    );
+    let server = restart(server);
+    assert!(!is_accepted(&server, &old) && is_accepted(&server, &other));
+    assert_eq!(query_witness_storage_id(&connect(&server, &new)), storage);
+
+    // The operator may install the current key, and later restore a backup of the directory.
+    let (file, mut server) = (dirs.keys_dir().join("one"), server);
+    for installed in [&new, &old] {
+        fs::write(&file, installed.to_file_text().as_bytes()).unwrap();
+        server = restart(server);
+        assert!(!is_accepted(&server, &old));
+        assert_eq!(query_witness_storage_id(&connect(&server, &new)), storage);
+    }
+    fs::remove_file(&file).unwrap();
+    let unrelated = KeyRing::generate_file(&file).unwrap();
+    let server = restart(server);
+    assert!(!is_accepted(&server, &new) && is_accepted(&server, &unrelated));
+
+    drop(server);
+    fs::write(dirs.state_dir().join("rotated-keys"), "{").unwrap();
+    assert!(dirs.try_start_witness().is_err());
+}
+
+#[test]
+fn abandoned_and_concurrent_rotations_never_drop_a_key_in_use() {
+    let dirs = WitnessDirs::new(&["one", "two"]);
+    let [old, other] = ["one", "two"].map(|name| dirs.load_cluster_keys(name).key_ring());
+    let server = dirs.start_witness();
+    let client = connect(&server, &old);
+    assert!(change_keys(&client, &build_add_request(&other)).is_none());
+    let add = || change_keys(&client, &build_add_request(&old)).unwrap();
+    (0..fsrepl_net::limits::MAX_KEYS).for_each(|_| drop(add()));
+    let [(expected, first), (_, second)] = [add(), add()];
+    let (first, second) = (first.unwrap(), second.unwrap());
+    let retire = KeyRequest::RetireKeys { expected };
+    assert!(change_keys(&connect(&server, &first), &retire).is_none());
+    assert!(
+        [&old, &first, &second]
+            .iter()
+            .all(|ring| is_accepted(&server, ring))
+    );
+
+    let is_throttled =
+        |_| client.send_key_request(&KeyRequest::ListKeys, LONG) == Ok(KeyResponse::Throttled);
+    assert!((0..crate::net::limits::MAX_KEY_REQUESTS).any(is_throttled));
+    assert!(change_keys(&connect(&server, &other), &KeyRequest::ListKeys).is_some());
 }
 
 #[test]

@@ -262,3 +262,82 @@ fn status_names_a_key_mismatch() {
         site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
+
+#[test]
+fn witness_key_is_rotated_with_one_command() {
+    run_scenario("c-key-witness", SCENARIO_TIMEOUT, |lab| {
+        const ROTATE: [&str; 3] = ["key", "rotate", "--witness"];
+        let setup = Setup {
+            witness: true,
+            ..Setup::default()
+        };
+        let mut site = Site::create_without_starting(lab, setup);
+        let files = separate_key_files(&site, WITNESS);
+        site.perform_first_start();
+        let clients = site.start_clients("c-key-witness");
+        let (pids, generation) = (list_pids(&site), read_generation(&site));
+        let (old, on_witness) = (read_key(&files[0]), site.hub.dir.join("keys/lab.key"));
+        site.nodes[0].run_cli(["key", "rotate", "--witness", "--dry-run"]);
+        site.kill_witness();
+        assert_eq!(site.nodes[0].try_run_cli(ROTATE).0, Some(6));
+        site.start_witness();
+        assert_eq!(read_key(&files[0]), old);
+
+        // Interrupt a rotation before each node's step, and restart the processes that took part.
+        for blocked in [0, 1] {
+            let path = files[blocked].display().to_string();
+            (site.nodes[blocked].host).run(["mount", "--bind", &path, &path]);
+            let (code, output) = site.nodes[0].try_run_cli(ROTATE);
+            assert!(
+                code == Some(1) && output.contains("--witness` again"),
+                "{output}"
+            );
+            site.nodes[blocked].host.run(["umount", &path]);
+            site.kill_witness();
+            site.start_witness();
+            site.nodes[0].kill_daemon();
+            site.nodes[0].start_daemon();
+            site.wait_in_sync_with_primary(0);
+        }
+        let abandoned = read_key(&files[0]);
+        assert!(abandoned != old && read_key(&files[1]) == old);
+
+        report_longest_gap(&clients, "before the rotation");
+        site.nodes[1].run_cli(ROTATE);
+        report_longest_gap(&clients, "witness key rotated");
+        let new = read_key(&files[0]);
+        assert!(new == read_key(&files[1]) && new != old && new != abandoned);
+        assert_eq!(read_key(&on_witness), old);
+        assert_eq!(
+            (list_pids(&site), read_generation(&site)),
+            (pids, generation)
+        );
+
+        site.kill_witness();
+        site.start_witness();
+        for (key, warnings) in [
+            (&old, &[("witness_key_mismatch", "")][..]),
+            (&new, &[]),
+            (&abandoned, &[("witness_key_mismatch", "")]),
+            (&new, &[]),
+        ] {
+            write_keys(&files[1], &[key]);
+            site.nodes[1].run_cli(["reload"]);
+            wait_for_key_warnings(&site.nodes[1], warnings);
+        }
+
+        // First the primary's engine, and then the secondary's daemon, needs the witness's grant.
+        site.wait_in_sync_with_primary(0);
+        site.nodes[0].wait_lease_holder("quorum", REACTION_TIMEOUT);
+        site.power_off(1);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        assert_eq!(site.nodes[0].try_run_cli(ROTATE).0, Some(3));
+        site.boot(1);
+        use_local_key_file(&site, 1, WITNESS);
+        site.nodes[1].start_daemon();
+        site.wait_in_sync_with_primary(0);
+        site.power_off(0);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        site.assert_acked_writes_present(1, &clients.stop());
+    });
+}

@@ -4,7 +4,7 @@
 //! each node, every node accepts the key with which any node opens connections. An interrupted
 //! rotation therefore needs neither a record nor a rollback, and the next rotation completes it.
 
-use super::keys::CANNOT_ROTATE;
+use super::keys::KeyKind;
 use super::{build_refusal_failure, execute_request_on_node};
 use crate::api::keys::{KeyRotation, KeyUpdate, NodeKeys, SecretKey};
 use crate::api::{Request, SCHEMA};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The time that the mirrors have to reconnect with the new key and to get in sync again.
-const RESYNC_TIMEOUT: Duration = Duration::from_secs(240);
+pub const RESYNC_TIMEOUT: Duration = Duration::from_secs(240);
 /// The interval at which they are inspected meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -29,35 +29,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A node is unreachable or not ready, in which case nothing has changed, or a step has failed.
 pub fn rotate_cluster_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation, Failure> {
     let members = &node.config.cluster.nodes;
-    let call = |member: &NodeConfig, request: Request| {
-        let response = execute_request_on_node(node, member.id, &request)?;
-        decode_response::<NodeKeys>(&member.name, response)
-    };
-    let inspect = |member: &NodeConfig, deadline: Instant| loop {
-        let response = call(member, Request::KeyInspect {})?;
-        let Some(module) = response.unsettled_module else {
-            return Ok(response.keys);
-        };
-        if Instant::now() >= deadline {
-            return Err(build_refusal_failure(
-                CANNOT_ROTATE,
-                format!(
-                    "module {module} is not in sync on {}, or its replication connection still \
-                     uses earlier settings",
-                    member.name
-                ),
-                "wait until `understudy status` is OK, or stop the module on both nodes",
-            ));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    };
-    let inspected = members.iter().map(|member| inspect(member, Instant::now()));
-    let rings: Vec<KeyFingerprints> = inspected.collect::<Result<_, Failure>>()?;
+    let kind = KeyKind::Cluster;
+    let inspected = inspect_all_nodes(node, kind, Duration::ZERO)?;
+    let rings = inspected.into_iter().map(|one| one.keys).collect();
     let key = Key::generate()
-        .map_err(|err| Failure::new(FailureKind::Failed, CANNOT_ROTATE, err.to_string(), ""))?;
+        .map_err(|err| Failure::new(FailureKind::Failed, kind.operation(), err.to_string(), ""))?;
     let Some(steps) = plan_rotation(rings, &key) else {
         return Err(build_refusal_failure(
-            CANNOT_ROTATE,
+            kind.operation(),
             "a node does not accept the key that another node uses",
             "copy the key file of one node to the others, and run `understudy reload` on them",
         ));
@@ -70,25 +49,76 @@ pub fn rotate_cluster_key(node: &Arc<Node>, dry_run: bool) -> Result<KeyRotation
     if dry_run {
         return Ok(rotation);
     }
-    let advise_to_repeat = |failure: Failure| Failure {
-        hint: format!(
-            "{}; then run `understudy key rotate` again, because the old key may still be accepted",
-            failure.hint
-        ),
-        ..failure
-    };
+    let repeat = |failure| advise_to_repeat(kind, failure);
     for (index, update) in steps {
-        call(&members[index], Request::KeyUpdate(update)).map_err(advise_to_repeat)?;
+        request_keys(node, &members[index], &Request::KeyUpdate(update)).map_err(repeat)?;
     }
     // This also detects an engine that has started in the meantime with an earlier key file.
-    let deadline = Instant::now() + RESYNC_TIMEOUT;
-    for member in members {
-        inspect(member, deadline).map_err(advise_to_repeat)?;
-    }
+    inspect_all_nodes(node, kind, RESYNC_TIMEOUT).map_err(repeat)?;
     let fingerprint = compute_key_fingerprint(&key);
     tracing::info!(fingerprint, "rotated the cluster key");
     rotation.fingerprint = Some(fingerprint);
     Ok(rotation)
+}
+
+/// Sends a request about keys to one node.
+pub fn request_keys(
+    node: &Arc<Node>,
+    member: &NodeConfig,
+    request: &Request,
+) -> Result<NodeKeys, Failure> {
+    decode_response(
+        &member.name,
+        execute_request_on_node(node, member.id, request)?,
+    )
+}
+
+/// Returns the keys of all nodes, in the order of `cluster.toml`. Waits up to `timeout` for the
+/// mirrors to get in sync.
+pub fn inspect_all_nodes(
+    node: &Arc<Node>,
+    kind: KeyKind,
+    timeout: Duration,
+) -> Result<Vec<NodeKeys>, Failure> {
+    let deadline = Instant::now() + timeout;
+    let request = match kind {
+        KeyKind::Cluster => Request::KeyInspect {},
+        KeyKind::Witness => Request::WitnessKeyInspect {},
+    };
+    let inspect = |member: &NodeConfig| loop {
+        let response = request_keys(node, member, &request)?;
+        let Some(module) = &response.unsettled_module else {
+            return Ok(response);
+        };
+        if Instant::now() >= deadline {
+            return Err(build_refusal_failure(
+                kind.operation(),
+                format!(
+                    "module {module} is not in sync on {}, or its replication connection still \
+                     uses earlier settings",
+                    member.name
+                ),
+                "wait until `understudy status` is OK, or stop the module on both nodes",
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    node.config.cluster.nodes.iter().map(inspect).collect()
+}
+
+/// Adds the next step to the failure of a rotation that has begun.
+pub fn advise_to_repeat(kind: KeyKind, failure: Failure) -> Failure {
+    let command = match kind {
+        KeyKind::Cluster => "understudy key rotate",
+        KeyKind::Witness => "understudy key rotate --witness",
+    };
+    Failure {
+        hint: format!(
+            "{}; then run `{command}` again, because the old key may still be accepted",
+            failure.hint
+        ),
+        ..failure
+    }
 }
 
 /// Returns the steps that replace `rings` by `key`, each with the index of its node. Returns `None`

@@ -8,13 +8,14 @@ use crate::daemon::node::Node;
 use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine};
 use crate::daemon::{config_monitor, session_renewal};
 use crate::engine::is_daemon_managed;
-use crate::engine::{SettingsRequest, load_key_ring, request_settings};
+use crate::engine::{RunningSettings, SettingsRequest, load_key_ring, request_settings};
 use crate::net::compute_key_fingerprint;
 use crate::net::{KeyFingerprints, SharedKeys};
 use cluster_config::Quorum;
 use fsrepl::engine::control::list_running_engines;
 use fsrepl_net::wire::{Key, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
@@ -24,8 +25,48 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which the engines are queried meanwhile.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The operation in the errors of a key rotation.
-pub const CANNOT_ROTATE: &str = "cannot rotate the cluster key";
+/// The key that a rotation replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyKind {
+    /// The key with which the nodes authenticate each other.
+    Cluster,
+    /// The key with which the nodes and the witness authenticate each other.
+    Witness,
+}
+
+impl KeyKind {
+    /// Returns the operation in the errors of a rotation.
+    pub fn operation(self) -> &'static str {
+        match self {
+            KeyKind::Cluster => "cannot rotate the cluster key",
+            KeyKind::Witness => "cannot rotate the witness key",
+        }
+    }
+
+    /// Returns the key file and the daemon's keys.
+    fn locate(self, node: &Node) -> Result<(&Path, &SharedKeys), Failure> {
+        let cluster = &node.config.cluster;
+        match (self, &cluster.quorum, &node.quorum.client) {
+            (KeyKind::Cluster, ..) => Ok((&cluster.key_file, &node.peers.keys)),
+            (_, Some(Quorum::Witness { key_file, .. }), QuorumClient::Witness { keys, .. }) => {
+                Ok((key_file, keys))
+            }
+            _ => Err(build_refusal_failure(
+                self.operation(),
+                format!("{} does not use a witness", node.name()),
+                "a witness key exists only if [quorum] in cluster.toml has `kind = \"witness\"`",
+            )),
+        }
+    }
+
+    /// Returns true if `engine` has these keys, or does not need any of this kind.
+    fn is_confirmed_by(self, engine: &RunningSettings, keys: &KeyFingerprints) -> bool {
+        match self {
+            KeyKind::Cluster => engine.cluster_key == *keys,
+            KeyKind::Witness => engine.witness_key.as_ref().is_none_or(|used| used == keys),
+        }
+    }
+}
 
 /// Rereads the cluster keys and the witness keys from the paths with which the daemon started.
 /// Returns the pseudo-keys of the files that have changed.
@@ -88,49 +129,64 @@ fn update_engine(node: &Node, module: &str) {
     }
 }
 
-/// Returns this node's cluster keys.
+/// Returns this node's keys of one kind.
 ///
 /// # Errors
 /// The files differ from what the processes use.
-pub fn inspect_keys(node: &Node) -> Result<NodeKeys, Failure> {
+pub fn inspect_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
     let _key_files = node.running.key_files.lock();
     let running = &node.config.cluster;
     if !cluster_config::load_cluster(&node.config.dir).is_ok_and(|in_file| {
-        in_file.nodes.len() == running.nodes.len() && in_file.key_file == running.key_file
+        in_file.nodes.len() == running.nodes.len()
+            && in_file.key_file == running.key_file
+            && (kind == KeyKind::Cluster || in_file.quorum == running.quorum)
     }) {
         return Err(build_refusal_failure(
-            CANNOT_ROTATE,
+            kind.operation(),
             format!(
-                "cluster.toml on {} is invalid, or has other nodes or another key file than the \
-                 daemon uses",
+                "cluster.toml on {} is invalid, or has other nodes, another key file or another \
+                 witness than the daemon uses",
                 node.name()
             ),
             "run `understudy config check` there, and restart the daemon",
+        ));
+    }
+    if let Ok((witness_file, _)) = KeyKind::Witness.locate(node)
+        && (witness_file.canonicalize())
+            .is_ok_and(|one| running.key_file.canonicalize().ok() == Some(one))
+    {
+        return Err(build_refusal_failure(
+            kind.operation(),
+            format!(
+                "{} uses the same file as cluster key and as witness key",
+                node.name()
+            ),
+            "copy the file, name the copy in [quorum] of cluster.toml, and restart the daemon",
         ));
     }
     // Check this first, because the engines of settled mirrors have finished starting.
     let unsettled_module = session_renewal::find_unsettled_mirror(node);
     Ok(NodeKeys {
         unsettled_module,
-        ..confirm_keys(node)?
+        ..confirm_keys(node, kind)?
     })
 }
 
-/// Stores new cluster keys durably, and then passes them to the daemon and the engines.
+/// Stores new keys durably, and then passes them to the daemon and the engines.
 ///
 /// # Errors
 /// The node does not have the expected keys, the file cannot be written, or an engine has not
 /// confirmed the new keys. In the last case, the file and the daemon have them nevertheless.
-pub fn update_keys(node: &Node, update: &KeyUpdate) -> Result<NodeKeys, Failure> {
+pub fn update_keys(node: &Node, kind: KeyKind, update: &KeyUpdate) -> Result<NodeKeys, Failure> {
     let key_files = node.running.key_files.lock();
-    let Some(ring) = apply_update(&node.peers.keys.key_ring(), update) else {
+    let (path, keys) = kind.locate(node)?;
+    let Some(ring) = apply_update(&keys.key_ring(), update) else {
         return Err(build_refusal_failure(
-            CANNOT_ROTATE,
+            kind.operation(),
             format!("the keys of {} were changed in the meantime", node.name()),
             "make sure that no other rotation is running",
         ));
     };
-    let path = &node.config.cluster.key_file;
     // Replace the target of a symbolic link, so that the old key does not remain there.
     (path.canonicalize())
         .and_then(|target| fsrepl::durable::replace_file(&target, ring.to_file_text().as_bytes()))
@@ -138,16 +194,16 @@ pub fn update_keys(node: &Node, update: &KeyUpdate) -> Result<NodeKeys, Failure>
             let reason = format!("cannot write {} on {}: {err}", path.display(), node.name());
             Failure::new(
                 FailureKind::Failed,
-                CANNOT_ROTATE,
+                kind.operation(),
                 reason,
                 "repair the cause",
             )
         })?;
-    node.peers.keys.replace(ring);
+    keys.replace(ring);
     for module in node.modules.names() {
         update_engine(node, &module);
     }
-    let confirmed = confirm_keys(node);
+    let confirmed = confirm_keys(node, kind);
     drop(key_files);
     node.running.reloads.fetch_add(1, SeqCst);
     config_monitor::refresh(node);
@@ -168,20 +224,22 @@ pub fn apply_update(ring: &KeyRing, update: &KeyUpdate) -> Option<KeyRing> {
 }
 
 /// Returns the daemon's keys if the key file and every running engine have the same ones.
-fn confirm_keys(node: &Node) -> Result<NodeKeys, Failure> {
-    let (ring, name) = (node.peers.keys.key_ring(), node.name());
+fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
+    let (path, keys) = kind.locate(node)?;
+    let (ring, name) = (keys.key_ring(), node.name());
     let refuse = |reason: String| {
         let hint = format!("check `understudy status`, and run `understudy reload` on {name}");
-        Err(build_refusal_failure(CANNOT_ROTATE, reason, &hint))
+        Err(build_refusal_failure(kind.operation(), reason, &hint))
     };
-    if load_key_ring(&node.config.cluster.key_file)? != ring {
+    if load_key_ring(path)? != ring {
         return refuse(format!(
             "the key file of {name} differs from the keys in use"
         ));
     }
     let (keys, run) = (KeyFingerprints::of(&ring), &node.config.paths.run);
     let has_keys = |module: &str, request| {
-        request_settings(run, module, request).is_ok_and(|engine| engine.cluster_key == keys)
+        request_settings(run, module, request)
+            .is_ok_and(|engine| kind.is_confirmed_by(&engine, &keys))
     };
     let confirms = |module: &str| {
         if has_keys(module, SettingsRequest::Report {}) {
@@ -208,5 +266,9 @@ fn confirm_keys(node: &Node) -> Result<NodeKeys, Failure> {
         schema: SCHEMA,
         keys,
         unsettled_module: None,
+        witness: match node.quorum.client {
+            QuorumClient::Witness { address, .. } => Some(address),
+            _ => None,
+        },
     })
 }

@@ -12,6 +12,7 @@ mod push_failure;
 mod push_notes;
 pub mod status;
 mod switchover;
+mod witness_key;
 
 pub(super) use engine::query_engine_status as engine_status;
 
@@ -80,6 +81,9 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
             dry_run,
         } => to_json(config::replace_node(node, &name, dry_run)?),
         Request::KeyRotate { dry_run } => to_json(key_rotation::rotate_cluster_key(node, dry_run)?),
+        Request::WitnessKeyRotate { dry_run } => {
+            to_json(witness_key::rotate_witness_key(node, dry_run)?)
+        }
         other => execute_request_locally(node, other),
     }
 }
@@ -135,8 +139,14 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
-        Request::KeyInspect {} => to_json(keys::inspect_keys(node)?),
-        Request::KeyUpdate(update) => to_json(keys::update_keys(node, &update)?),
+        Request::KeyInspect {} => to_json(keys::inspect_keys(node, keys::KeyKind::Cluster)?),
+        Request::KeyUpdate(update) => {
+            to_json(keys::update_keys(node, keys::KeyKind::Cluster, &update)?)
+        }
+        Request::WitnessKeyInspect {} => to_json(keys::inspect_keys(node, keys::KeyKind::Witness)?),
+        Request::WitnessKeyUpdate(update) => {
+            to_json(keys::update_keys(node, keys::KeyKind::Witness, &update)?)
+        }
         Request::ConfigPack {} => to_json(config::collect_config_files(&node.config)?),
         Request::ConfigUnpack { files } => to_json(config::install_config(node, &files)?),
         Request::ConfigFactsHere {} => {
