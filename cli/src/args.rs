@@ -63,6 +63,18 @@ pub struct Global {
 }
 
 impl Global {
+    /// Changes the working directory to `/`. Processes inside a replicated directory are killed when
+    /// it is unmounted, and this command must survive to report the result.
+    pub fn leave_working_directory(&self) {
+        if [&self.config, &self.state, &self.run]
+            .iter()
+            .all(|dir| dir.is_absolute())
+        {
+            // If this fails, the process may be killed along with the others.
+            let _ = std::env::set_current_dir("/");
+        }
+    }
+
     /// Returns true if all directories have their default paths.
     pub fn uses_default_dirs(&self) -> bool {
         [&self.config, &self.state, &self.run].into_iter().eq([

@@ -160,6 +160,8 @@ pub struct ClusterArbiter {
     quorum: QuorumHandle,
     /// Powers off the peer. `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
+    /// True if neither the quorum nor the fence agent may be used.
+    is_suspended: bool,
 }
 
 /// A handle to the quorum.
@@ -227,6 +229,7 @@ impl ClusterArbiter {
             peers: peer_addresses.into_iter().map(client).collect(),
             quorum,
             fencer: None,
+            is_suspended: false,
         }
     }
 
@@ -234,6 +237,14 @@ impl ClusterArbiter {
     /// cluster without a quorum.
     pub fn with_fencer(self, fencer: Option<Arc<Fencer>>) -> ClusterArbiter {
         ClusterArbiter { fencer, ..self }
+    }
+
+    /// Excludes the quorum and the fence agent from all decisions if `is_suspended` is true.
+    pub fn with_suspension(self, is_suspended: bool) -> ClusterArbiter {
+        ClusterArbiter {
+            is_suspended,
+            ..self
+        }
     }
 
     /// Returns the witness client, for requests made during normal operation.
@@ -263,7 +274,8 @@ impl ClusterArbiter {
         let (event_sender, event_receiver) = unbounded();
         let round = Round::new(self, set, event_sender);
         let mut request =
-            LeadRequest::new(self.kind, self.profile, query, Duration::ZERO, loss.is_late);
+            LeadRequest::new(self.kind, self.profile, query, Duration::ZERO, loss.is_late)
+                .with_arbiter_suspended(self.is_suspended);
         if let Some(fencer) = &self.fencer {
             request = request.with_fencing(fencer.delay_before_fencing(), loss.since_contact);
         }

@@ -5,6 +5,7 @@
 //!
 //! - [`net`], [`witness`], [`arbiter`]: messages between nodes, and arbitration;
 //! - [`fencer`]: runs the fence agent;
+//! - [`apply`]: changing the configuration of a running cluster;
 //! - [`invite`]: joining a machine to the cluster;
 //! - [`health`]: the health summary of a module, and notifications;
 //! - [`engine`]: the data plane's processes;
@@ -14,6 +15,7 @@
 //! - [`daemon`]: the I/O shell around all of these.
 
 pub mod api;
+pub mod apply;
 pub mod arbiter;
 pub mod daemon;
 pub mod engine;

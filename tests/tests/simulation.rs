@@ -103,6 +103,47 @@ fn simulator_detects_faulty_fencing() {
     }
 }
 
+/// The number of simulated fault sequences with changes of the arbiter, in the full test tier.
+const ARBITER_CHANGE_HISTORIES: u64 = 6_000;
+
+#[test]
+fn change_of_the_arbiter_loses_no_acknowledged_write() {
+    let first = rng::choose_and_print_seed("arbiter changes");
+    let simulator = Simulator::new(Defects::default());
+    for n in 0..testbed::scale_case_count_to_test_tier(ARBITER_CHANGE_HISTORIES) {
+        let plan = Plan::with_arbiter_changes(first.wrapping_add(n));
+        if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
+            panic!("{}", simulator.explain_failure(&plan, failure));
+        }
+    }
+}
+
+#[test]
+fn simulator_detects_unprotected_change_of_the_arbiter() {
+    let variants = [
+        Defects {
+            never_suspends_arbiter: true,
+            ..Defects::default()
+        },
+        Defects {
+            ignores_previous_grant: true,
+            ..Defects::default()
+        },
+    ];
+    for variant in variants {
+        let simulator = Simulator::new(variant);
+        let loses_writes = |seed| {
+            let plan = Plan::with_arbiter_changes(seed);
+            let failure = simulator.run_fault_plan(&plan, Verbosity::Off).failure;
+            failure.is_some_and(|failure| DATA_LOSS_RULES.contains(&failure.rule))
+        };
+        assert!(
+            (0..CONTROL_HISTORIES).any(loses_writes),
+            "not caught: {variant:?}"
+        );
+    }
+}
+
 /// The number of simulated fault sequences within which a deliberately injected defect must be
 /// detected.
 const CONTROL_HISTORIES: u64 = 20_000;

@@ -240,6 +240,17 @@ pub enum NodeCommand {
     /// Let a new server take over a node's name; it gets a full copy, and the old server is refused
     /// if it returns
     Replace(NodeReplaceArgs),
+    /// Remove a node that has no modules from the cluster; its server is refused from then on
+    Remove(NodeRemoveArgs),
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct NodeRemoveArgs {
+    /// Name of the node, as shown by `understudy status`; it may be unreachable
+    #[arg(value_name = "NODE")]
+    pub node: String,
+    #[command(flatten)]
+    pub options: super::ApplyOptions,
 }
 
 const NODE_REPLACE_EXAMPLES: &str = "\

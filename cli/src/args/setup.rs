@@ -15,12 +15,48 @@ pub struct ConfigArgs {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum ConfigCommand {
+    /// Put this node's configuration files into effect on all nodes
+    Apply(ConfigApplyArgs),
     /// Report all configuration errors; exits with 2 if there are any
     Check(ConfigCheckArgs),
     /// Show the differences between this node's configuration and the other nodes'
     Diff(ConfigDiffArgs),
     /// Copy this node's configuration to the other nodes, which reload it immediately
     Push(ConfigPushArgs),
+}
+
+const CONFIG_APPLY_EXAMPLES: &str = "\
+Examples:
+  Show the plan and the expected interruption:   understudy config apply --dry-run
+  Apply the edited files:                        understudy config apply
+  In a script, allow an interruption:            understudy config apply --yes
+
+The files are validated on every node before anything changes. If a step fails, or if a module works
+less well than before, the previous configuration is restored. An unreachable node catches up when it
+returns.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = CONFIG_APPLY_EXAMPLES)]
+pub struct ConfigApplyArgs {
+    /// Replace this node's files with those of NODE, and apply them only here
+    #[arg(long, value_name = "NODE")]
+    pub from: Option<String>,
+    #[command(flatten)]
+    pub options: ApplyOptions,
+}
+
+/// The options of the commands that change the configuration of a running cluster.
+#[derive(Clone, Debug, Args)]
+pub struct ApplyOptions {
+    /// Show the plan, but change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Roll back if an application takes longer than this to stop or start
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = super::parse_duration)]
+    pub timeout: Duration,
 }
 
 const CONFIG_CHECK_EXAMPLES: &str = "\
@@ -70,6 +106,46 @@ pub enum ModuleCommand {
     Templates(TemplatesArgs),
     /// Create a module from a template, and check it
     Create(CreateArgs),
+    /// Replace one of a module's nodes with another node of the cluster
+    Move(ModuleMoveArgs),
+    /// Stop a module and remove its configuration from all nodes; its data is kept
+    Remove(ModuleRemoveArgs),
+}
+
+const MODULE_MOVE_EXAMPLES: &str = "\
+Examples:
+  Replace node2 with the new server node3:   understudy module move db --from node2 --to node3
+
+The application of a mirror restarts once, after a switchover if it runs on the node that leaves. The
+module is unprotected until the new node has a full copy. The old node keeps its data until you run
+`understudy release` there.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = MODULE_MOVE_EXAMPLES)]
+pub struct ModuleMoveArgs {
+    /// Name of the module, as shown by `understudy status`
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    /// Node that the module leaves; it may be unreachable
+    #[arg(long, value_name = "NODE")]
+    pub from: String,
+    /// Node that takes its place
+    #[arg(long, value_name = "NODE")]
+    pub to: String,
+    /// Do not wait until the new node is in sync
+    #[arg(long)]
+    pub no_wait: bool,
+    #[command(flatten)]
+    pub options: ApplyOptions,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct ModuleRemoveArgs {
+    /// Name of the module, as shown by `understudy status`
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    #[command(flatten)]
+    pub options: ApplyOptions,
 }
 
 #[derive(Clone, Debug, Args)]

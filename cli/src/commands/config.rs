@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 
 pub fn run_config_command(args: &ConfigArgs, global: &Global) -> EngineResult {
     match &args.command {
+        ConfigCommand::Apply(args) => super::apply::run_config_apply(args, global),
         ConfigCommand::Check(args) => run_config_check(args, global),
         ConfigCommand::Diff(args) => run_config_diff(args, global),
         ConfigCommand::Push(args) => run_config_push(args, global),

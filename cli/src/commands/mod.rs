@@ -1,5 +1,6 @@
 //! The implementations of the commands, grouped into files by topic.
 
+mod apply;
 mod config;
 mod declines;
 mod fence;
@@ -16,11 +17,12 @@ mod setup;
 mod status;
 mod support;
 mod switch;
+mod topology;
 mod unit;
 mod verify;
 mod volume;
 
-use crate::args::{Cli, Command, Global};
+use crate::args::{Cli, Command};
 
 use fsrepl_types::report::Failure;
 use std::process::ExitCode;
@@ -33,7 +35,7 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Stop(_) | Command::Swap(_) | Command::Shutdown(_) | Command::Release(_)
     ) || matches!(&cli.command, Command::Verify(args) if args.may_swap_roles())
     {
-        chdir_to_root(global);
+        global.leave_working_directory();
     }
     let outcome = match &cli.command {
         Command::Mount(args) => process::run_mount(args, global),
@@ -86,16 +88,4 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::DemoPart(part) => cli_demo::run_helper_process(part),
     };
     outcome.map(|()| ExitCode::SUCCESS)
-}
-
-/// Changes the working directory to `/`. Processes inside a replicated directory are killed when it
-/// is unmounted, and this command must survive to report the result.
-fn chdir_to_root(global: &Global) {
-    if [&global.config, &global.state, &global.run]
-        .iter()
-        .all(|dir| dir.is_absolute())
-    {
-        // If this fails, the process may be killed along with the others.
-        let _ = std::env::set_current_dir("/");
-    }
 }

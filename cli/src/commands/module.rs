@@ -16,6 +16,8 @@ pub fn run_module_subcommand(args: &ModuleCommandArgs, global: &Global) -> Engin
     match &args.command {
         ModuleCommand::Templates(args) => list_templates(args, global),
         ModuleCommand::Create(args) => create_module(args, global),
+        ModuleCommand::Move(args) => super::topology::move_module(args, global),
+        ModuleCommand::Remove(args) => super::topology::remove_module(args, global),
     }
 }
 

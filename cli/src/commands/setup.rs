@@ -555,8 +555,10 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
 // this node after the next boot.
 
 pub fn run_node_command(args: &NodeArgs, global: &Global) -> EngineResult {
-    let NodeCommand::Replace(args) = &args.command;
-    replace_node(args, global)
+    match &args.command {
+        NodeCommand::Replace(args) => replace_node(args, global),
+        NodeCommand::Remove(args) => super::topology::remove_node(args, global),
+    }
 }
 
 /// Replaces a node. The daemon responds once every reachable node has recorded the replacement

@@ -135,8 +135,7 @@ fn problems_are_listed_with_next_steps() {
         "  db has conflict copies on beta: one copy, 2.0 KiB; `understudy kept db` shows how to \
          use or remove them",
         "  the configuration of db differs between the nodes: compare it with `understudy config \
-         diff` and update it with `understudy config push`; to apply it on a node, stop the \
-         module there and run `understudy reload`",
+         diff`, and run `understudy config apply` on the node with the correct files",
         "  beta is unreachable",
     ] {
         assert!(
@@ -207,7 +206,7 @@ fn status_reports_network_version_and_file_differences() {
             "network 2 to beta is down (no heartbeat for 12 s)",
             "beta runs understudy version 0.2.0, but alpha runs 0.1.0",
             "cluster.toml differs between alpha and beta: run `understudy config diff`, then \
-             `understudy config push`",
+             `understudy config apply`",
         ]
     );
     assert_eq!(

@@ -44,27 +44,36 @@ impl Activation {
     /// Returns the instruction for the operator.
     pub fn next_step(self) -> &'static str {
         match self {
-            Reload => "run `understudy reload` on that node",
-            DaemonRestart => {
-                "restart the daemon on that node (`systemctl restart understudy`), which does not \
-                 stop running modules"
+            Reload | DaemonRestart => "run `understudy config apply`, which causes no interruption",
+            Switchover | ModuleRestart | ClusterRestart => {
+                "run `understudy config apply`, which restarts what is affected"
             }
-            Switchover => {
-                "on one node after the other, stop the module, run `understudy reload` (or restart \
-                 the daemon if cluster.toml has changed), and start the module"
-            }
-            ModuleRestart | WhileStopped => {
-                "stop the module on all nodes, run `understudy reload` on each (or restart the \
-                 daemons if cluster.toml has changed), and start the module if it still exists"
-            }
-            ClusterRestart => "stop all modules, restart all daemons, and start the modules",
+            WhileStopped => "stop the module on all nodes, and run `understudy config apply`",
             Activation::RestoreModule => {
                 "restore the module's files on that node, run `understudy reload`, and stop the \
                  module before you remove it"
             }
-            Unsupported => "undo the edit, because nodes cannot be renamed, reordered or removed",
+            Unsupported => {
+                "undo the edit, because nodes cannot be renamed or reordered; to remove one, run \
+                 `understudy node remove`"
+            }
         }
     }
+}
+
+/// The coordination between nodes that a change needs. Later variants need more.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, EnumString, IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum Coordination {
+    /// Each node can adopt the change at any time.
+    #[default]
+    Independent,
+    /// Nodes with different values may be unable to reach each other.
+    Connections,
+    /// Nodes with different values could both become primary.
+    Arbitration,
 }
 
 /// One changed key.
@@ -77,8 +86,8 @@ pub struct KeyChange {
     pub kind: ChangeKind,
     /// The action that puts the change into effect.
     pub activation: Activation,
-    /// True if two nodes with different values could both become primary.
-    pub affects_arbitration: bool,
+    /// The coordination between nodes that the change needs.
+    pub coordination: Coordination,
 }
 
 /// The kind of change to a key.
@@ -102,8 +111,8 @@ impl fmt::Display for KeyChange {
 /// Collects changed keys. It never stores a value, because values may be secret.
 #[derive(Default)]
 pub struct KeyChanges {
-    /// The value of [`KeyChange::affects_arbitration`] for the changes that are added next.
-    pub affects_arbitration: bool,
+    /// The value of [`KeyChange::coordination`] for the changes that are added next.
+    pub coordination: Coordination,
     /// The changes so far.
     pub changes: Vec<KeyChange>,
 }
@@ -115,7 +124,7 @@ impl KeyChanges {
             key: key.into(),
             kind,
             activation,
-            affects_arbitration: self.affects_arbitration,
+            coordination: self.coordination,
         });
     }
 
@@ -254,9 +263,17 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
 /// Compares the directories and volumes. Both engines need the same list in the same order.
 fn compare_directories(found: &mut KeyChanges, old: &[ReplicateConfig], new: &[ReplicateConfig]) {
     let table_key = |table: &ReplicateConfig| format!("{}.{}", table.table_name(), table.name);
+    // A path that takes the place of another must hold its data before the module starts.
+    let has_other_path = |ours: &[ReplicateConfig], theirs: &[ReplicateConfig]| {
+        (ours.iter()).any(|one| theirs.iter().all(|other| other.directory != one.directory))
+    };
+    let activation = match has_other_path(old, new) && has_other_path(new, old) {
+        true => WhileStopped,
+        false => ModuleRestart,
+    };
     for (key, before, after) in pair_tables(old, new, table_key) {
         let (Some(before), Some(after)) = (before, after) else {
-            found.compare_optional(&key, &before, &after, ModuleRestart);
+            found.compare_optional(&key, &before, &after, activation);
             continue;
         };
         let ReplicateConfig {
@@ -267,7 +284,7 @@ fn compare_directories(found: &mut KeyChanges, old: &[ReplicateConfig], new: &[R
             volume,
         } = before;
         let at = |name: &str| format!("{key}.{name}");
-        found.compare(&at("directory"), directory, &after.directory, ModuleRestart);
+        found.compare(&at("directory"), directory, &after.directory, WhileStopped);
         found.compare(&at("exclude"), exclude, &after.exclude, ModuleRestart);
         found.compare(&at("require"), require, &after.require, DaemonRestart);
         let (Some(volume), Some(after)) = (volume, &after.volume) else {
@@ -436,6 +453,7 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
         key_file,
         profile,
         nodes,
+        removed_nodes: _,
         quorum,
         ports,
         http: Http { tls },
@@ -471,9 +489,9 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     found.compare("ports.console", console, &new.ports.console, DaemonRestart);
     found.compare_optional("http", tls, &new.http.tls, DaemonRestart);
     found.compare_optional("console", console_certificate, &new.console, DaemonRestart);
-    compare_nodes(&mut found, nodes, &new.nodes);
+    compare_nodes(&mut found, nodes, new);
 
-    found.affects_arbitration = true;
+    found.coordination = Coordination::Arbitration;
     found.compare_optional("quorum", quorum, &new.quorum, DaemonRestart);
     found.compare_optional("fence", fence, &new.fence, DaemonRestart);
     compare_timings(&mut found, profile, &new.profile);
@@ -490,35 +508,37 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     found.changes
 }
 
-fn compare_nodes(found: &mut KeyChanges, old: &[NodeConfig], new: &[NodeConfig]) {
-    for (index, before) in old.iter().enumerate() {
+fn compare_nodes(found: &mut KeyChanges, old: &[NodeConfig], new: &Cluster) {
+    for before in old {
         let NodeConfig {
-            id: _,
+            id,
             name,
             networks,
             serial,
         } = before;
         let key = format!("node.{name}");
         // Stored state refers to a node by its position in the file.
-        let Some(after) = new.get(index).filter(|after| after.name == *name) else {
-            let kind = match new.iter().any(|after| after.name == *name) {
-                true => ChangeKind::Changed,
-                false => ChangeKind::Removed,
-            };
-            found.push(&key, kind, Unsupported);
+        let is_same = |after: &&NodeConfig| (&after.id, &after.name) == (id, name);
+        let Some(after) = new.nodes.iter().find(is_same) else {
+            match (new.removed_nodes.iter().find(is_same), new.node(name)) {
+                (Some(_), _) => found.push(&key, ChangeKind::Removed, DaemonRestart),
+                (None, Some(_)) => found.push(&key, ChangeKind::Changed, Unsupported),
+                (None, None) => found.push(&key, ChangeKind::Removed, Unsupported),
+            }
             continue;
         };
         found.compare(&format!("{key}.serial"), serial, &after.serial, Reload);
-        found.affects_arbitration = true;
+        found.coordination = Coordination::Connections;
         found.compare(
             &format!("{key}.addresses"),
             networks,
             &after.networks,
             DaemonRestart,
         );
-        found.affects_arbitration = false;
+        found.coordination = Coordination::Independent;
     }
-    for added in new.iter().skip(old.len()) {
+    let is_added = |after: &&NodeConfig| old.iter().all(|before| before.id != after.id);
+    for added in new.nodes.iter().filter(is_added) {
         let key = format!("node.{}", added.name);
         found.push(&key, ChangeKind::Added, DaemonRestart);
     }

@@ -15,8 +15,11 @@ pub struct Cluster {
     pub key_file: PathBuf,
     /// The failure detection times.
     pub profile: Profile,
-    /// The nodes. A [`NodeId`] is an index into this list.
+    /// The nodes, in the order of the file.
     pub nodes: Vec<NodeConfig>,
+    /// The nodes with `removed = true`. They keep their place in the file, so that the IDs of the
+    /// others do not change and their servers are refused.
+    pub removed_nodes: Vec<NodeConfig>,
     /// The quorum that arbitrates between isolated nodes. `None` means that none is configured and
     /// the operator has not confirmed this with `kind = "none"`.
     pub quorum: Option<Quorum>,
@@ -281,18 +284,21 @@ impl Cluster {
         self.nodes.iter().find(|node| node.name == name)
     }
 
+    /// Returns the node with the given ID, unless it has been removed.
+    pub fn node_with_id(&self, id: NodeId) -> Option<&NodeConfig> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
     /// Returns the name of a node for messages, or `?` if it does not exist.
     pub fn node_name(&self, id: NodeId) -> &str {
-        self.nodes
-            .get(usize::from(id.0))
+        let mut all = self.nodes.iter().chain(&self.removed_nodes);
+        all.find(|node| node.id == id)
             .map_or("?", |node| &node.name)
     }
 
     /// Returns the configured serial number of a node, which is raised when its server is replaced.
     /// The node's original server has 0.
     pub fn node_replacement_serial(&self, id: NodeId) -> u32 {
-        self.nodes
-            .get(usize::from(id.0))
-            .map_or(0, |node| node.serial)
+        self.node_with_id(id).map_or(0, |node| node.serial)
     }
 }

@@ -137,7 +137,7 @@ pub fn list_differences_between_nodes(a: &NodeFacts, b: &NodeFacts) -> Vec<Confi
 }
 
 fn compare_config_digests(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
-    let hint = "run `understudy config diff`, then `understudy config push` on the node with the \
+    let hint = "run `understudy config diff`, then `understudy config apply` on the node with the \
          correct files";
     let mut differ = |subject: String, difference: &str| {
         let text = format!("{difference} {} and {}", a.node, b.node);

@@ -216,7 +216,7 @@ pub fn render_cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAd
 }
 
 const TEMPLATE_HEADER: &str = "# Cluster configuration. This file must be identical on every node.
-# Validate it with `understudy config check` and distribute it with `understudy config push`.
+# After an edit, run `understudy config apply` to put it into effect on all nodes.
 # docs/configuration.md describes every key.
 schema = 1
 ";

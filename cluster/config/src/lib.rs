@@ -29,6 +29,7 @@ mod system;
 pub mod templates;
 #[cfg(test)]
 mod tests;
+pub mod topology;
 pub mod writers;
 
 pub use cluster::{

@@ -6,9 +6,12 @@
 //! that are never transferred (keys, hidden files and everything next to `cluster.toml`) are
 //! preserved. Modes and owners are transferred, but never widen the access to a file (ADR 88).
 
+mod candidate;
 mod in_place;
 mod private_key;
 mod staging;
+
+pub use candidate::Candidate;
 
 use super::access::{Access, Accounts, LocalAccess, Owner};
 use super::load::{
@@ -49,6 +52,11 @@ pub struct FileImage {
 }
 
 impl FileImage {
+    /// Returns the module to which the file belongs, or `None` for `cluster.toml`.
+    pub fn module_name(&self) -> Option<&str> {
+        self.path.split('/').nth(1)
+    }
+
     /// Returns the access to the file and to each directory above it. The last path is empty.
     fn list_access(&self) -> Vec<(&Path, Access)> {
         let file = Access {
@@ -128,6 +136,18 @@ pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
     images.sort_by(|a, b| a.path.cmp(&b.path));
     check_size_limits(&images)?;
     Ok(images)
+}
+
+/// Returns the revision of a configuration: a digest of the paths, execute bits and contents of its
+/// files. Owners and other modes are omitted, because they may differ between nodes.
+pub fn compute_revision(images: &[FileImage]) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for image in images {
+        (hasher.update(blake3::hash(image.path.as_bytes()).as_bytes()))
+            .update(&[u8::from(image.mode & 0o100 != 0)])
+            .update(blake3::hash(&image.bytes).as_bytes());
+    }
+    hasher.finalize().to_hex()[..16].to_owned()
 }
 
 /// Returns the files in a module's directory that are not sent because they contain a private key.
@@ -243,6 +263,37 @@ pub fn install_config_with_keys(
     images: &[FileImage],
     keys: &[FileImage],
 ) -> Result<(), PushError> {
+    install(dir, images, keys, QuorumCheck::Enforced)
+}
+
+/// Like [`install_config`], for files that the caller has validated with a [`Candidate`] or that
+/// were in use before. They may lack the current `[quorum]`.
+pub fn install_validated_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
+    install(dir, images, &[], QuorumCheck::Skipped)
+}
+
+/// Returns the directory in which an installation keeps the files that it has replaced in `dir`.
+pub fn find_previous_dir(dir: &Path) -> PathBuf {
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.into());
+    match in_place::is_mount_point(&dir) {
+        true => dir.join(in_place::PREVIOUS),
+        false => PathBuf::from(format!("{}.previous", dir.display())),
+    }
+}
+
+/// Whether an installation protects the node's quorum against an accidental change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QuorumCheck {
+    Enforced,
+    Skipped,
+}
+
+fn install(
+    dir: &Path,
+    images: &[FileImage],
+    keys: &[FileImage],
+    check: QuorumCheck,
+) -> Result<(), PushError> {
     check_size_limits(images)?;
     validate_paths(images)?;
     validate_key_files(keys)?;
@@ -256,7 +307,7 @@ pub fn install_config_with_keys(
         ));
     };
     if in_place::is_mount_point(&dir) {
-        return in_place::install(&dir, images, keys);
+        return in_place::install(&dir, images, keys, check);
     }
     let beside = |before: &str, after: &str| {
         let mut sibling = OsString::from(before);
@@ -267,7 +318,7 @@ pub fn install_config_with_keys(
     let (next, previous) = (beside(".", ".next"), beside("", ".previous"));
     remove_dir_if_exists(&next)?;
     let result = populate_new_config_dir(&dir, &next, images, keys)
-        .and_then(|()| validate_config(&dir, &next))
+        .and_then(|()| validate_config(&dir, &next, check))
         .and_then(|()| {
             let exchanged = renameat_with(CWD, &next, CWD, &dir, RenameFlags::EXCHANGE);
             exchanged.map_err(|error| io_error("atomically replace", &dir)(error.into()))
@@ -438,11 +489,13 @@ fn reason_to_reject_quorum_change(
 
 /// Checks that the received configuration loads on this node. Problems are reported with the files'
 /// final paths.
-fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
+fn validate_config(dir: &Path, next: &Path, check: QuorumCheck) -> Result<(), PushError> {
     let problems: Vec<Problem> = match load::load_cluster_and_modules(next) {
         Err(problems) => problems,
         Ok((cluster, modules)) => {
-            if let Some(reason) = reason_to_reject_quorum_change(dir, next, &cluster) {
+            if check == QuorumCheck::Enforced
+                && let Some(reason) = reason_to_reject_quorum_change(dir, next, &cluster)
+            {
                 return Err(file_refused_error(CLUSTER_FILE, reason));
             }
             modules

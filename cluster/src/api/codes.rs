@@ -43,6 +43,7 @@ pub enum HealthCode {
     QuorumUnreachable,
     #[strum(serialize = "cannot_ask")]
     CannotQueryQuorum,
+    ArbiterChanging,
     PeerDaemonGone,
     DaemonGone,
     Stopped,
@@ -154,6 +155,7 @@ pub enum FindingCode {
 pub enum FailoverReason {
     InSync,
     Agreeing,
+    ArbiterChanging,
     Alone,
     #[strum(serialize = "cannot_ask")]
     CannotQueryQuorum,
@@ -188,6 +190,8 @@ pub enum SourceProblem {
 pub enum FailureCode {
     AlreadyExists,
     Busy,
+    ConfirmationRequired,
+    RolledBack,
     StatusNotOk,
     UnknownModule,
 

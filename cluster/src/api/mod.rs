@@ -6,6 +6,7 @@
 //!
 //! Changes must only add fields. A field that an older version omits takes its default value.
 
+pub mod apply;
 pub mod codes;
 pub mod keys;
 pub mod setup;
@@ -150,6 +151,8 @@ pub enum Request {
     KeyInspect {},
     /// Performs one step of a key rotation on this node. Returns [`keys::NodeKeys`].
     KeyUpdate(keys::KeyUpdate),
+    /// Performs one step of `config apply` on one node. The step determines the response.
+    Apply(apply::ApplyRequest),
     /// Replaces the witness key on the witness and on all nodes. Returns [`keys::KeyRotation`].
     WitnessKeyRotate {
         #[serde(default)]

@@ -455,6 +455,23 @@ pub struct CheckStatus {
     /// The node on which the check ran. If absent, the responding node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// The latest result, if the check is being run. It is known only within the node's daemon.
+    #[serde(skip)]
+    pub outcome: Option<CheckOutcome>,
+}
+
+/// The latest result of a check, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CheckOutcome {
+    /// The last run has passed.
+    Passed,
+    /// No run has finished, or only runs within the grace period have failed.
+    Pending,
+    /// The last run has failed, but the check has not reached its `fall` threshold.
+    FailedOnce,
+    /// The check counts as failed.
+    Failed,
 }
 
 fn deserialize_null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(

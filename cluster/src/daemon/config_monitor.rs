@@ -4,10 +4,12 @@
 //! compared after they or the state of a module have changed, and for as long as they differ.
 
 use super::node::Node;
-use super::pending_changes::{Files, have_all_engines_reported, list_pending_changes};
+use super::pending_changes::{Files, list_pending_changes, list_unreported_engines};
 use crate::api::status::{ConfigStatus, PendingChange};
 use crate::io_queue::IoQueue;
+use cluster_config::changes::KeyChange;
 use cluster_config::load::{CLUSTER_FILE, MODULES_DIR};
+use cluster_config::push::{FileImage, pack_config_dir};
 use cluster_config::{Cluster, Quorum, limits};
 use parking_lot::Mutex;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -53,6 +55,35 @@ pub fn refresh(node: &Node) {
     }
 }
 
+/// Makes the files the base of the next rollback, if they are the ones that were last loaded. A
+/// module or a `cluster.toml` with `pending` changes keeps its previous base. The others advance, so
+/// that a rollback never undoes a change that was completed in the meantime.
+pub fn save_applied_files(node: &Node, pending: &[(Option<String>, KeyChange)]) {
+    let applied = &node.changes.applied;
+    let Some(mut files) =
+        (pack_config_dir(&node.config.dir).ok()).filter(|it| applied.is_accepted(it))
+    else {
+        return;
+    };
+    let unreported = list_unreported_engines(node);
+    let is_pending = |file: &FileImage| {
+        let module = file.module_name();
+        pending.iter().any(|(name, _)| name.as_deref() == module)
+            || unreported.iter().any(|name| Some(&**name) == module)
+    };
+    let previous = applied.files();
+    // Without a previous base, a rollback to a part of the files would remove the rest.
+    if previous.is_empty() && files.iter().any(is_pending) {
+        return;
+    }
+    files.retain(|file| !is_pending(file));
+    files.extend(previous.into_iter().filter(is_pending));
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    if let Err(err) = applied.store_files(files) {
+        tracing::warn!(%err, "failed to save the configuration for a later rollback");
+    }
+}
+
 #[derive(Default)]
 struct Cache {
     /// The result of [`stamp_files`] before `files` was loaded.
@@ -81,7 +112,10 @@ impl Cache {
         self.versions = versions;
         let files = self.files.as_ref();
         let changes = files.map_or_else(Vec::new, |files| list_pending_changes(node, files));
-        self.is_final = changes.is_empty() && have_all_engines_reported(node);
+        self.is_final = changes.is_empty() && list_unreported_engines(node).is_empty();
+        if files.is_some() && node.changes.current_lock().is_none() {
+            save_applied_files(node, &changes);
+        }
         let omitted = changes.len().saturating_sub(MAX_LISTED_CHANGES);
         let listed = changes.into_iter().take(MAX_LISTED_CHANGES);
         let pending = listed.map(|(module, change)| PendingChange {

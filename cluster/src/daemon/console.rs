@@ -55,7 +55,7 @@ impl DaemonHandle {
 
     /// Returns this node's entry in the cluster configuration.
     pub fn local_node(&self) -> &NodeConfig {
-        &self.cluster().nodes[usize::from(self.node.config.local_id.0)]
+        self.node.config.local_node()
     }
 
     /// Returns this node's name.

@@ -4,7 +4,7 @@
 pub use cluster_core::controller::Refusal;
 
 use crate::api::codes::FailoverReason;
-use crate::api::status::{CanFailOver, CheckStatus, ModuleState};
+use crate::api::status::{CanFailOver, CheckOutcome, CheckStatus, ModuleState};
 use crate::arbiter;
 use crate::engine::ProcessEvent;
 use crate::module::application::AppEvent;
@@ -138,6 +138,8 @@ pub enum ModuleMessage {
     AddressLost(String),
     /// A virtual address of the module has appeared on an interface of this node.
     AddressAppeared,
+    /// The arbiter may have been suspended or confirmed.
+    ArbiterChanged,
     /// A script failed to move a virtual address, for the given reason.
     AddressScriptFailed(AddressOperation, CommandError),
     /// The first of this module's dependencies that is not serving on this node, or `None` if all
@@ -151,6 +153,9 @@ pub enum ModuleMessage {
     /// The current output of this node's drift check script: unreplicated state that must be equal
     /// on both nodes.
     Drift(DriftValues),
+    /// The stopped mirror gets a new thread with this configuration. Like `Shutdown`, but the
+    /// directories that it no longer has become writable.
+    Superseded(std::sync::Arc<cluster_config::Module>),
     /// The daemon is stopping. Engines and applications keep running.
     Shutdown,
 }
@@ -177,6 +182,9 @@ pub struct ModuleSnapshot {
     /// The PID of the engine, once it has responded. It is known only for the local node.
     #[serde(skip)]
     pub engine_pid: Option<u32>,
+    /// True if the module's thread does not use the arbiter. It is known only for the local node.
+    #[serde(skip)]
+    pub is_arbiter_suspended: bool,
     pub resync: Option<Resync>,
     /// The state of each directory, if there are several.
     pub directories: Vec<Directory>,
@@ -270,8 +278,18 @@ pub fn collect_check_statuses(checks: &Checks) -> Vec<CheckStatus> {
         since: Some(format_rfc3339(check.since)),
         output: Some(check.output.clone()),
         node: None,
+        outcome: check.runs.is_scheduled.then(|| find_check_outcome(check)),
     };
     checks.status().iter().map(to_status).collect()
+}
+
+fn find_check_outcome(check: &checks::CheckStatus) -> CheckOutcome {
+    match check.ok {
+        Some(false) => CheckOutcome::Failed,
+        _ if check.runs.has_counted_failure => CheckOutcome::FailedOnce,
+        _ if check.runs.last_passed_at.is_some() => CheckOutcome::Passed,
+        _ => CheckOutcome::Pending,
+    }
 }
 
 /// The information about a module that is sent to a peer.

@@ -13,6 +13,7 @@
 //! - `registry`: loading, starting and stopping modules
 //! - `boot_setting`: applies the `boot` setting of a module once per boot
 //! - `pending_changes` and `config_monitor`: differences between the files and what is running
+//! - `reconciler`: completes the configuration changes that a node has missed or that were interrupted
 //! - `mailbox`: messages for a module's thread
 //! - `mirror`: one thread for each mirror module
 //! - `standalone`: one thread for each service and farm
@@ -46,6 +47,7 @@ mod packet_loss;
 mod parts;
 mod pending_changes;
 mod quorum_poller;
+mod reconciler;
 mod registry;
 mod replaced;
 mod rpc;
@@ -71,7 +73,7 @@ use console::{ConsoleHooks, ConsoleService};
 use crossbeam::channel::bounded;
 use fsrepl::engine::control::ControlServer;
 use fsrepl_types::report::{Failure, FailureKind};
-use node::{LocalConfig, Modules, Node, Peers, QuorumAccess, RunningConfig};
+use node::{ConfigChangeState, LocalConfig, Modules, Node, Peers, QuorumAccess, RunningConfig};
 use outbox::{NodeInfo, Outboxes};
 use quorum_poller::QuorumPoller;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -215,6 +217,7 @@ pub fn run(
         tracing::warn!(%err, "failed to start the thread that checks the modes of scripts");
     }
     evidence_expiry::spawn_monitor(&node).map_err(build_startup_failure)?;
+    reconciler::spawn(&node).map_err(build_startup_failure)?;
     session_renewal::spawn_thread(&node).map_err(build_startup_failure)?;
     let report_start_failure = |feature, err| {
         let cause = format!("cannot start a thread ({err}); restart the daemon");
@@ -306,7 +309,7 @@ fn require_local_address(cluster: &Cluster, local_id: NodeId) -> Result<(), Fail
     if local_nodes.iter().any(|node| node.id == local_id) {
         return Ok(());
     }
-    let node = &cluster.nodes[usize::from(local_id.0)];
+    let node = (cluster.node_with_id(local_id)).expect("the local node should be in the cluster");
     let addresses: Vec<String> = (node.networks.iter())
         .map(|network| network.bind.to_string())
         .collect();
@@ -392,6 +395,7 @@ fn build_node(
     let outboxes = Outboxes::start(&clients, &status_store, &node_info, &digests)
         .map_err(build_startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
+    let changes = ConfigChangeState::load(&options.config, &options.state, &options.run, &cluster);
     let node = Node {
         config: LocalConfig {
             cluster,
@@ -403,6 +407,7 @@ fn build_node(
             version: options.version.clone(),
         },
         running,
+        changes,
         addresses,
         status_store,
         notify,
@@ -470,7 +475,7 @@ fn build_rpc_clients(
 }
 
 fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
-    let local_node = &node.config.cluster.nodes[usize::from(node.config.local_id.0)];
+    let local_node = node.config.local_node();
     let (handler_node, run_dir) = (node.clone(), node.config.paths.run.clone());
     let replication = Arc::new(move |module: &str, stream| {
         // Dropping the stream refuses the connection, and the primary retries.

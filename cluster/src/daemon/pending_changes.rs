@@ -4,6 +4,7 @@
 //! The functions read files and query engines, so they must not run on a module's thread.
 
 use super::node::Node;
+use crate::api::apply::WHOLE_MODULE;
 use crate::engine::{
     EngineSpec, RunningSettings, SettingsRequest, is_daemon_managed, request_settings,
 };
@@ -13,7 +14,8 @@ use cluster_config::changes::Activation::{
     ClusterRestart, DaemonRestart, ModuleRestart, Reload, RestoreModule, Switchover,
 };
 use cluster_config::changes::{
-    ChangeKind, KeyChange, KeyChanges, compare_timings, list_cluster_changes, list_module_changes,
+    ChangeKind, Coordination, KeyChange, KeyChanges, compare_timings, list_cluster_changes,
+    list_module_changes,
 };
 use cluster_config::{Cluster, Module, Quorum};
 use fsrepl::engine::control::list_running_engines;
@@ -45,15 +47,20 @@ impl Files {
     pub fn load(node: &Node) -> Option<Files> {
         let config = &node.config;
         let cluster = cluster_config::load_cluster(&config.dir).ok()?;
-        let (mut modules, mut other_farms) = (Vec::new(), Vec::new());
-        for name in cluster_config::load::list_module_names(&config.dir).ok()? {
-            let mut module = cluster_config::load_module(&config.dir, &name, &cluster).ok()?;
-            module.resolve_volume_directories(&config.paths.state);
-            if module.nodes.contains(&config.local_id) {
-                modules.push(module);
-            } else if module.farm.is_some() {
-                other_farms.push(name);
-            }
+        let names = cluster_config::load::list_module_names(&config.dir).ok()?;
+        let load = |name: &String| cluster_config::load_module(&config.dir, name, &cluster).ok();
+        let modules = names.iter().map(load).collect::<Option<_>>()?;
+        Files::with_keys(node, cluster, modules)
+    }
+
+    /// Selects the modules of this node, and reads the keys. Returns `None` if one is invalid.
+    pub fn with_keys(node: &Node, cluster: Cluster, all: Vec<Module>) -> Option<Files> {
+        let is_local = |module: &Module| module.nodes.contains(&node.config.local_id);
+        let (mut modules, others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_local);
+        let other_farms = others.into_iter().filter(|module| module.farm.is_some());
+        let other_farms = other_farms.map(|module| module.name).collect();
+        for module in &mut modules {
+            module.resolve_volume_directories(&node.config.paths.state);
         }
         let fingerprint = |file: &Path| Some(KeyFingerprints::of(&KeyRing::load(file).ok()?));
         Some(Files {
@@ -98,7 +105,7 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
                     compare_engine(&mut found, node, files, module);
                 }
             }
-            None => found.push("module", ChangeKind::Added, Reload),
+            None => found.push(WHOLE_MODULE, ChangeKind::Added, Reload),
         }
         // The daemon passes these settings to its engines when it reloads or restarts.
         found.changes.retain(|change| {
@@ -119,7 +126,7 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
                 // A reload stops this node's part of the farm.
                 found.push("nodes", ChangeKind::Changed, Reload);
             } else {
-                found.push("module", ChangeKind::Removed, activation);
+                found.push(WHOLE_MODULE, ChangeKind::Removed, activation);
             }
             (found.changes.into_iter()).for_each(|change| add(Some(&name), change));
         }
@@ -131,7 +138,10 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
 pub fn list_unapplied_cluster_keys(node: &Node, new: &Cluster) -> Vec<KeyChange> {
     let mut running = node.config.cluster.clone();
     running.notify = node.running.notify.read().clone();
-    for (member, in_file) in running.nodes.iter_mut().zip(&new.nodes) {
+    for member in &mut running.nodes {
+        let Some(in_file) = new.node_with_id(member.id) else {
+            continue;
+        };
         // A higher number than the file's is learned from other nodes, and is never lowered.
         member.serial = node.peers.serials.get(member.id).min(in_file.serial);
     }
@@ -146,7 +156,7 @@ fn compare_daemon(node: &Node, files: &Files) -> Vec<KeyChange> {
     let cluster_key = KeyFingerprints::of(&node.peers.keys.key_ring());
     found.compare(CLUSTER_KEY, &cluster_key, &files.cluster_key, Reload);
     if let (Some(old), Some(new)) = (&node.quorum.client.key_fingerprint(), &files.witness_key) {
-        found.affects_arbitration = true;
+        found.coordination = Coordination::Arbitration;
         found.compare(WITNESS_KEY, old, new, Reload);
     }
     found.changes
@@ -162,13 +172,21 @@ fn compare_application(found: &mut KeyChanges, node: &Node, module: &Module) {
     }
 }
 
-/// Returns true if every engine that the daemon controls has reported its settings.
-pub fn have_all_engines_reported(node: &Node) -> bool {
-    node.modules.names().iter().all(|name| {
+/// Returns the modules whose engine has not reported its settings.
+pub fn list_unreported_engines(node: &Node) -> Vec<String> {
+    let (engines, mut names) = (
+        list_running_engines(&node.config.paths.run),
+        node.modules.names(),
+    );
+    names.retain(|name| {
         let status = node.status_store.local_module_status(name);
-        (status.and_then(|status| status.engine_pid))
-            .is_none_or(|pid| node.running.directories_of_engine(name, pid).is_some())
-    })
+        match status.and_then(|status| status.engine_pid) {
+            Some(pid) => node.running.directories_of_engine(name, pid).is_none(),
+            // A new daemon may not have adopted the engine yet.
+            None => engines.contains(name),
+        }
+    });
+    names
 }
 
 /// Returns the PID and the settings of the module's engine, or `None` if there is none or it does

@@ -81,6 +81,14 @@ fn query_quorum(quorum: &QuorumHandle, sets: &[Uuid], profile: &Profile) -> Poll
     }
 }
 
+/// Returns the reason why `quorum` does not respond to this node, if it does not.
+pub fn probe_quorum(quorum: &QuorumHandle, profile: &Profile) -> Option<String> {
+    match query_quorum(quorum, &[], profile) {
+        Ok(_) | Err(QuorumError::NotConfigured) => None,
+        Err(err) => Some(err.to_string()),
+    }
+}
+
 struct Subscription {
     inputs: Sender<ModuleMessage>,
     renewed_at: Instant,

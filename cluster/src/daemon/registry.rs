@@ -124,6 +124,7 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
     let spawn = std::thread::Builder::new().name(format!("m-{name}"));
     match module.kind {
         ModuleKind::Mirror => {
+            node.changes.arbiter.register(name);
             let mirror = Mirror::new(node, &module, inputs.clone())?;
             spawn.spawn(move || mirror.run(&receiver))?;
         }
@@ -145,7 +146,7 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
         ));
     }
     boot_setting::apply_once_per_boot(node, &module);
-    if node.status_store.desired_state(name).started {
+    if node.status_store.desired_state(name).started && !node.changes.is_held(name) {
         let _ = inputs.send(ModuleMessage::Command(Command::Start, reply));
     }
     Ok(())
@@ -217,7 +218,10 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
         .local_module_status(&name)
         .is_some_and(|shown| shown.state == State::Stop)
     {
-        let _ = handle.inputs.send(ModuleMessage::Shutdown);
+        let _ = handle.inputs.send(match handle.module.kind {
+            ModuleKind::Mirror => ModuleMessage::Superseded(Arc::new(module.clone())),
+            ModuleKind::Farm | ModuleKind::Service => ModuleMessage::Shutdown,
+        });
         return match start_module(node, module) {
             Ok(()) => (changes.iter())
                 .map(|change| format!("{change}, takes effect when the module starts on this node"))
@@ -288,6 +292,8 @@ pub fn remove_module(node: &Node, name: &str) -> String {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
     node.modules.farms.lock().remove(name);
+    // A later module of the same name must not start by itself.
+    (node.status_store).update_desired_state(name, |desired| desired.started = false);
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);
     remove_systemd_drop_ins(&node.config, |module| module == name);
@@ -427,6 +433,10 @@ pub fn notify_modules_of_dependency_state(node: &Node) {
         .cloned()
         .collect();
     for handle in handles {
+        // A dependency that a restarted daemon is still adopting must not count as stopped.
+        if (handle.module.depends_on.iter()).any(|name| node.status_store.is_status_pending(name)) {
+            continue;
+        }
         let serves = |name: &&String| {
             node.status_store
                 .local_module_status(name)

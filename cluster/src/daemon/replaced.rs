@@ -20,10 +20,13 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file in the state directory that holds the serial number of the server that replaced this
 /// one.
 const FILE: &str = "replaced";
+/// Precedes the node's ID in that file if the node was removed instead of replaced.
+const REMOVED_PREFIX: &str = "removed ";
 
 /// The persistent notice that this server has been replaced.
 pub struct ReplacedNotice {
     file: PathBuf,
+    me: NodeId,
     message: Mutex<Option<String>>,
 }
 
@@ -34,7 +37,11 @@ impl ReplacedNotice {
         let file = state.join(FILE);
         let recorded: Option<u32> = match std::fs::read_to_string(&file) {
             // An unparsable file still means that this server was replaced.
-            Ok(text) => Some(text.trim().parse().unwrap_or(u32::MAX)),
+            Ok(text) => match text.trim().strip_prefix(REMOVED_PREFIX) {
+                // A removed server may have joined again as a new node.
+                Some(id) => (id == me.0.to_string()).then_some(net::REMOVED_SERIAL),
+                None => Some(text.trim().parse().unwrap_or(net::REMOVED_SERIAL - 1)),
+            },
             Err(err) if err.kind() == io::ErrorKind::NotFound => None,
             Err(err) => {
                 return Err(io::Error::new(
@@ -52,6 +59,7 @@ impl ReplacedNotice {
             .map(|serial| net::format_replaced_server_message(cluster.node_name(me), serial));
         Ok(ReplacedNotice {
             file,
+            me,
             message: Mutex::new(message),
         })
     }
@@ -75,7 +83,10 @@ impl ReplacedNotice {
             durable::replace_file_using_spare_file(&file, text.as_bytes())
                 .unwrap_or_else(log_failure)
         });
-        writer.push(format!("{serial}\n"));
+        writer.push(match serial {
+            net::REMOVED_SERIAL => format!("{REMOVED_PREFIX}{}\n", self.me.0),
+            _ => format!("{serial}\n"),
+        });
         // The modules must stop serving even if the disk hangs.
         if !writer.flush(RECORD_TIMEOUT) {
             log_failure(std::io::ErrorKind::TimedOut.into());

@@ -208,6 +208,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                         .dispatch_heartbeat_event(peer, PeerUpdate::Presence(presence));
                     if presence == Presence::Reachable {
                         node.console.handle_peer_reachable();
+                        node.changes.wake_reconciler();
                     }
                 }
                 PeerChange::Link(network, state) => {
@@ -221,6 +222,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                 PeerChange::Restarted => {
                     tracing::info!(peer = name, "the peer's daemon has restarted");
                     node.peers.outboxes.resend_state(peer);
+                    node.changes.wake_reconciler();
                 }
                 PeerChange::Rebooted => tracing::warn!(peer = name, "the peer has rebooted"),
                 PeerChange::StateVersion(_) => {}
@@ -276,6 +278,9 @@ fn stop_serving_after_being_replaced(node: &Node, by: NodeId, serial: u32) {
 /// Reports that a replaced server has reappeared.
 fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
     let name = node.config.cluster.node_name(of);
+    if serial == net::REMOVED_SERIAL {
+        return tracing::info!("the daemon of the removed node {name} is running, and is refused");
+    }
     let text = format!(
         "the old server that used to be {name} is online again, but it was replaced on {}, so its \
          connections are refused and its data is not used",

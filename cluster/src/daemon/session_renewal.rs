@@ -139,23 +139,27 @@ fn is_pair_ready(node: &Node, module: &str, peer: NodeId, setting: OutdatedSetti
 /// Returns the name of a mirror of this node that is neither stopped nor in sync over a session
 /// with the current settings, if there is one. Queries the engines.
 pub fn find_unsettled_mirror(node: &Node) -> Option<String> {
-    let run = &node.config.paths.run;
     let is_settled = |module: &str| match read_local_state(node, module) {
         Some(State::Second | State::Stop) => true,
-        // The daemon's state may still describe the previous session. The engine's does not, if it
-        // is queried after the settings.
-        Some(State::Prim) => {
-            request_settings(run, module, SettingsRequest::Report {})
-                .is_ok_and(|settings| settings.outdated_session.is_none())
-                && call_engine::<Status>(run, module, &Request::Status {}, ENGINE_TIMEOUT)
-                    .is_ok_and(|status| status.state == EngineState::Prim)
-        }
+        Some(State::Prim) => has_current_session(node, module),
         _ => false,
     };
     let is_mirror = |handle: &ModuleHandle| handle.peer_of(node.config.local_id).is_some();
     (node.modules.list().into_iter().filter(is_mirror))
         .map(|handle| handle.module.name.clone())
         .find(|module| !is_settled(module))
+}
+
+/// Returns true if the primary engine of `module` is in sync over a session with the current
+/// settings.
+pub fn has_current_session(node: &Node, module: &str) -> bool {
+    let run = &node.config.paths.run;
+    // The daemon's state may still describe the previous session. The engine's does not, if it is
+    // queried after the settings.
+    request_settings(run, module, SettingsRequest::Report {})
+        .is_ok_and(|settings| settings.outdated_session.is_none())
+        && call_engine::<Status>(run, module, &Request::Status {}, ENGINE_TIMEOUT)
+            .is_ok_and(|status| status.state == EngineState::Prim)
 }
 
 /// Returns a status warning for each session that has been outdated for some time.

@@ -82,6 +82,8 @@ impl DesiredState {
 
 struct ModuleEntry {
     status: PeerStatus,
+    /// False while `status` is the placeholder from before the module's thread has reported.
+    has_published: bool,
     desired: DesiredState,
     /// Writes the newest desired state to disk.
     desired_writer: Arc<IoQueue<DesiredState>>,
@@ -288,6 +290,7 @@ impl StatusStore {
             module.to_owned(),
             ModuleEntry {
                 status,
+                has_published: false,
                 desired: desired.clone(),
                 desired_writer,
                 log,
@@ -364,6 +367,7 @@ impl StatusStore {
             .max()
             .copied();
         let entry = inner.local.get_mut(module)?;
+        entry.has_published = true;
         let old = &entry.status.snapshot;
         snapshot.service = match (&old.service, snapshot.service.take()) {
             (_, None) => None,
@@ -611,6 +615,12 @@ impl StatusStore {
             .local
             .get(module)
             .map(|entry| entry.status.snapshot.clone())
+    }
+
+    /// Returns true if the module's thread has yet to report. The status shows `STOP` meanwhile,
+    /// even if the thread is adopting a running application.
+    pub fn is_status_pending(&self, module: &str) -> bool {
+        (self.inner.lock().local.get(module)).is_some_and(|entry| !entry.has_published)
     }
 
     /// Returns the version number of the module state that this node advertises to its peers.

@@ -83,13 +83,13 @@ impl EngineSpec {
         let peer = module.nodes.iter().copied().find(|&id| id != local);
         let peer = peer.unwrap_or(local);
         let peer_addresses = |filter: fn(&Network) -> bool| {
-            let node = cluster.nodes.get(usize::from(peer.0));
+            let node = cluster.node_with_id(peer);
             (node.into_iter().flat_map(|node| &node.networks))
                 .filter(|network| filter(network))
                 .map(|network| SocketAddr::new(network.advertise, cluster.ports.control))
                 .collect()
         };
-        let local_node = cluster.nodes.get(usize::from(local.0));
+        let local_node = cluster.node_with_id(local);
         let source_addresses = (local_node.into_iter().flat_map(|node| &node.networks))
             .filter(|network| network.replication)
             .map(|network| network.bind)

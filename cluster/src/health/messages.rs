@@ -65,6 +65,7 @@ cases! {
     OtherConfiguration
     QuorumAway
     PeerCannotReachQuorum
+    ArbiterChanging
     PeerDaemonGone
     DaemonGone
     BothServe
@@ -288,9 +289,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is running on {node}{since}{before}. {peer} is in sync, but would run the \
              module with a different configuration than {node}.",
             "{lost}",
-            "Apply the configuration on {peer}: run `understudy stop {module} --node {peer}`, \
-             then `understudy reload` on that node, then `understudy start {module} --node \
-             {peer}`. If the files differ, run `understudy config push` first.",
+            "Run `understudy config apply` on the node that has the correct files.",
         ),
         Case::QuorumAway => (
             Warning,
@@ -308,6 +307,15 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{lost}",
             "On {peer}, check the quorum's address, any firewall in between, and the files named \
              in [quorum] of cluster.toml. Until this is fixed, keep {node} running.",
+        ),
+        Case::ArbiterChanging => (
+            Warning,
+            HealthCode::ArbiterChanging,
+            "{module} is running on {node}{since}{before}. {peer} is in sync but would not take \
+             over, because the quorum, fencing or timings are being changed.",
+            "{lost}",
+            "If no change is in progress, run `understudy config apply` on the node that has the \
+             correct files.",
         ),
         Case::PeerDaemonGone => (
             Warning,

@@ -204,6 +204,9 @@ fn classify_health_of_running_mirror_module(
         Some(State::Second) if failover.reason_code == FailoverReason::CannotQueryQuorum => {
             Case::PeerCannotReachQuorum
         }
+        Some(State::Second) if failover.reason_code == FailoverReason::ArbiterChanging => {
+            Case::ArbiterChanging
+        }
         Some(State::Second) => Case::Settling,
         _ => Case::PeerWaits,
     }
@@ -1040,8 +1043,7 @@ fn warn_about_farm_settings(module: &ModuleStatus, found: &mut Findings) {
             FindingCode::FarmConflict,
             format!(
                 "in farm {name}, {conflict}. Only one of the two sides serves the virtual IPs; \
-                 use the same release and files on all nodes, then stop {name} on the outdated \
-                 nodes, run `understudy reload` there and start it again"
+                 use the same release on all nodes, and run `understudy config apply`"
             ),
         );
     }
@@ -1051,7 +1053,7 @@ fn warn_about_farm_settings(module: &ModuleStatus, found: &mut Findings) {
             format!(
                 "the nodes, weights, priorities or rules of {name} that are loaded on {} are not \
                  in force, because other running servers have different ones; run `understudy \
-                 config push` on the node that has the intended files",
+                 config apply` on the node that has the intended files",
                 farm.pending_settings.join(", ")
             ),
         );
@@ -1067,18 +1069,11 @@ fn warn_about_config_mismatch(module: &ModuleStatus, found: &mut Findings) {
     });
     let Some(first) = known.next() else { return };
     if known.any(|digest| digest != first) {
-        let purpose = if module.kind == ModuleKind::Farm {
-            "nodes, weights, priorities and rules then change while the farm runs; to apply other \
-             settings"
-        } else {
-            "to apply it"
-        };
         found.add_warning(
             FindingCode::FilesDiffer,
             format!(
                 "the configuration of {} differs between the nodes: compare it with `understudy \
-                 config diff` and update it with `understudy config push`; {purpose} on a \
-                 node, stop the module there and run `understudy reload`",
+                 config diff`, and run `understudy config apply` on the node with the correct files",
                 module.name
             ),
         );
@@ -1141,7 +1136,7 @@ fn add_node_health_findings(status: &ClusterStatus, found: &mut Findings) {
                 FindingCode::ClusterFileDiffers,
                 format!(
                     "cluster.toml differs between {} and {name}: run `understudy config diff`, \
-                     then `understudy config push`",
+                     then `understudy config apply`",
                     status.node
                 ),
             );

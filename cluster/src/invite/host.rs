@@ -637,7 +637,12 @@ pub(super) fn admit_node(
     request: &JoinRequest,
 ) -> Result<Welcome, JoinRefusal> {
     let cluster = load_cluster_config_or_refuse_join(dir)?;
-    let host = &cluster.nodes[usize::from(me.0)];
+    let host = cluster.node_with_id(me).ok_or_else(|| {
+        build_join_refusal(
+            "the inviting node is no longer in cluster.toml",
+            "use another node",
+        )
+    })?;
     let has_address = |node: &&NodeConfig| {
         node.networks
             .iter()

@@ -39,6 +39,7 @@ use parking_lot::RwLock;
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -149,29 +150,28 @@ impl NodeIdentity {
 /// The serial number of each node's current server, which increases when the server is replaced.
 /// All clones share the numbers, so a replacement takes effect everywhere at once.
 #[derive(Clone, Debug, Default)]
-pub struct Serials(Arc<RwLock<Vec<u32>>>);
+pub struct Serials(Arc<RwLock<BTreeMap<NodeId, u32>>>);
+
+/// The serial number of a removed node. It is higher than that of any server, so all are refused.
+pub const REMOVED_SERIAL: u32 = u32::MAX;
 
 impl Serials {
     /// Returns each node's serial number (raised when a server is replaced) from the configuration.
     pub fn from_config(cluster: &Cluster) -> Serials {
-        Serials(Arc::new(RwLock::new(
-            cluster.nodes.iter().map(|node| node.serial).collect(),
-        )))
+        let current = cluster.nodes.iter().map(|node| (node.id, node.serial));
+        let removed = (cluster.removed_nodes.iter()).map(|node| (node.id, REMOVED_SERIAL));
+        Serials(Arc::new(RwLock::new(current.chain(removed).collect())))
     }
 
     /// Returns the serial number of the current server of `node`, or 0 for an unknown node.
     pub fn get(&self, node: NodeId) -> u32 {
-        self.0
-            .read()
-            .get(usize::from(node.0))
-            .copied()
-            .unwrap_or_default()
+        self.0.read().get(&node).copied().unwrap_or_default()
     }
 
     /// Records that the machine behind `node` has been replaced at least `serial` times, so that its
     /// earlier machines are rejected. The value must come from an authenticated peer.
     pub fn record_machine_replacement(&self, node: NodeId, serial: u32) {
-        if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
+        if let Some(known) = self.0.write().get_mut(&node) {
             *known = serial.max(*known);
         }
     }
@@ -196,6 +196,13 @@ pub fn format_server_replacement_date(serial: u32) -> String {
 /// Returns the message for a server that has been replaced. It is shown on that server and on the
 /// nodes that refuse it.
 pub fn format_replaced_server_message(name: &str, serial: u32) -> String {
+    if serial == REMOVED_SERIAL {
+        return format!(
+            "node {name} was removed from the cluster, which no longer accepts this server. Stop \
+             its daemon with `systemctl disable --now understudy`, and run `understudy release` \
+             to make its directories writable"
+        );
+    }
     format!(
         "this server was replaced as node {name} on {}, so the cluster no longer accepts it or \
          its data. To rejoin it with a full initial sync: (1) turn off the new server; (2) on \

@@ -227,18 +227,34 @@ impl Node {
         self.host.try_run(line).status.code()
     }
 
+    /// Starts an `understudy` command on this node. Its standard output is piped.
+    pub fn spawn_cli(&self, arguments: &[&str]) -> Child {
+        let line = self.build_command_line(arguments);
+        let mut command = self.host.command(&line[0]);
+        command.args(&line[1..]).stdin(Stdio::null());
+        command.stdout(Stdio::piped()).spawn().expect("run nsenter")
+    }
+
+    /// Returns the path of `file` in this node's configuration directory.
+    pub fn config_file(&self, file: &str) -> PathBuf {
+        self.host.dir.join("config").join(file)
+    }
+
+    /// Replaces the text of `file` in this node's configuration directory.
+    pub fn edit_config(&self, file: &str, change: impl FnOnce(String) -> String) {
+        let path = self.config_file(file);
+        let text = fs::read_to_string(&path).expect("read the configuration");
+        fs::write(path, change(text)).expect("write the configuration");
+    }
+
+    /// Replaces the text of the module's `module.toml` on this node.
+    pub fn edit_module(&self, change: impl FnOnce(String) -> String) {
+        self.edit_config(&format!("modules/{MODULE}/module.toml"), change);
+    }
+
     /// Runs `invite` with these arguments and waits until it has printed the invitation.
     pub fn create_invitation(&self, arguments: &[&str]) -> Invitation {
-        let arguments = ["invite", "--json"].iter().chain(arguments);
-        let line = self.build_command_line(arguments);
-        let mut child = self
-            .host
-            .command(&line[0])
-            .args(&line[1..])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("run nsenter");
+        let mut child = self.spawn_cli(&[&["invite", "--json"], arguments].concat());
         let mut output = String::new();
         let mut out = BufReader::new(child.stdout.take().expect("stdout is piped"));
         out.read_line(&mut output)

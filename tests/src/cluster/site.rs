@@ -68,9 +68,8 @@ pub struct Site {
     /// The etcd cluster, if it is used instead of the witness.
     pub etcd: Option<Etcd>,
     on_boot: BootHook,
-    /// True if the module was created from a template, so that its configuration must not be
-    /// regenerated.
-    from_template: bool,
+    /// True if a node's configuration is not regenerated when it boots.
+    keeps_config: bool,
     /// The timeout for the cluster's automatic reactions.
     timeout: Duration,
 }
@@ -100,7 +99,7 @@ impl Site {
         on_boot: BootHook,
     ) -> Site {
         let mut site = Site::create_hosts_and_networks(lab, setup, data, on_boot);
-        (site.from_template, site.timeout) = (true, APPLICATION_TIMEOUT);
+        (site.keeps_config, site.timeout) = (true, APPLICATION_TIMEOUT);
         site
     }
 
@@ -133,7 +132,7 @@ impl Site {
             node.has_small_disk = small.is_some();
             node
         });
-        let (lab, witness, from_template) = (lab.clone(), None, false);
+        let (lab, witness, keeps_config) = (lab.clone(), None, false);
         let mut site = Site {
             setup,
             hub,
@@ -144,7 +143,7 @@ impl Site {
             data,
             witness,
             on_boot,
-            from_template,
+            keeps_config,
             timeout: REACTION_TIMEOUT,
             etcd: None,
         };
@@ -473,12 +472,39 @@ impl Site {
     /// an address. Returns the host and the name of its interface.
     pub fn start_unrelated_host(&self) -> (Host, String) {
         let host = self.lab.start_host("unrelated");
-        let [port, nic] = self.lab.create_veth_pair(&self.hub, &host);
+        let nic = self.connect_to_first_network(&host);
+        (host, nic)
+    }
+
+    /// Gives `host` an interface on the first network, and returns its name.
+    fn connect_to_first_network(&self, host: &Host) -> String {
+        let [port, nic] = self.lab.create_veth_pair(&self.hub, host);
         let (port, bridge) = (interface_name(port), self.networks[0].bridge.as_str());
         self.hub
             .run(["ip", "link", "set", port.as_str(), "master", bridge, "up"]);
         host.set_link_up(nic, true);
-        (host, interface_name(nic))
+        interface_name(nic)
+    }
+
+    /// Starts a further machine without a configuration, with address number `host` on the first
+    /// network.
+    pub fn start_spare_node(&self, name: &'static str, host: u8) -> Node {
+        let machine = self.lab.start_host(name);
+        let nic = self.connect_to_first_network(&machine);
+        let address = format!("{}/24", self.host_address(host));
+        machine.run(["ip", "address", "add", &address, "dev", &nic]);
+        Node::new(name, machine, &self.data, 1)
+    }
+
+    /// Stops checking the last replicated directory, which the module no longer has.
+    pub fn forget_last_directory(&mut self) {
+        self.data.pop();
+        self.nodes.iter_mut().for_each(|node| drop(node.data.pop()));
+    }
+
+    /// Keeps the configuration files of a node when it boots, instead of generating them again.
+    pub fn keep_config_at_boot(&mut self) {
+        self.keeps_config = true;
     }
 
     /// Returns true if the node reaches its peer over every network.
@@ -508,7 +534,7 @@ impl Site {
         (self.on_boot)(&host);
         let boots = self.nodes[node_index].boots + 1;
         self.nodes[node_index] = Node::new(NAMES[node_index], host, &self.data, boots);
-        if !self.from_template {
+        if !self.keeps_config {
             self.configure_node(&self.nodes[node_index]);
         }
     }

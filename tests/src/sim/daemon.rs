@@ -71,10 +71,12 @@ impl World {
     }
 
     pub(super) fn start_daemon(&mut self, node: usize) {
-        let host = &mut self.hosts[node];
-        if !host.up || host.daemon.is_some() {
+        if !self.hosts[node].up || self.hosts[node].daemon.is_some() {
             return;
         }
+        self.load_arbiter(node);
+        let mut policy = self.policy_of(node, Proc::Daemon);
+        let host = &mut self.hosts[node];
         let run = host.next_run_id();
         let now = host.clock.local_time(self.now);
         // The heartbeat epoch comes from the simulator's count of process starts, not from the
@@ -82,7 +84,6 @@ impl World {
         // epoch as a replay.
         let epoch = u64::from(run);
         let boot = Uuid::from_u128(u128::from(host.boot) << 1 | node as u128);
-        let mut policy = self.config.policy;
         policy.failover = host.disk.failover;
         let peer = PeerMonitor::new(
             Self::node_id(1 - node),
@@ -130,6 +131,7 @@ impl World {
             .push(self.now + 1, SimEvent::DaemonTick { node, run });
         self.log
             .info(self.now, node_name(node), || "the daemon starts".into());
+        self.notify_controller_of_arbiter(node);
         self.read_replica_at_daemon_start(node);
         self.notify_controller_of_disk_state(node);
         self.adopt_engine(node);
@@ -231,6 +233,7 @@ impl World {
         self.run_controller(node, Input::Tick);
         self.poll_unavailable_replica(node);
         self.measure_health(node);
+        self.advance_arbiter_change(node);
     }
 
     fn apply_peer_changes(&mut self, node: usize, changes: Vec<PeerChange>) {
@@ -662,7 +665,7 @@ impl World {
         };
         daemon.quorum_queried_at = now;
         let run = daemon.run;
-        match self.config.policy.kind {
+        match self.policy_of(node, Proc::Daemon).kind {
             QuorumKind::None => {}
             QuorumKind::Witness => self.query_witness(node, WitnessRequest::Query),
             QuorumKind::Tiebreaker => self.send_packet(
@@ -713,9 +716,10 @@ impl World {
         }) {
             return;
         }
-        let host = &mut self.hosts[node];
+        let host = &self.hosts[node];
         from.replica = host.disk.replica.clone();
-        let (now, policy) = (host.clock.local_time(self.now), &self.config.policy);
+        let now = host.clock.local_time(self.now);
+        let policy = self.policy_of(node, Proc::Daemon);
         let request = LeadRequest::new(
             policy.kind,
             policy.profile,
@@ -726,7 +730,9 @@ impl World {
         let since_contact = host.daemon.as_ref().map_or(Duration::ZERO, |daemon| {
             daemon.controller.time_since_peer_contact(now)
         });
-        let request = self.add_fencing_to_request(node, request, since_contact);
+        let request = self
+            .add_fencing_to_request(node, Proc::Daemon, request, since_contact)
+            .with_arbiter_suspended(self.is_arbiter_suspended(node));
         self.with_daemon(node, |daemon| daemon.arbitration = Some(request));
         self.notify_controller_of_disk_state(node);
         self.advance_daemon_arbitration(node, ArbitrationEvent::Tick);
@@ -837,7 +843,7 @@ impl World {
             && self.now >= self.quorum_host.paused_until
             && self.net.is_link_up(node, QUORUM_HOST, 0)
             && self.net.is_link_up(QUORUM_HOST, node, 0);
-        if self.config.policy.kind == QuorumKind::Witness && reached {
+        if self.policy_of(node, Proc::Daemon).kind == QuorumKind::Witness && reached {
             let version = match self
                 .quorum_host
                 .witness

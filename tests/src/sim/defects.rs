@@ -31,6 +31,10 @@ pub struct Defects {
     pub fence_agent_lies: bool,
     /// A successful fencing of the peer is still relied on after the peer has come back.
     pub reuses_fence_result: bool,
+    /// A node uses a new arbiter at once, although its peer may still use the previous one.
+    pub never_suspends_arbiter: bool,
+    /// A node adopts a new arbiter without checking what the previous one has granted to its peer.
+    pub ignores_previous_grant: bool,
     /// A modification of the failover table.
     pub table: Option<fn(Vec<Row>) -> Vec<Row>>,
 }

@@ -167,6 +167,7 @@ impl World {
     fn start_engine(&mut self, node: usize, role: EngineRole, after: u64) {
         let now = self.hosts[node].clock.local_time(self.now);
         self.remove_engine(node);
+        self.pass_arbiter_to_engine(node);
         let host = &mut self.hosts[node];
         let run = host.next_run_id();
         host.engine_run = run;

@@ -176,6 +176,11 @@ impl World {
             Fault::Operator { node, command } => self
                 .queue
                 .push(self.now, SimEvent::Operator { node, command }),
+            Fault::ChangeArbiter {
+                node,
+                uses_fencing,
+                ticks,
+            } => self.change_arbiter(node, uses_fencing, ticks),
             Fault::StopAll => {
                 for node in 0..2 {
                     self.queue.push(
@@ -382,6 +387,7 @@ fn describe_fault(fault: Fault) -> String {
                 node_name(node)
             )
         }
+        Fault::ChangeArbiter { node, .. } => format!("the arbiter of {} changes", node_name(node)),
         Fault::Operator { .. } | Fault::StopAll => "an operator command".into(),
     }
 }

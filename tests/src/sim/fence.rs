@@ -16,10 +16,11 @@ impl World {
     pub(super) fn add_fencing_to_request(
         &self,
         node: usize,
+        requester: Proc,
         request: LeadRequest,
         since_contact: Duration,
     ) -> LeadRequest {
-        if !self.config.policy.arbitrates_by_fencing {
+        if !self.policy_of(node, requester).arbitrates_by_fencing {
             return request;
         }
         let delay = fence::local_fence_delay(Self::node_id(node), Self::node_id(1 - node), DELAY);

@@ -1,5 +1,6 @@
 //! A simulated machine with its clock, disk and processes.
 
+use super::arbiter_change::ArbiterChoice;
 use super::daemon::Daemon;
 use super::engine::Engine;
 use super::health::{DeferredOutdate, DiskFault};
@@ -136,6 +137,7 @@ pub(super) struct Host {
     pub client_network_failed_until: Ms,
     /// The latest run of the fence agent in this boot.
     pub fence: Option<Attempt>,
+    pub arbiter: ArbiterChoice,
 }
 
 impl Host {
@@ -166,6 +168,7 @@ impl Host {
             deferred_outdate: None,
             client_network_failed_until: 0,
             fence: None,
+            arbiter: ArbiterChoice::default(),
         }
     }
 

@@ -9,6 +9,7 @@
 //! - `ledger`, `operator`: the checkers; [`defects`]: deliberate defects that they must detect.
 
 mod app;
+mod arbiter_change;
 mod daemon;
 pub mod defects;
 mod engine;

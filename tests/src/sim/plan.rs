@@ -188,6 +188,15 @@ pub enum Fault {
     },
     /// An operator stops the module on both nodes.
     StopAll,
+    /// An operator changes the arbiter in a node's files, and restarts its daemon.
+    ChangeArbiter {
+        /// The affected node.
+        node: usize,
+        /// True for fencing, and false for the cluster's original arbiter.
+        uses_fencing: bool,
+        /// The number of daemon ticks for which the failover lease is pinned before the restart.
+        ticks: u8,
+    },
 }
 
 /// The configuration of a simulated cluster.
@@ -367,6 +376,32 @@ impl Plan {
         plan.faults.push((at, random_outage(&mut rng)));
         plan.faults.sort_by_key(|(at, _)| *at);
         plan
+    }
+
+    /// Returns the faults of [`Plan::with_fencing`] for a cluster with a witness, whose nodes switch
+    /// to fencing and sometimes back, each at a random time.
+    pub fn with_arbiter_changes(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0xa2_b1);
+        let mut faults = Plan::with_fencing(seed).faults;
+        let mut times = [0; 2];
+        for uses_fencing in [true, false].into_iter().take(rng.pick(&[1, 2])) {
+            for (node, at) in times.iter_mut().enumerate() {
+                *at += rng.random_below(FAULT_WINDOW);
+                let ticks = rng.pick(&[0, 1, 4]);
+                let change = Fault::ChangeArbiter {
+                    node,
+                    uses_fencing,
+                    ticks,
+                };
+                faults.push((*at, change));
+            }
+        }
+        faults.sort_by_key(|(at, _)| *at);
+        Plan {
+            seed,
+            config: rng.pick(&[0, 1, 2]),
+            faults,
+        }
     }
 
     fn without_rollbacks(seed: u64) -> Plan {

@@ -8,16 +8,6 @@ use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 use tests::pair::create_key;
 
-fn edit(node: &Node, file: &str, change: impl FnOnce(String) -> String) {
-    let path = node.host.dir.join("config").join(file);
-    let text = fs::read_to_string(&path).expect("read the configuration");
-    fs::write(path, change(text)).expect("write the configuration");
-}
-
-fn edit_module(node: &Node, change: impl FnOnce(String) -> String) {
-    edit(node, &format!("modules/{MODULE}/module.toml"), change);
-}
-
 /// Waits until `observer` reports exactly the `expected` keys for the node with this index.
 fn wait_for_pending_keys(observer: &Node, index: usize, expected: &[&str]) {
     let mut last = json!(null);
@@ -45,7 +35,7 @@ fn edits_are_reported_until_every_process_uses_them() {
         let [a, b] = &site.nodes;
         let added = lab.dir.join("added").display().to_string();
         let table = format!("[[replicate]]\ndirectory = \"{added}\"\n");
-        edit_module(a, |text| text + &table);
+        a.edit_module(|text| text + &table);
         wait_for_pending_keys(a, 0, &["replicate.added"]);
         wait_for_pending_keys(b, 0, &["replicate.added"]);
         let (code, output) = b.try_run_cli(["status", "--check"]);
@@ -65,11 +55,11 @@ fn edits_are_reported_until_every_process_uses_them() {
             "{output}"
         );
 
-        edit_module(a, |text| text.replace(&table, "[invalid\n"));
+        a.edit_module(|text| text.replace(&table, "[invalid\n"));
         let is_reported = || a.run_cli(["status", "--json"]).contains("config_invalid");
         assert!(poll_until_some(REACTION_TIMEOUT, || is_reported().then_some(())).is_some());
 
-        edit_module(a, |text| {
+        a.edit_module(|text| {
             let text = text.replace("ack = \"memory\"", "ack = \"disk\"");
             text.replace("[invalid\n", "[variables]\nX = \"1\"\n")
         });
@@ -86,7 +76,7 @@ fn edits_are_reported_until_every_process_uses_them() {
 
         // Regression test: a reload replaced only the daemon's key, and not the engine's.
         let key = create_key(&lab.dir.join("rotated"), 2);
-        edit(&site.nodes[0], "cluster.toml", |text| {
+        site.nodes[0].edit_config("cluster.toml", |text| {
             let line = text.lines().find(|line| line.starts_with("key_file"));
             let path = line.and_then(|line| line.split('"').nth(1));
             fs::copy(&key, path.expect("a key file")).expect("replace the key");
@@ -132,17 +122,15 @@ fn daemon_restart_passes_timings_and_virtual_ips_to_the_running_engine() {
         let list_pids = |site: &Site| (site.nodes[0].engine_pid(), site.nodes[0].application_pid());
         let (pids, address) = (list_pids(&site), format!("{}/", site.host_address(101)));
         let table = format!("[[virtual_ip]]\nname = \"second\"\naddress = \"{address}24\"\n");
-        edit(&site.nodes[0], "cluster.toml", |text| {
-            text + "[times]\nhold = \"90s\"\n"
-        });
+        site.nodes[0].edit_config("cluster.toml", |text| text + "[times]\nhold = \"90s\"\n");
         for is_present in [true, false] {
-            edit_module(&site.nodes[0], |text| match is_present {
+            site.nodes[0].edit_module(|text| match is_present {
                 true => text + &table,
                 false => text.replace(&table, ""),
             });
             let output = site.nodes[0].run_cli(["config", "push"]);
             assert!(
-                output.contains("not in effect yet; restart the daemon"),
+                output.contains("not in effect yet; run `understudy config apply`"),
                 "{output}"
             );
             restart_daemon(&mut site, 1);

@@ -18,6 +18,7 @@ mod check_fails;
 mod client_network;
 mod cloud_probes;
 mod common;
+mod config_apply;
 mod config_pending;
 mod conflict_copy;
 mod connection_flood;

@@ -58,7 +58,7 @@ fn read_virtual_ip(
                 "only a mirror's address can be managed by a script",
             );
         }
-        read_script_path(&value, context.module_dir)
+        read_script_path(&value, context)
     });
     let timeout =
         section

@@ -24,7 +24,7 @@ pub(super) fn read_application(
 ) -> Option<Application> {
     let launch = read_launch_method(section, context);
     let probe = section.get("probe").map_or(Some(None), |value| {
-        read_script_path(&value, context.module_dir).map(Some)
+        read_script_path(&value, context).map(Some)
     });
     let time = |key, default| {
         section
@@ -74,8 +74,8 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
     }
     // Validate each key even if several launch methods are set, so that all errors are reported at
     // once.
-    let start = start.map(|value| read_script_path(&value, context.module_dir));
-    let stop = stop.map(|value| read_script_path(&value, context.module_dir));
+    let start = start.map(|value| read_script_path(&value, context));
+    let stop = stop.map(|value| read_script_path(&value, context));
     let run = run.map(|value| load::read_command(&value, context.module_dir));
     let unit = unit.map(|value| self::read_unit_name(&value));
     if method_count != 1 {
@@ -103,11 +103,12 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
 }
 
 /// Validates the name of an executable in the module's directory and returns its path.
-pub(super) fn read_script_path(value: &Value<'_>, module_dir: &Path) -> Option<PathBuf> {
-    let path = module_dir.join(value.read_validated_text(
+pub(super) fn read_script_path(value: &Value<'_>, context: &ModuleContext<'_>) -> Option<PathBuf> {
+    let name = value.read_validated_text(
         "the name of an executable in the module's directory",
         load::is_non_escaping_relative_path,
-    )?);
+    )?;
+    let path = context.files_dir.join(&name);
     match std::fs::metadata(&path) {
         Ok(metadata) if !metadata.is_file() => value.report_problem(
             format!("{} is not a regular file", path.display()),
@@ -126,7 +127,7 @@ pub(super) fn read_script_path(value: &Value<'_>, module_dir: &Path) -> Option<P
             ),
             format!("run `sed -i 's/\\r$//' {}`", path.display()),
         ),
-        Ok(_) => return Some(path),
+        Ok(_) => return Some(context.module_dir.join(name)),
         Err(error) => value.report_problem(
             format!("cannot use {}: {error}", path.display()),
             "specify an executable file in the module's directory",
@@ -382,13 +383,13 @@ fn read_check_kind(
                 "the name of an executable in the module's directory",
             )?;
             Some(CheckKind::Script {
-                script: read_script_path(&value, context.module_dir)?,
+                script: read_script_path(&value, context)?,
             })
         }
         CheckKindName::Module => {
             let value = section.require("module", "the name of another module")?;
             Some(CheckKind::Module {
-                module: super::read_other_module_name(&value, module, context.module_dir)?,
+                module: super::read_other_module_name(&value, module, context.files_dir)?,
             })
         }
     }

@@ -64,11 +64,13 @@ pub(super) fn read_cluster(
     let notify = read_auxiliary("notify").map_or(Some(Notify::default()), |section| {
         read_notify(&section, dir)
     });
+    let (nodes, removed_nodes) = nodes?;
     Some(Cluster {
         name: name?,
         key_file: key_file?,
         profile: profile?,
-        nodes: nodes?,
+        nodes,
+        removed_nodes,
         quorum: none_if_setting_is_invalid(quorum)?,
         ports: ports?,
         http: http?,
@@ -122,7 +124,8 @@ fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
     profile_name.map(|_| profile)
 }
 
-fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
+/// Returns the current nodes and the removed ones.
+fn read_nodes(root: &Section<'_>) -> Option<(Vec<NodeConfig>, Vec<NodeConfig>)> {
     let sections = root.read_sections("node");
     if sections.is_empty() {
         root.report_problem_with_key(
@@ -143,9 +146,20 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
         return None;
     }
     let mut nodes: Vec<NodeConfig> = Vec::new();
+    let mut removed: Vec<NodeConfig> = Vec::new();
     let mut taken: Vec<IpAddr> = Vec::new();
     let mut all_valid = true;
     for (index, section) in sections.iter().enumerate() {
+        let flag = section
+            .get("removed")
+            .map_or(Some(false), |value| value.parse_boolean());
+        all_valid &= flag.is_some();
+        // The name and the addresses of a removed node may be used again.
+        let (mut no_nodes, mut no_addresses) = (Vec::new(), Vec::new());
+        let (nodes, taken) = match flag {
+            Some(true) => (&mut no_nodes, &mut no_addresses),
+            _ => (&mut nodes, &mut taken),
+        };
         let name = section
             .require("name", "the node's name")
             .and_then(|value| {
@@ -158,7 +172,7 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
             });
         let addresses = section.require("addresses", "the node's IP addresses, one per network");
         let networks = addresses.and_then(|value| {
-            let networks = read_networks(&value, &mut taken)?;
+            let networks = read_networks(&value, taken)?;
             check_networks_match_first_node(&value, &networks, nodes.first()).then_some(networks)
         });
         let serial = section
@@ -174,8 +188,12 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
             }),
             _ => all_valid = false,
         }
+        removed.append(&mut no_nodes);
     }
-    all_valid.then_some(nodes)
+    if all_valid && nodes.is_empty() && !removed.is_empty() {
+        root.report_problem_with_key("node", "all nodes are removed", "keep at least one");
+    }
+    all_valid.then_some((nodes, removed))
 }
 
 /// Parses a node's networks. `taken` contains all addresses seen so far.

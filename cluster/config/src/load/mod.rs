@@ -71,9 +71,17 @@ pub fn load_cluster_for_startup(dir: &Path) -> Result<(Cluster, Vec<&'static str
 
 fn load_cluster_file_without(file: &Path, skipped: &[&str]) -> Result<Cluster, Vec<Problem>> {
     let file = make_absolute(file);
-    let text = read::read_text(&file).map_err(|problem| vec![problem])?;
-    let dir = file.parent().unwrap_or(Path::new("/"));
-    parse_document(&file, &text, |root| {
+    read_cluster_file(&file, file.parent().unwrap_or(Path::new("/")), skipped)
+}
+
+/// Reads `file`, and resolves the relative paths in it against `dir`.
+pub(crate) fn read_cluster_file(
+    file: &Path,
+    dir: &Path,
+    skipped: &[&str],
+) -> Result<Cluster, Vec<Problem>> {
+    let text = read::read_text(file).map_err(|problem| vec![problem])?;
+    parse_document(file, &text, |root| {
         cluster::read_cluster(
             root,
             dir,
@@ -98,14 +106,23 @@ pub fn load_module(dir: &Path, name: &str, cluster: &Cluster) -> Result<Module, 
 /// name is unusable.
 pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Problem>> {
     let file = make_absolute(file);
-    let module_dir = file.parent().unwrap_or(Path::new("/"));
+    read_module_file(&file, file.parent().unwrap_or(Path::new("/")), cluster)
+}
+
+/// Reads `file` and inspects the scripts next to it, as if they were in `module_dir`.
+pub(crate) fn read_module_file(
+    file: &Path,
+    module_dir: &Path,
+    cluster: &Cluster,
+) -> Result<Module, Vec<Problem>> {
+    let files_dir = file.parent().unwrap_or(Path::new("/"));
     let name = module_dir
         .file_name()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();
     if !parse::is_valid_name(&name) {
         return Err(vec![Problem::in_file(
-            &file,
+            file,
             format!(
                 "the directory name {} is not valid as a module's name",
                 parse::quote_truncated(&name)
@@ -113,16 +130,16 @@ pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Pr
             format!("use {}", parse::NAME),
         )]);
     }
-    let text = read::read_text(&file).map_err(|problem| vec![problem])?;
-    let digest = compute_module_digest(module_dir).map_err(|err| {
+    let text = read::read_text(file).map_err(|problem| vec![problem])?;
+    let digest = compute_module_digest(files_dir).map_err(|err| {
         vec![Problem::in_file(
-            &file,
+            file,
             format!("the module's directory cannot be copied to other nodes: found {err}"),
             "",
         )]
     })?;
-    parse_document(&file, &text, |root| {
-        module::read_module(root, module_dir, &name, cluster, digest)
+    parse_document(file, &text, |root| {
+        module::read_module(root, (module_dir, files_dir), &name, cluster, digest)
     })
 }
 
@@ -193,7 +210,13 @@ pub fn load_module_from_text(dir: &Path, name: &str, text: &str) -> Result<Modul
     modules.retain(|(other, _)| other != name);
     let module_dir = make_absolute(&dir.join(MODULES_DIR).join(name));
     let new = parse_document(&module_dir.join(MODULE_FILE), text, |root| {
-        module::read_module(root, &module_dir, name, &cluster, String::new())
+        module::read_module(
+            root,
+            (&module_dir, &module_dir),
+            name,
+            &cluster,
+            String::new(),
+        )
     })?;
     check_against_other_modules(new, modules)
 }
@@ -484,6 +507,8 @@ pub fn compute_module_digest(module_dir: &Path) -> Result<String, ModuleFilesErr
 struct ModuleContext<'a> {
     cluster: &'a Cluster,
     module_dir: &'a Path,
+    /// The directory in which the files are now. It differs from `module_dir` for staged files.
+    files_dir: &'a Path,
     kind: ModuleKind,
     nodes: &'a [NodeId],
 }

@@ -45,7 +45,7 @@ const FARM_KEYS: [&str; 2] = ["load_balancing", "farm"];
 
 pub(super) fn read_module(
     root: &Section<'_>,
-    module_dir: &Path,
+    (module_dir, files_dir): (&Path, &Path),
     name: &str,
     cluster: &Cluster,
     digest: String,
@@ -76,6 +76,7 @@ pub(super) fn read_module(
     let context = ModuleContext {
         cluster,
         module_dir,
+        files_dir,
         kind,
         nodes: &nodes,
     };
@@ -83,7 +84,7 @@ pub(super) fn read_module(
     let boot = root.get("boot").map_or(Some(Boot::Last), |value| {
         value.parse_keyword(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
     });
-    let depends_on = read_depends_on(root, name, module_dir);
+    let depends_on = read_depends_on(root, name, files_dir);
     let virtual_ips = address::read_virtual_ips(root, &context);
     let application = root
         .read_section("application")
@@ -92,7 +93,7 @@ pub(super) fn read_module(
         application::read_checks(root, &context, (name, &virtual_ips), application.is_some());
     let alike = root
         .get("alike")
-        .map(|value| application::read_script_path(&value, module_dir));
+        .map(|value| application::read_script_path(&value, &context));
     let variables = read_variables(root);
     let farm = match kind {
         ModuleKind::Farm => address::read_farm(root, &context, virtual_ips.len()),

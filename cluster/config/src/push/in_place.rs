@@ -7,8 +7,8 @@
 
 use super::staging::{Staging, list_dir_names, set_dir_access};
 use super::{
-    FileImage, PushError, file_refused_error, flush_dir, io_error, remove_dir_if_exists,
-    validate_config,
+    FileImage, PushError, QuorumCheck, file_refused_error, flush_dir, io_error,
+    remove_dir_if_exists, validate_config,
 };
 use crate::access::create_private_dir;
 use crate::load::MODULES_DIR;
@@ -19,7 +19,7 @@ use std::path::Path;
 
 const NEXT: &str = ".next";
 const COMMIT: &str = ".commit";
-const PREVIOUS: &str = ".previous";
+pub(super) const PREVIOUS: &str = ".previous";
 /// An empty file that marks the new `modules/`, so that it is not exchanged twice.
 const MARKER: &str = ".incoming";
 
@@ -33,10 +33,11 @@ pub(super) fn install(
     dir: &Path,
     images: &[FileImage],
     keys: &[FileImage],
+    check: QuorumCheck,
 ) -> Result<(), PushError> {
     let next = dir.join(NEXT);
     remove_dir_if_exists(&next)?;
-    stage_and_commit(dir, images, keys).inspect_err(|_| drop(fs::remove_dir_all(&next)))?;
+    stage_and_commit(dir, images, keys, check).inspect_err(|_| drop(fs::remove_dir_all(&next)))?;
     finish_commit(dir)
 }
 
@@ -44,13 +45,14 @@ pub(super) fn stage_and_commit(
     dir: &Path,
     images: &[FileImage],
     keys: &[FileImage],
+    check: QuorumCheck,
 ) -> Result<(), PushError> {
     let (next, previous) = (dir.join(NEXT), dir.join(PREVIOUS));
     let staging = Staging::create(dir, &next, images, keys)?;
     let marker = next.join(MODULES_DIR).join(MARKER);
     File::create(&marker).map_err(io_error("create", &marker))?;
     let access = staging.finish()?;
-    validate_config(dir, &next)?;
+    validate_config(dir, &next, check)?;
     let names = list_dir_names(&next)?;
     if let Some(name) = names.iter().find(|name| is_mount_point(&dir.join(name))) {
         return Err(file_refused_error(

@@ -14,7 +14,7 @@ const PUBLIC_KEYS: [(&str, &str); 16] = [
         "schema name key_file profile kind nodes boot alike depends_on preferred_node failback \
          ack resync_max_rate keep_budget transport idmap low_latency start_after_power_cut",
     ),
-    ("node", "name addresses serial"),
+    ("node", "name addresses serial removed"),
     ("node.addresses", "bind advertise roles"),
     ("ports", "heartbeat control http health console"),
     (

@@ -6,7 +6,11 @@ use crate::{load_cluster, load_module};
 
 fn summarize(changes: Vec<KeyChange>) -> Vec<String> {
     let describe = |change: KeyChange| {
-        let suffix = if change.affects_arbitration { "!" } else { "" };
+        let suffix = if change.coordination > Coordination::Independent {
+            "!"
+        } else {
+            ""
+        };
         format!("{change}: {:?}{suffix}", change.activation)
     };
     changes.into_iter().map(describe).collect()
@@ -74,11 +78,9 @@ fn directory_changes_require_a_module_restart() {
         "[[replicate]]\nname = \"wal\"\ndirectory = \"/wal\"\n",
         "[[replicate]]\nname = \"logs\"\ndirectory = \"/logs\"\n",
     );
-    let moved = wal.replace("\"/wal\"", "\"/other\"");
     for (old, new, expected) in [
         ("", wal, "replicate.wal: added"),
         (wal, "", "replicate.wal: removed"),
-        (wal, &moved, "replicate.wal.directory: changed"),
         (
             &format!("{wal}{logs}"),
             &format!("{logs}{wal}"),
@@ -90,6 +92,19 @@ fn directory_changes_require_a_module_restart() {
             [format!("{expected}: ModuleRestart")]
         );
     }
+}
+
+/// A restart would start the application on an empty directory, because nothing moves the data.
+#[test]
+fn path_of_a_directory_changes_only_while_the_module_is_stopped() {
+    let with = |path: &str| {
+        let table = format!("[[replicate]]\nname = \"wal\"\ndirectory = \"{path}\"\n");
+        MODULE.replace("[[virtual_ip]]", &format!("{table}[[virtual_ip]]"))
+    };
+    assert_eq!(
+        compare_modules(&with("/wal"), &with("/other")),
+        ["replicate.wal.directory: changed: WhileStopped"]
+    );
 }
 
 #[test]

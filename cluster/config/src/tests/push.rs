@@ -489,7 +489,7 @@ fn installation_in_a_mount_point_is_completed_after_a_crash_at_any_step() {
         let (source, target) = (create_source_config(), create_target_config());
         source.write_file("cluster.toml", &format!("{CLUSTER}# new\n"));
         let (dir, images) = (config_dir(&target), pack_config_dir(source.path()).unwrap());
-        in_place::stage_and_commit(&dir, &images, &[]).unwrap();
+        in_place::stage_and_commit(&dir, &images, &[], QuorumCheck::Enforced).unwrap();
         let rename = |from: &str, to: &str, flags| {
             renameat_with(CWD, dir.join(from), CWD, dir.join(to), flags).unwrap();
         };

@@ -95,6 +95,16 @@ impl Controller {
         );
         self.lease.primary = Some((session, lease));
         self.lease.last_notice = None;
+        self.update_lease_pin();
+    }
+
+    /// Pins the lease to this primary for as long as the arbiter is suspended.
+    pub(super) fn update_lease_pin(&mut self) {
+        let is_pinned = self.machine.decision_inputs().is_arbiter_suspended;
+        if let Some((session, lease)) = &mut self.lease.primary {
+            let mut actions = lease.set_pinned(self.now, is_pinned).into_iter();
+            (self.effects).extend(lease_actions_to_effects(*session, false, &mut actions));
+        }
     }
 
     /// Feeds an event to the primary's lease state machine. For a response from the quorum, `at` is

@@ -514,6 +514,7 @@ impl Controller {
         }
         let replaced = matches!(event, Event::Replaced(_));
         self.dispatch_to_state_machine(event);
+        self.update_lease_pin();
         // A server that has been replaced must record that its data is superseded. If no engine is
         // running, record that here. Otherwise it is recorded while the engine shuts down.
         let is_idle =

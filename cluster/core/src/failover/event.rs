@@ -100,6 +100,8 @@ pub enum Event {
     PeerStale(bool),
     /// Whether a verify or repair is running on this node.
     Verifying(bool),
+    /// Whether this node must not use its arbiter, because the peer may use another one (ADR 94).
+    ArbiterSuspended(bool),
     /// The wait for [`Action::ProbeSecondary`] has ended. If a disk of the secondary hangs, the
     /// peer has been reported as unhealthy or not ready by now.
     SecondaryProbed,

@@ -302,6 +302,10 @@ impl Machine {
                 view.is_verifying = is_verifying;
                 None
             }
+            Event::ArbiterSuspended(is_suspended) => {
+                view.is_arbiter_suspended = is_suspended;
+                None
+            }
             Event::SecondaryProbed => Some(Trigger::SecondaryProbed),
             Event::PeerReplaced => {
                 view.peer = None;

@@ -131,8 +131,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[HandStop, HandSeal, HandOffer, Fencing], StopAll, ALWAYS => None, [ThenStop], "stopped by the operator", Stopping;
 
     &[Prim, Pausing], Swap, PEER_CONFIG_DIFFERS => None, [Refuse],
-        "{peer} would run the module with a different configuration; on {peer}, stop the module, \
-         run `understudy reload`, and start the module again",
+        "{peer} would run the module with a different configuration; run `understudy config apply`",
         OtherConfiguration;
     &[Prim, Pausing], Swap, PEER_UNHEALTHY => None, [Refuse],
         "{peer} is not healthy: its disk, replication engine or client network is suspect or has failed; see `understudy status`", SwapNotReady;
@@ -344,6 +343,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, LOST_OUTDATED => None, [], "the data is outdated because {peer} continued without this node; waiting for it to return", Outdated;
     &[Waiting], Evaluate, LOST_LEASE_AT_PEER => None, [], "{peer} may have continued without this node; waiting for it to return", LeaseAtPeer;
     &[Waiting], Evaluate, LOST_POWER_CUT => None, [], "unflushed writes may be missing after a crash; waiting for {peer}, which may have them", PowerCut;
+    &[Waiting], Evaluate, LOST_ARBITER_SUSPENDED => None, [], "waiting for {peer}, which may use other quorum or fencing settings than this node", ConsentNeeded;
     &[Waiting], Evaluate, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", ConsentNeeded;
     &[Waiting], Evaluate, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may be missing on this node; an operator must decide", MayLag;
     &[Waiting], Evaluate, LOST_FAILOVER_OFF => None, [], "{peer} is lost, and automatic failover is off", FailoverOff;
@@ -360,6 +360,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     // page cache was lost, and with it any acknowledged writes that were not flushed.
     &[Asking], Evaluate, LOST_POWER_CUT => Some(Waiting), [CancelPromotionRequest], "unflushed writes may be missing here, and {peer} may have them", PowerCut;
     &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "{peer} may have newer data, but it is stopped, has failed too often or is missing a disk", PeerUnwilling;
+    &[Asking], Evaluate, LOST_ARBITER_SUSPENDED => Some(Waiting), [CancelPromotionRequest], "{peer} is lost", PeerLost;
     &[Asking], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting), [CancelPromotionRequest], "{peer} is lost", PeerLost;
     // Back off after yielding, because the peer is about to become primary and must not see a
     // competing request.

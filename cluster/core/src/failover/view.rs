@@ -97,6 +97,9 @@ pub struct View {
     /// A verify or repair is running. A failback would interrupt it, and could return the module to
     /// the damaged copy.
     pub is_verifying: bool,
+    /// The quorum or the fence agent is being changed. Only the peer's consent or the failover
+    /// lease permits a promotion, and a primary keeps the lease.
+    pub is_arbiter_suspended: bool,
     /// True if the peer handed the primary role over cleanly and has not been in sync with this
     /// node since.
     pub was_handed_over: bool,
@@ -143,6 +146,7 @@ impl View {
             last_failure: None,
             peer_config_differs: false,
             is_verifying: false,
+            is_arbiter_suspended: false,
             was_handed_over: false,
             stop_requested: false,
             stops_all: false,
@@ -356,6 +360,9 @@ impl View {
             {
                 Some(PromotionBlocker::PowerCut)
             }
+            DataState::Uptodate if self.needs_suspended_arbiter() => {
+                Some(PromotionBlocker::ArbiterSuspended)
+            }
             DataState::Uptodate if self.promotion_needs_peer_consent() => {
                 Some(PromotionBlocker::ConsentNeeded)
             }
@@ -377,6 +384,11 @@ impl View {
             }
             DataState::Uptodate => None,
         }
+    }
+
+    /// Returns true if only the arbiter could let this node continue alone, and it is suspended.
+    pub fn needs_suspended_arbiter(&self) -> bool {
+        self.is_arbiter_suspended && self.replica.lease_holder == LeaseHolder::Quorum
     }
 
     /// Returns true if the cluster uses fencing instead of a quorum, but this node may not fence
@@ -432,6 +444,8 @@ pub enum PromotionBlocker {
     /// The peer's consent is needed: this node may have been fenced, or the peer may have started
     /// the module without fencing this node.
     ConsentNeeded,
+    /// The peer may use another quorum or fence agent than this node.
+    ArbiterSuspended,
     /// Flushed writes may not have been replicated (`ack = async`), so the operator must decide.
     MayLag,
     /// The operator has disabled automatic failover.
@@ -557,6 +571,7 @@ guards! {
     LOST_OUTDATED "peer lost, data outdated" |view| is_promotion_blocked_by(view, PromotionBlocker::Outdated);
     LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| is_promotion_blocked_by(view, PromotionBlocker::LeaseAtPeer);
     LOST_POWER_CUT "peer lost, local page cache lost" |view| is_promotion_blocked_by(view, PromotionBlocker::PowerCut);
+    LOST_ARBITER_SUSPENDED "peer lost, the arbiter is being changed" |view| is_peer_lost(view) && view.needs_suspended_arbiter();
     LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.promotion_needs_peer_consent();
     LOST_MAY_LAG "peer lost, replication was asynchronous" |view| is_promotion_blocked_by(view, PromotionBlocker::MayLag);
     LOST_FAILOVER_OFF "peer lost, failover off" |view| is_promotion_blocked_by(view, PromotionBlocker::FailoverOff);

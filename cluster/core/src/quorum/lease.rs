@@ -10,12 +10,15 @@
 //! to the primary:  secondary releases → primary may continue without a grant
 //! ```
 //!
+//! While the arbiter is being changed, the lease is *pinned* to the primary, so that neither node
+//! needs an arbiter (ADR 94).
+//!
 //! The primary drives the protocol, within one replication session. Round numbers distinguish
 //! delayed messages from current ones.
 
 use super::{QuorumKind, witness};
 use crate::heartbeat::Profile;
-use crate::replica::{Generation, LeaseHolder};
+use crate::replica::{Generation, LeaseHolder, Replica};
 use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -99,6 +102,8 @@ pub struct FailoverLease {
     /// responses are slow on a busy machine with many modules and each restart of the protocol
     /// would add load.
     arming_timeout: Moment,
+    /// True if the lease must stay at the primary.
+    is_pinned: bool,
 }
 
 impl FailoverLease {
@@ -130,7 +135,19 @@ impl FailoverLease {
             quorum_queried_at: None,
             message_sent_at: None,
             arming_timeout: profile.witness_away * 10,
+            is_pinned: false,
         }
+    }
+
+    /// Moves the lease to the primary and keeps it there, or lets it return to the quorum.
+    pub fn set_pinned(&mut self, now: Moment, is_pinned: bool) -> Vec<LeaseAction> {
+        let mut actions = Vec::new();
+        // This is needed in every stage: after a daemon restart, the stored holder is unknown.
+        if is_pinned && !self.is_pinned {
+            self.begin_returning_lease_to_primary(now, &mut actions);
+        }
+        self.is_pinned = is_pinned;
+        actions
     }
 
     /// Returns true if the quorum holds the lease and both nodes have recorded that, so that the
@@ -229,7 +246,7 @@ impl FailoverLease {
         version: u64,
         actions: &mut Vec<LeaseAction>,
     ) {
-        if self.stage == Stage::HeldByPrimary {
+        if self.stage == Stage::HeldByPrimary && !self.is_pinned {
             self.round += 1;
             self.stage = Stage::Confirming {
                 incarnation,
@@ -364,6 +381,17 @@ impl FailoverLease {
         self.quorum_queried_at = Some(now);
         actions.push(request);
     }
+}
+
+/// Returns true if `local` may start using an arbiter on which both nodes now agree. `peer` must have
+/// been obtained from the peer after it switched to that arbiter.
+///
+/// The new arbiter does not know what the previous one has granted. A node that may still claim the
+/// lease must therefore make sure that the peer has not claimed it already.
+pub fn may_adopt_new_arbiter(local: &Replica, peer: &Replica) -> bool {
+    let has_peer_not_claimed =
+        !peer.is_unreadable && peer.current == local.current && peer.intent.is_none();
+    !local.is_unreadable && (local.lease_holder != LeaseHolder::Quorum || has_peer_not_claimed)
 }
 
 /// The secondary's side of the lease protocol. There is one instance for each in-sync session,

@@ -147,6 +147,8 @@ pub struct LeadRequest {
     is_late: bool,
     /// `None` unless fencing takes the place of a quorum.
     fence: Option<FenceWait>,
+    /// True if only the peer or the local failover lease can grant the request.
+    is_arbiter_suspended: bool,
 }
 
 impl LeadRequest {
@@ -173,7 +175,14 @@ impl LeadRequest {
             peer_seen: false,
             is_late,
             fence: None,
+            is_arbiter_suspended: false,
         }
+    }
+
+    /// Excludes the quorum and the fence agent from the decision if `is_suspended` is true.
+    pub fn with_arbiter_suspended(mut self, is_suspended: bool) -> LeadRequest {
+        self.is_arbiter_suspended = is_suspended;
+        self
     }
 
     /// Requires an unresponsive peer to be fenced before the request is granted, for a cluster
@@ -192,6 +201,7 @@ impl LeadRequest {
             fence: self
                 .fence
                 .map(|fence| fence.with_response_timeout_restarted(now)),
+            is_arbiter_suspended: self.is_arbiter_suspended,
             ..LeadRequest::new(
                 self.kind,
                 self.profile,
@@ -348,6 +358,10 @@ impl LeadRequest {
         self.consent_request.from.replica.lease_holder
     }
 
+    fn may_use_arbiter(&self) -> bool {
+        self.lease_holder() != LeaseHolder::Peer && !self.is_arbiter_suspended
+    }
+
     /// Returns true if this node holds the failover lease and may rely on it. After a reboot, the
     /// disk may have been restored to an older state, so the witness, if there is one, must confirm
     /// the lease.
@@ -373,7 +387,7 @@ impl LeadRequest {
         // Only the peer can grant the request while it holds the failover lease. If the peer has
         // recently refused consent, a node that is not serving waits as well; only a serving node
         // lets the quorum overrule the peer.
-        if self.lease_holder() == LeaseHolder::Peer
+        if !self.may_use_arbiter()
             || self.has_peer_refused(now) && !self.consent_request.from.serving
         {
             return None;
@@ -457,7 +471,7 @@ impl LeadRequest {
     /// suspended I/O contacts the peer and the quorum at the same time.
     fn may_query_quorum(&self, now: Moment) -> bool {
         let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
-        self.lease_holder() != LeaseHolder::Peer
+        self.may_use_arbiter()
             && (self.consent_request.from.serving || peer_timed_out && !self.has_peer_refused(now))
     }
 }

@@ -111,7 +111,9 @@ pub(super) fn start_http_server(
     console: &dyn ConsoleService,
 ) -> io::Result<HttpServer> {
     let (cluster, faults) = (&node.config.cluster, &node.faults);
-    let node_addresses = cluster.nodes[usize::from(node.config.local_id.0)]
+    let node_addresses = node
+        .config
+        .local_node()
         .networks
         .iter()
         .map(|network| network.bind);

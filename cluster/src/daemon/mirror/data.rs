@@ -374,8 +374,17 @@ impl LocalReplica {
     /// Removes the protective read-only mount so that the operator can edit the directories. The
     /// next start detects the changes.
     pub fn make_directories_writable(&self) {
+        self.make_directories_writable_except(&[]);
+    }
+
+    /// Like [`LocalReplica::make_directories_writable`], for the paths that `kept` does not have.
+    pub fn make_directories_writable_except(&self, kept: &[DirectoryOptions]) {
+        fn list_paths(directory: &DirectoryOptions) -> impl Iterator<Item = &Path> {
+            std::iter::once(&*directory.path).chain(directory.volume_mount_point())
+        }
+        let is_kept = |path: &Path| kept.iter().flat_map(list_paths).any(|other| other == path);
         for directory in &self.directories {
-            let mut paths = std::iter::once(&*directory.path).chain(directory.volume_mount_point());
+            let mut paths = list_paths(directory).filter(|path| !is_kept(path));
             if let Err(failure) =
                 paths.try_for_each(|path| mount::remove_stale_mounts(path).map(drop))
             {

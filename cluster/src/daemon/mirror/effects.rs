@@ -419,7 +419,8 @@ impl Mirror {
         let (arbiter, mailbox) = (
             self.node
                 .build_promotion_arbiter(&self.module.name, self.peer)
-                .with_fencer(self.fencer.clone()),
+                .with_fencer(self.fencer.clone())
+                .with_suspension(self.is_arbiter_suspended()),
             self.mailbox.clone(),
         );
         let loss = PeerLoss {

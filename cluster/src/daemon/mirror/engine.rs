@@ -100,12 +100,16 @@ impl Mirror {
     }
 
     /// Passes the settings that can change at run time to an engine that an earlier daemon started.
-    fn update_settings_of_running_engine(&self) {
+    pub(super) fn update_settings_of_running_engine(&self) {
         let (paths, module) = (&self.node.config.paths, &self.module.name);
         // The role is not among these settings.
-        let current = self.build_engine_spec(RoleSpec::Secondary { discard: false });
+        let mut current = self.build_engine_spec(RoleSpec::Secondary { discard: false });
         let is_reachable = request_settings(&paths.run, module, SettingsRequest::Report {}).is_ok();
         let written = paths.update_spec(module, |spec| {
+            // The previous arbiter may still hold the failover lease.
+            if self.node.changes.is_arbiter_suspended(module) {
+                (current.quorum, current.fence) = (spec.quorum.clone(), spec.fence.clone());
+            }
             // Without a reload, the engine reads the file only before an arbitration, so it would
             // not renew an added virtual IP.
             if is_reachable {

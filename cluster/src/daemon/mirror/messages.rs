@@ -113,6 +113,7 @@ impl Mirror {
             }
             // The periodic tasks, which follow every message, remove a stray address.
             ModuleMessage::AddressAppeared => {}
+            ModuleMessage::ArbiterChanged => self.update_arbiter_suspension(),
             // Failing to add an address is as serious as failing to start the application. An
             // address that was not removed is overridden by the node that adds it next.
             ModuleMessage::AddressScriptFailed(operation, cause) => {
@@ -136,7 +137,7 @@ impl Mirror {
             }
             ModuleMessage::PeerReplaced(reply) => drop(reply.send(self.on_peer_replaced())),
             ModuleMessage::Drift(lines) => self.drift_values = lines,
-            ModuleMessage::Shutdown => {}
+            ModuleMessage::Shutdown | ModuleMessage::Superseded(_) => {}
         }
     }
 

@@ -10,6 +10,7 @@
 //! - `engine` manages the engine processes.
 //! - `evidence` tracks the measurements on which an OK status depends.
 //! - `data` reads and updates the replica's state, and stops processes that block an unmount.
+//! - `arbiter_change` suspends the arbiter while the peer may use another one.
 //! - `changed_disks` names the directories whose disk was replaced or restored.
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
@@ -26,6 +27,7 @@
 //! - `volumes` stops the processes that use a block volume.
 //! - `withdrawal` gives up the virtual IPs while a suspended primary may have been superseded.
 
+mod arbiter_change;
 mod changed_disks;
 mod data;
 mod deferred;
@@ -283,6 +285,7 @@ impl Mirror {
     /// Runs the module until the daemon stops. The engine and the application keep running.
     pub fn run(mut self, mailbox: &Receiver<ModuleMessage>) {
         crate::watchdog::record_progress();
+        self.update_arbiter_suspension();
         self.reattach_engine_and_application();
         fsrepl::sys::set_timer_slack(TICK / 10);
         let mut due = Instant::now() + align_delay(self.tick_interval());
@@ -290,6 +293,10 @@ impl Mirror {
             crate::watchdog::record_progress();
             match receive_without_spinning(mailbox, due) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
+                Ok(ModuleMessage::Superseded(module)) => {
+                    return (self.disk)
+                        .make_directories_writable_except(&module.directory_options());
+                }
                 Ok(message) => {
                     let is_duplicate = self.is_unchanged_peer_state(&message);
                     self.handle_message(message);
@@ -477,6 +484,7 @@ impl Mirror {
         self.add_evidence_to_status(&mut snapshot);
         self.mount_problems.add_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
+        snapshot.is_arbiter_suspended = self.is_arbiter_suspended();
         snapshot.drift_values = self.drift_values.clone();
         self.node.publish_module_status(
             &self.module.name,
@@ -674,6 +682,10 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
         State::Prim if !view.policy.failover => {
             no("automatic failover is off", FailoverReason::FailoverOff)
         }
+        State::Prim | State::Second if view.is_arbiter_suspended && view.in_sync => no(
+            "the quorum, fencing or timings are being changed",
+            FailoverReason::ArbiterChanging,
+        ),
         State::Prim if view.presence != Presence::Reachable => {
             no("the peer is unreachable", FailoverReason::PeerLost)
         }

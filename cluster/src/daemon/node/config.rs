@@ -2,7 +2,7 @@
 
 use crate::engine::EnginePaths;
 use crate::net::NodeIdentity;
-use cluster_config::{Cluster, Network};
+use cluster_config::{Cluster, Network, NodeConfig};
 use cluster_core::NodeId;
 use parking_lot::RwLock;
 use std::net::SocketAddr;
@@ -33,6 +33,11 @@ impl LocalConfig {
         self.cluster.node_name(self.local_id)
     }
 
+    /// Returns this node's entry in `cluster.toml`.
+    pub fn local_node(&self) -> &NodeConfig {
+        (self.cluster.node_with_id(self.local_id)).expect("the local node should be in the cluster")
+    }
+
     /// Returns the identity that this node presents to others.
     pub fn identity(&self) -> NodeIdentity {
         NodeIdentity::for_cluster_node(&self.cluster.name, self.local_id, self.node_name())
@@ -53,10 +58,7 @@ impl LocalConfig {
         node: NodeId,
         filter: impl Fn(&Network) -> bool,
     ) -> Vec<SocketAddr> {
-        let networks = self
-            .cluster
-            .nodes
-            .get(usize::from(node.0))
+        let networks = (self.cluster.node_with_id(node))
             .map(|node| node.networks.as_slice())
             .unwrap_or_default();
         let port = self.cluster.ports.control;

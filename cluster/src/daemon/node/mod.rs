@@ -1,6 +1,9 @@
 //! The state that all parts of a daemon share. A function that needs only one part of [`Node`]
 //! takes that part.
 
+mod applied_config;
+mod arbiter_record;
+mod changes;
 mod config;
 mod console;
 mod modules;
@@ -8,6 +11,7 @@ mod peers;
 mod quorum;
 mod running;
 
+pub use changes::{ApplyLock, ConfigChangeState, LOCK_TIMEOUT, LockError};
 pub use config::LocalConfig;
 pub use console::ConsoleHooks;
 pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
@@ -36,6 +40,8 @@ pub struct Node {
     pub config: LocalConfig,
     /// The settings that have changed since the start, and those that differ from the files.
     pub running: RunningConfig,
+    /// The state of configuration changes.
+    pub changes: ConfigChangeState,
     /// The virtual address manager.
     pub addresses: Manager,
     /// The published status of modules and nodes.

@@ -476,7 +476,7 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
 /// Implements `understudy console`: returns a login link for one browser.
 pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
     const OPERATION: &str = "cannot open the web console";
-    let local = &node.config.cluster.nodes[usize::from(node.config.local_id.0)];
+    let local = node.config.local_node();
     let address = SocketAddr::new(
         local.networks[0].advertise,
         node.config.cluster.ports.console,

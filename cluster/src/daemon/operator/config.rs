@@ -218,6 +218,9 @@ pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigCompari
 /// reported.
 pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
     let applied = apply_files(node);
+    if applied.is_ok() {
+        node.changes.applied.accept_files(&node.config.dir);
+    }
     // A failed reload may also have applied some changes.
     node.running.reloads.fetch_add(1, SeqCst);
     config_monitor::refresh(node);
@@ -262,8 +265,7 @@ fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
         if node
             .config
             .cluster
-            .nodes
-            .get(usize::from(member.id.0))
+            .node_with_id(member.id)
             .is_some_and(|known| known.name == member.name)
         {
             node.peers
@@ -497,8 +499,13 @@ pub fn record_node_replacement(
     // difference.
     let current = cluster_config::load_cluster(&node.config.dir)
         .is_ok_and(|file| file.digest == *node.config.digest.read());
+    let was_accepted = collect_config_files(&node.config)
+        .is_ok_and(|packed| node.changes.applied.is_accepted(&packed.files));
     let cluster = cluster_config::edit::set_node_serial(&node.config.dir, name, serial)
         .map_err(|err| failed(err.to_string()))?;
+    if was_accepted {
+        node.changes.applied.accept_files(&node.config.dir);
+    }
     if current {
         node.config.digest.write().clone_from(&cluster.digest);
         node.peers

@@ -1,5 +1,7 @@
 //! Handles operator requests, either on this node or by forwarding them to the affected node.
 
+pub mod apply;
+mod apply_preview;
 mod commands;
 mod config;
 pub mod create;
@@ -81,6 +83,7 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
             dry_run,
         } => to_json(config::replace_node(node, &name, dry_run)?),
         Request::KeyRotate { dry_run } => to_json(key_rotation::rotate_cluster_key(node, dry_run)?),
+        Request::Apply(request) => apply::route_step(node, request),
         Request::WitnessKeyRotate { dry_run } => {
             to_json(witness_key::rotate_witness_key(node, dry_run)?)
         }
@@ -139,6 +142,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
+        Request::Apply(request) => apply::perform_step(node, &request),
         Request::KeyInspect {} => to_json(keys::inspect_keys(node, keys::KeyKind::Cluster)?),
         Request::KeyUpdate(update) => {
             to_json(keys::update_keys(node, keys::KeyKind::Cluster, &update)?)

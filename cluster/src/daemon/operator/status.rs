@@ -523,7 +523,11 @@ fn assess_failover_readiness(
         remote => (local.snapshot.clone(), remote),
     };
     let veto = other.map(|other| other.can_fail_over).filter(|other| {
-        one.can_fail_over.now && other.reason_code == FailoverReason::CannotQueryQuorum
+        let is_veto = matches!(
+            other.reason_code.known(),
+            Some(FailoverReason::CannotQueryQuorum | FailoverReason::ArbiterChanging)
+        );
+        one.can_fail_over.now && is_veto
     });
     veto.unwrap_or(one.can_fail_over)
 }

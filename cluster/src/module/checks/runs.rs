@@ -13,6 +13,8 @@ pub struct CheckRuns {
     pub is_scheduled: bool,
     /// The end of the last successful probe.
     pub last_passed_at: Option<Instant>,
+    /// True if the last probe has failed after the grace period.
+    pub has_counted_failure: bool,
     has_last_failed: bool,
     running_since: Option<Instant>,
     /// The duration of the last successful probe.

@@ -233,9 +233,11 @@ impl Scheduler {
             .streaks
             .record_probe_result(&entry.check.timing, now, !has_failed);
         let (name, on_failure) = (entry.check.name.clone(), entry.check.on_failure);
-        self.status.lock()[index]
-            .runs
-            .record_result(Instant::now(), outcome.is_ok());
+        let mut status = self.status.lock();
+        let runs = &mut status[index].runs;
+        runs.record_result(Instant::now(), outcome.is_ok());
+        runs.has_counted_failure = entry.streaks.failures > 0;
+        drop(status);
         let output = outcome.unwrap_or_else(|err| err.to_string());
         let reason = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
         self.publish_status(index, Some(&reason));

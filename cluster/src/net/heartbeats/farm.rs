@@ -136,6 +136,16 @@ impl SerialTracker {
         }
     }
 
+    /// Returns true if `node` has been removed from the cluster.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.serials.get(node) == crate::net::REMOVED_SERIAL
+    }
+
+    /// Returns true if a server that is no longer accepted as `node` has sent a heartbeat.
+    pub fn has_old_server_reappeared(&self, node: NodeId) -> bool {
+        self.stale.contains_key(&node)
+    }
+
     /// Returns the serial numbers to send to `to`, or `None` if neither node was ever replaced.
     pub fn server_serials_to_send(&self, to: NodeId) -> Option<ServerSerials> {
         let serials = ServerSerials {

@@ -311,7 +311,9 @@ impl HeartbeatSockets {
             };
             of_network.push(at.filter(|_| network.heartbeat));
         }
-        let others = cluster.nodes.iter().filter(|node| node.id != me);
+        // A removed server that is still running must learn that it may no longer serve.
+        let others =
+            (cluster.nodes.iter().chain(&cluster.removed_nodes)).filter(|node| node.id != me);
         let routes = others.map(|node| {
             let pairs = node.networks.iter().zip(&of_network);
             let route = pairs.map(|(network, socket)| {
@@ -697,6 +699,9 @@ impl HeartbeatThread {
         let mut stalled: Option<Stall> = None;
         let mut views = BTreeMap::new();
         for (&node, other) in &mut self.peers {
+            if self.servers.is_removed(node) {
+                continue;
+            }
             let (changes, stall) = other.peer.tick(now);
             stalled = [stalled, stall]
                 .into_iter()
@@ -760,6 +765,9 @@ impl HeartbeatThread {
         let state_version = self.shared.state_version.load(Ordering::Relaxed);
         let links = &self.shared.links;
         for (&node, other) in &mut self.peers {
+            if self.servers.is_removed(node) && !self.servers.has_old_server_reappeared(node) {
+                continue;
+            }
             for network in 0..links.routes.get(&node).map_or(0, Vec::len) {
                 let Some(route) = links.route(node, network) else {
                     continue;

@@ -56,6 +56,7 @@ fn build_cluster(test: u8) -> Cluster {
             ..Profile::LAN
         },
         nodes: vec![node(0), node(1)],
+        removed_nodes: Vec::new(),
         quorum: None,
         ports: Ports {
             heartbeat,

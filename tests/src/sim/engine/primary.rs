@@ -3,6 +3,7 @@
 use super::{EngineRole, Frame, World};
 use crate::sim::log::node_name;
 use crate::sim::queue::Body;
+use crate::sim::queue::Proc;
 use cluster_core::Moment;
 use cluster_core::controller::{Cause, EngineReport, Input};
 use cluster_core::quorum::{ArbitrationEvent, ConsentRequest, LeadDecision, LeadRequest};
@@ -320,7 +321,7 @@ impl World {
             serving: true,
         };
         let (kind, profile, now) = (
-            self.config.policy.kind,
+            self.policy_of(node, Proc::Engine).kind,
             self.config.policy.profile,
             host.clock.local_time(self.now),
         );
@@ -329,7 +330,7 @@ impl World {
             .as_ref()
             .map_or(Moment::ZERO, |engine| engine.silence);
         let request = LeadRequest::new(kind, profile, ConsentRequest { from, next }, now, false);
-        let request = self.add_fencing_to_request(node, request, since_contact);
+        let request = self.add_fencing_to_request(node, Proc::Engine, request, since_contact);
         if let Some(primary) = self.primary(node) {
             primary.arbitration = Some(request);
         }

@@ -546,7 +546,7 @@ const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     ),
     (
         "update",
-        "`understudy reload` applies configuration changes",
+        "`understudy config apply` applies configuration changes",
     ),
     ("start_second", "the secondary runs no scripts"),
     ("stop_second", "the secondary runs no scripts"),

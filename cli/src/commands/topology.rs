@@ -1,0 +1,131 @@
+//! `understudy node remove`, `module remove` and `module move`. Each edits a copy of the files and
+//! applies it like `config apply`.
+
+use super::apply::apply_config;
+use crate::args::{ApplyOptions, Global, ModuleMoveArgs, ModuleRemoveArgs, NodeRemoveArgs};
+use crate::{node, output};
+use cluster::api::Request;
+use cluster::api::apply::{ApplyRequest, NodeReport, NodeStep, Source};
+use cluster::apply::plan::{Plan, Purpose, Step};
+use cluster_config::topology::TopologyEdit;
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+/// The interval between queries of the new node's state.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub fn remove_node(args: &NodeRemoveArgs, global: &Global) -> EngineResult {
+    let node = args.node.clone();
+    let source = Source::Edited(TopologyEdit::RemoveNode { node });
+    let plan = apply_config(source, Purpose::Change, &args.options, global)?.plan;
+    let text = format!(
+        "{} is removed. Its server still has the cluster key, so run `understudy key rotate`",
+        args.node
+    );
+    print_next_step(&text, &plan, &args.options, global);
+    Ok(())
+}
+
+pub fn remove_module(args: &ModuleRemoveArgs, global: &Global) -> EngineResult {
+    let name = &args.module;
+    let source = Source::Edited(TopologyEdit::RemoveModule {
+        module: name.clone(),
+    });
+    let plan = apply_config(
+        source,
+        Purpose::Relocate(name.clone()),
+        &args.options,
+        global,
+    )?
+    .plan;
+    let text = match plan
+        .changes
+        .iter()
+        .any(|one| one.module.as_ref() == Some(name))
+    {
+        true => format!(
+            "{name} is removed. Any replicated directories keep their data, and are read-only \
+             until you run `understudy release {name}` on each node"
+        ),
+        false if global.json => return Ok(()),
+        false => {
+            output::print_line(&format!("no reachable node runs a module named {name}"));
+            return Ok(());
+        }
+    };
+    print_next_step(&text, &plan, &args.options, global);
+    Ok(())
+}
+
+fn print_next_step(text: &str, plan: &Plan, options: &ApplyOptions, global: &Global) {
+    if plan.has_changes() && !options.dry_run && !global.json {
+        output::print_line(text);
+    }
+}
+
+pub fn move_module(args: &ModuleMoveArgs, global: &Global) -> EngineResult {
+    let ModuleMoveArgs {
+        module, from, to, ..
+    } = args;
+    let source = Source::Edited(TopologyEdit::MoveModule {
+        module: module.clone(),
+        from: from.clone(),
+        to: to.clone(),
+    });
+    let applied = apply_config(
+        source,
+        Purpose::Relocate(module.clone()),
+        &args.options,
+        global,
+    )?;
+    let replaces_replica =
+        (applied.plan.steps.iter()).any(|step| matches!(step, Step::ConfirmAlone { .. }));
+    match applied.started_at {
+        Some(since) if replaces_replica && !args.no_wait => {
+            wait_until_protected(args, since, global)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Waits for the first copy to the new node, and reports how long the mirror had no secondary.
+fn wait_until_protected(args: &ModuleMoveArgs, since: Instant, global: &Global) -> EngineResult {
+    let ModuleMoveArgs {
+        module, from, to, ..
+    } = args;
+    let request = Request::Apply(ApplyRequest::without_lock(
+        Some(to.clone()),
+        NodeStep::Inspect,
+    ));
+    let is_in_sync = || {
+        node::call_daemon::<NodeReport>(global, &request, node::REQUEST_TIMEOUT).is_ok_and(
+            |report| (report.modules.get(module)).is_some_and(|one| one.is_standing_by()),
+        )
+    };
+    let deadline = Instant::now() + args.options.timeout;
+    while !is_in_sync() {
+        if Instant::now() >= deadline {
+            return Err(Failure::new(
+                FailureKind::TimedOut,
+                format!("{module} has moved to {to}, but is not protected yet"),
+                "the first copy has not finished",
+                format!("keep the data on {from} until `understudy status {module}` shows OK"),
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    let seconds = since.elapsed().as_secs_f64();
+    if global.json {
+        let event =
+            json!({ "event": "protected", "module": module, "unprotected_seconds": seconds });
+        output::print_json(&event);
+    } else {
+        output::print_line(&format!(
+            "{to} is in sync, after {module} was unprotected for at most {seconds:.1} s. To make the old \
+             copy an ordinary directory, run `understudy release {module}` on {from}"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,242 @@
+//! The edits with which commands remove a node or a module, or move a module to another node.
+//!
+//! They are made to a copy of the files, which is then applied like any other configuration. Each
+//! preserves comments, and changes nothing if it has been made already.
+
+use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR};
+use crate::push::FileImage;
+use serde::{Deserialize, Serialize};
+use toml_edit::{Array, DocumentMut, Item, Table, Value};
+
+/// An edit of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopologyEdit {
+    /// Marks a node as removed.
+    RemoveNode { node: String },
+    /// Removes a module's directory.
+    RemoveModule { module: String },
+    /// Replaces one of a module's nodes.
+    MoveModule {
+        module: String,
+        from: String,
+        to: String,
+    },
+}
+
+/// The reason why an edit is not possible.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TopologyError {
+    #[error("{0} is not valid TOML; see `understudy config check`")]
+    Invalid(String),
+    #[error("the cluster has no node {0}")]
+    UnknownNode(String),
+    #[error("the cluster has no module {0}")]
+    UnknownModule(String),
+    #[error(
+        "{module} is configured on {node}; run `understudy module move {module} --from {node} --to \
+         NODE` first, or remove the module or its entry in `nodes`"
+    )]
+    NodeInUse { node: String, module: String },
+    #[error("{module} is not configured on {node}")]
+    NotOnNode { node: String, module: String },
+    #[error("{module} is already configured on {node}")]
+    AlreadyOnNode { node: String, module: String },
+}
+
+impl TopologyEdit {
+    /// Makes the edit in `files`.
+    pub fn apply(&self, files: &mut Vec<FileImage>) -> Result<(), TopologyError> {
+        match self {
+            TopologyEdit::RemoveNode { node } => remove_node(files, node),
+            TopologyEdit::RemoveModule { module } => {
+                files.retain(|file| file.module_name() != Some(module));
+                Ok(())
+            }
+            TopologyEdit::MoveModule { module, from, to } => move_module(files, module, from, to),
+        }
+    }
+}
+
+fn parse(file: &FileImage) -> Result<DocumentMut, TopologyError> {
+    let text = std::str::from_utf8(&file.bytes).ok();
+    (text.and_then(|text| text.parse().ok()))
+        .ok_or_else(|| TopologyError::Invalid(file.path.clone()))
+}
+
+/// Returns the module whose `module.toml` is `file`.
+fn module_of(file: &FileImage) -> Option<&str> {
+    match file.path.split('/').collect::<Vec<_>>()[..] {
+        [MODULES_DIR, name, MODULE_FILE] => Some(name),
+        _ => None,
+    }
+}
+
+fn lists_node(module: &DocumentMut, node: &str) -> bool {
+    let nodes = module.get("nodes").and_then(Item::as_array);
+    (nodes.into_iter().flat_map(Array::iter)).any(|one| one.as_str() == Some(node))
+}
+
+/// Returns the `[[node]]` tables, which may also be written as an array of inline tables.
+fn node_tables(cluster: &mut DocumentMut) -> Vec<&mut dyn toml_edit::TableLike> {
+    match cluster.get_mut("node") {
+        Some(Item::ArrayOfTables(tables)) => (tables.iter_mut())
+            .map(|one: &mut Table| one as _)
+            .collect(),
+        Some(Item::Value(Value::Array(values))) => (values.iter_mut())
+            .filter_map(|one| Some(one.as_inline_table_mut()? as _))
+            .collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn remove_node(files: &mut [FileImage], node: &str) -> Result<(), TopologyError> {
+    for file in files.iter() {
+        if let Some(module) = module_of(file)
+            && lists_node(&parse(file)?, node)
+        {
+            let (node, module) = (node.into(), module.into());
+            return Err(TopologyError::NodeInUse { node, module });
+        }
+    }
+    let unknown = || TopologyError::UnknownNode(node.into());
+    let file = files.iter_mut().find(|file| file.path == CLUSTER_FILE);
+    let file = file.ok_or_else(unknown)?;
+    let mut cluster = parse(file)?;
+    let mut tables = node_tables(&mut cluster);
+    tables.retain(|table| table.get("name").and_then(Item::as_str) == Some(node));
+    tables.first().ok_or_else(unknown)?;
+    tables.retain(|table| table.get("removed").and_then(Item::as_bool) != Some(true));
+    if let Some(table) = tables.pop() {
+        table.insert("removed", toml_edit::value(true));
+        file.bytes = cluster.to_string().into_bytes();
+    }
+    Ok(())
+}
+
+fn move_module(
+    files: &mut [FileImage],
+    module: &str,
+    from: &str,
+    to: &str,
+) -> Result<(), TopologyError> {
+    let file = files
+        .iter_mut()
+        .find(|file| module_of(file) == Some(module));
+    let file = file.ok_or_else(|| TopologyError::UnknownModule(module.into()))?;
+    let mut document = parse(file)?;
+    let module = module.to_owned();
+    match (lists_node(&document, from), lists_node(&document, to)) {
+        (true, false) => {}
+        (false, true) => return Ok(()),
+        (true, true) => {
+            return Err(TopologyError::AlreadyOnNode {
+                node: to.into(),
+                module,
+            });
+        }
+        (false, false) => {
+            return Err(TopologyError::NotOnNode {
+                node: from.into(),
+                module,
+            });
+        }
+    }
+    let rename = |value: &mut Value| {
+        if value.as_str() == Some(from) {
+            let decor = value.decor().clone();
+            *value = to.into();
+            *value.decor_mut() = decor;
+        }
+    };
+    let nodes = document.get_mut("nodes").and_then(Item::as_array_mut);
+    nodes.into_iter().flat_map(Array::iter_mut).for_each(rename);
+    if let Some(preferred) = document
+        .get_mut("preferred_node")
+        .and_then(Item::as_value_mut)
+    {
+        rename(preferred);
+    }
+    if let Some(farm) = document.get_mut("farm").and_then(Item::as_table_like_mut) {
+        for key in ["weights", "priorities"] {
+            if let Some(by_node) = farm.get_mut(key).and_then(Item::as_table_like_mut)
+                && let Some(value) = by_node.remove(from)
+            {
+                by_node.insert(to, value);
+            }
+        }
+    }
+    file.bytes = document.to_string().into_bytes();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLUSTER: &str = "[[node]]\nname = \"a\" # first\n\n[[node]]\nname = \"b\"\n";
+    const MODULE: &str = "nodes = [\"a\", \"b\"] # pair\npreferred_node = \"a\"\n";
+
+    fn create_files() -> Vec<FileImage> {
+        let file = |(path, text): (&str, &str)| FileImage {
+            path: path.into(),
+            bytes: text.into(),
+            ..FileImage::default()
+        };
+        let modules = [
+            ("modules/db/module.toml", MODULE),
+            ("modules/db2/start", ""),
+        ];
+        [(CLUSTER_FILE, CLUSTER)]
+            .into_iter()
+            .chain(modules)
+            .map(file)
+            .collect()
+    }
+
+    /// Applies `edit` twice, and returns the text of the file with this index.
+    fn apply_twice(files: &mut Vec<FileImage>, edit: &TopologyEdit, index: usize) -> String {
+        edit.apply(files).unwrap();
+        let once = files.clone();
+        edit.apply(files).unwrap();
+        assert_eq!(*files, once);
+        String::from_utf8(files[index].bytes.clone()).unwrap()
+    }
+
+    #[test]
+    fn node_is_removed_only_after_its_modules_have_moved() {
+        let (mut files, removal) = (
+            create_files(),
+            TopologyEdit::RemoveNode { node: "a".into() },
+        );
+        assert!(matches!(
+            removal.apply(&mut files),
+            Err(TopologyError::NodeInUse { .. })
+        ));
+        let (module, from, to) = ("db".into(), "a".into(), "c".into());
+        let text = apply_twice(
+            &mut files,
+            &TopologyEdit::MoveModule { module, from, to },
+            1,
+        );
+        assert_eq!(text, MODULE.replace("\"a\"", "\"c\""));
+        let text = apply_twice(&mut files, &removal, 0);
+        assert_eq!(
+            text,
+            CLUSTER.replace("# first\n", "# first\nremoved = true\n")
+        );
+    }
+
+    #[test]
+    fn only_the_named_module_is_removed() {
+        let mut files = create_files();
+        apply_twice(
+            &mut files,
+            &TopologyEdit::RemoveModule {
+                module: "db".into(),
+            },
+            0,
+        );
+        assert_eq!(files[1].path, "modules/db2/start");
+    }
+}

@@ -1,0 +1,220 @@
+use super::*;
+use Activation::{ClusterRestart, DaemonRestart, ModuleRestart, Switchover, WhileStopped};
+
+/// Returns a survey of `db` on the primary `a` and the secondary `b`, with one change on both.
+fn survey_mirror(
+    module: Option<&str>,
+    activation: Activation,
+    coordination: Coordination,
+) -> Survey {
+    let nodes = vec!["a".to_owned(), "b".to_owned()];
+    let report = |(node, state): (&str, State)| {
+        let db = ModuleReport {
+            kind: ModuleKind::Mirror.into(),
+            nodes: nodes.clone(),
+            state: state.into(),
+            is_ready: true,
+            ..ModuleReport::default()
+        };
+        NodeReport {
+            node: node.into(),
+            modules: [("db".into(), db)].into(),
+            ..NodeReport::default()
+        }
+    };
+    let preview = NodePreview {
+        modules: [("db".into(), nodes.clone())].into(),
+        changes: vec![PreviewedChange {
+            module: module.map(str::to_owned),
+            key: "key".into(),
+            change: ChangeKind::Changed.into(),
+            activation: activation.into(),
+            coordination: coordination.into(),
+        }],
+        ..NodePreview::default()
+    };
+    Survey {
+        reports: [("b", State::Second), ("a", State::Prim)]
+            .map(report)
+            .into(),
+        previews: ["b", "a"].map(|node| (node.into(), preview.clone())).into(),
+        absent: Vec::new(),
+    }
+}
+
+fn survey_module_change(activation: Activation) -> Survey {
+    survey_mirror(Some("db"), activation, Coordination::Independent)
+}
+
+fn db(survey: &mut Survey, index: usize) -> &mut ModuleReport {
+    survey.reports[index].modules.get_mut("db").unwrap()
+}
+
+fn remove_secondary(survey: &mut Survey) {
+    survey.reports.remove(0);
+    survey.previews.remove(0);
+    survey.absent.push("b".into());
+}
+
+/// Returns the steps other than those that every plan has.
+fn list_steps(survey: &Survey, purpose: &Purpose) -> Vec<String> {
+    let plan = build_plan(survey, purpose).unwrap();
+    let steps = (plan.steps.iter())
+        .filter(|step| !matches!(step, Step::Install | Step::Reload { .. } | Step::Confirm));
+    steps
+        .map(|step| step.to_string().replace(" (applications keep running)", ""))
+        .collect()
+}
+
+#[test]
+fn daemons_restart_one_at_a_time_without_confirmation() {
+    let survey = survey_module_change(DaemonRestart);
+    let steps = list_steps(&survey, &Purpose::Change);
+    assert_eq!(
+        steps,
+        ["restart the daemon on b", "restart the daemon on a"]
+    );
+    assert!(
+        !build_plan(&survey, &Purpose::Change)
+            .unwrap()
+            .needs_confirmation()
+    );
+}
+
+#[test]
+fn engine_setting_costs_one_switchover_and_resumes_without_another() {
+    let mut survey = survey_module_change(Switchover);
+    let (on_b, on_a) = (
+        ["stop db on b", "start db on b"],
+        ["stop db on a", "start db on a"],
+    );
+    let expected = [&on_b[..], &["move db from a to b"], &on_a].concat();
+    assert_eq!(list_steps(&survey, &Purpose::Change), expected);
+
+    survey.previews[0].1.changes.clear();
+    assert_eq!(list_steps(&survey, &Purpose::Change), expected[2..]);
+    db(&mut survey, 0).state = State::Prim.into();
+    db(&mut survey, 1).state = State::Second.into();
+    assert_eq!(list_steps(&survey, &Purpose::Change), on_a);
+    assert!(
+        !build_plan(&survey, &Purpose::Change)
+            .unwrap()
+            .needs_confirmation()
+    );
+}
+
+#[test]
+fn module_restarts_in_place_if_a_switchover_is_impossible_or_would_be_undone() {
+    let in_place = ["stop db on a, b", "start db on a, b"];
+    assert_eq!(
+        list_steps(&survey_module_change(ModuleRestart), &Purpose::Change),
+        in_place
+    );
+    let mut survey = survey_module_change(Switchover);
+    db(&mut survey, 1).fails_back_here = true;
+    assert_eq!(list_steps(&survey, &Purpose::Change), in_place);
+    let mut survey = survey_module_change(Switchover);
+    db(&mut survey, 0).is_ready = false;
+    assert_eq!(list_steps(&survey, &Purpose::Change), in_place);
+}
+
+#[test]
+fn primary_restarts_without_its_peer_only_if_it_already_runs_alone() {
+    let mut survey = survey_module_change(ModuleRestart);
+    remove_secondary(&mut survey);
+    let result = build_plan(&survey, &Purpose::Change);
+    assert!(matches!(result, Err(PlanError::PeerAbsent { .. })));
+    db(&mut survey, 0).state = State::Alone.into();
+    assert_eq!(
+        list_steps(&survey, &Purpose::Change),
+        ["stop db on a", "start db on a"]
+    );
+}
+
+#[test]
+fn arbiter_changes_only_in_a_healthy_cluster_and_with_pinned_leases() {
+    let mut survey = survey_mirror(None, DaemonRestart, Coordination::Arbitration);
+    let (pin, unpin) = ("suspend automatic failover", "resume automatic failover");
+    let steps = list_steps(&survey, &Purpose::Change);
+    assert_eq!(steps, [pin, "restart the daemon on b, a", unpin]);
+
+    db(&mut survey, 0).is_ready = false;
+    let result = build_plan(&survey, &Purpose::Change);
+    assert!(matches!(result, Err(PlanError::NotInSync { .. })));
+    remove_secondary(&mut survey);
+    let result = build_plan(&survey, &Purpose::Change);
+    assert!(matches!(result, Err(PlanError::NodeAbsent { .. })));
+    let steps = list_steps(&survey, &Purpose::Rollback);
+    assert_eq!(steps, [pin, "restart the daemon on a", unpin]);
+}
+
+#[test]
+fn modules_are_stopped_while_the_cluster_restarts() {
+    let survey = survey_mirror(None, ClusterRestart, Coordination::Arbitration);
+    let expected = [
+        "stop db on a, b",
+        "restart the daemon on b, a",
+        "start db on a, b",
+    ];
+    assert_eq!(list_steps(&survey, &Purpose::Change)[1..4], expected);
+}
+
+#[test]
+fn stopped_module_needs_only_a_reload() {
+    let mut survey = survey_module_change(WhileStopped);
+    let result = build_plan(&survey, &Purpose::Change);
+    assert!(matches!(result, Err(PlanError::NotStopped { .. })));
+    (0..2).for_each(|index| db(&mut survey, index).state = State::Stop.into());
+    assert_eq!(list_steps(&survey, &Purpose::Change), [""; 0]);
+}
+
+#[test]
+fn rollback_starts_a_module_that_the_failed_run_has_stopped() {
+    let mut survey = survey_module_change(ModuleRestart);
+    for index in 0..2 {
+        db(&mut survey, index).state = State::Stop.into();
+        survey.reports[index].held.insert("db".into());
+        survey.previews[index].1.changes.clear();
+    }
+    assert!(list_steps(&survey, &Purpose::Rollback)[1].starts_with("start db"));
+}
+
+#[test]
+fn replacing_changes_of_another_node_needs_confirmation() {
+    let mut survey = survey_module_change(DaemonRestart);
+    survey.previews[0].1.has_local_edits = true;
+    assert_eq!(
+        build_plan(&survey, &Purpose::Change).unwrap().overwritten,
+        ["b"]
+    );
+    survey.previews[0].1.has_local_edits = false;
+    survey.reports[0].history = crate::api::apply::History::merge([], uuid::Uuid::max());
+    assert_eq!(
+        build_plan(&survey, &Purpose::Change).unwrap().overwritten,
+        ["b"]
+    );
+}
+
+#[test]
+fn plan_names_the_modules_that_depend_on_a_restarted_one() {
+    let mut survey = survey_module_change(Switchover);
+    let mut web = db(&mut survey, 1).clone();
+    web.depends_on.push("db".into());
+    survey.reports[1].modules.insert("web".into(), web);
+    survey.previews[1]
+        .1
+        .modules
+        .insert("web".into(), vec!["a".into()]);
+    let interruptions = build_plan(&survey, &Purpose::Change).unwrap().interruptions;
+    let kinds: Vec<_> = interruptions
+        .iter()
+        .map(|one| (&*one.module, one.kind))
+        .collect();
+    assert_eq!(
+        kinds,
+        [
+            ("db", InterruptionKind::Restart),
+            ("web", InterruptionKind::Dependency)
+        ]
+    );
+}

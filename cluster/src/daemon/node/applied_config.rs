@@ -1,0 +1,95 @@
+//! Stores the last configuration that was completely in effect, which a rollback restores, and the
+//! history by which a node notices that it has missed a change (ADR 87).
+
+use crate::api::apply::History;
+use cluster_config::push::{FileImage, compute_revision, pack_config_dir};
+use fsrepl::durable;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The name of the record in the state directory.
+const FILE: &str = "applied-config";
+/// The version of its format.
+const SCHEMA: u32 = 1;
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Record {
+    schema: u32,
+    history: History,
+    /// It is empty until a configuration has been in effect.
+    files: Vec<FileImage>,
+}
+
+/// The configurations that this node has loaded and applied.
+pub struct AppliedConfig {
+    path: PathBuf,
+    /// The content of the file. It is locked while the file is written.
+    stored: Mutex<Record>,
+    /// The revision that was last loaded or received. Files with another one have been edited.
+    accepted: Mutex<Option<String>>,
+}
+
+impl AppliedConfig {
+    /// Reads the record, and accepts the files in `config`. An unusable record counts as empty.
+    pub fn load(state: &Path, config: &Path) -> AppliedConfig {
+        let path = state.join(FILE);
+        let record = (std::fs::read(&path).ok())
+            .and_then(|bytes| rmp_serde::from_slice::<Record>(&bytes).ok())
+            .filter(|record| record.schema == SCHEMA);
+        let applied = AppliedConfig {
+            path,
+            stored: Mutex::new(record.unwrap_or_default()),
+            accepted: Mutex::default(),
+        };
+        applied.accept_files(config);
+        applied
+    }
+
+    /// Records that the files in `config` are not local edits.
+    pub fn accept_files(&self, config: &Path) {
+        let files = pack_config_dir(config).ok();
+        *self.accepted.lock() = files.as_deref().map(compute_revision);
+    }
+
+    /// Returns true if `files` were the last to be loaded or received.
+    pub fn is_accepted(&self, files: &[FileImage]) -> bool {
+        *self.accepted.lock() == Some(compute_revision(files))
+    }
+
+    /// Returns the last configuration that was completely in effect. It is empty if there is none.
+    pub fn files(&self) -> Vec<FileImage> {
+        self.stored.lock().files.clone()
+    }
+
+    /// Returns the runs of `config apply` in which this node took part.
+    pub fn history(&self) -> History {
+        self.stored.lock().history.clone()
+    }
+
+    /// Durably records that `files` are completely in effect.
+    pub fn store_files(&self, files: Vec<FileImage>) -> io::Result<()> {
+        self.update(|record| record.files = files)
+    }
+
+    /// Durably replaces the history.
+    pub fn store_history(&self, history: History) -> io::Result<()> {
+        self.update(|record| record.history = history)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+        let mut stored = self.stored.lock();
+        let mut record = Record {
+            schema: SCHEMA,
+            ..stored.clone()
+        };
+        change(&mut record);
+        if record != *stored {
+            let bytes = rmp_serde::to_vec_named(&record).map_err(io::Error::other)?;
+            durable::replace_file(&self.path, &bytes)?;
+            *stored = record;
+        }
+        Ok(())
+    }
+}

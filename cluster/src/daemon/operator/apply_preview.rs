@@ -1,0 +1,199 @@
+//! Validates a configuration on this node, and compares it with what the node runs.
+
+use super::config::collect_config_files;
+use crate::api::apply::{NodePreview, PreviewedChange};
+use crate::arbiter::{QuorumClient, QuorumHandle};
+use crate::daemon::node::Node;
+use crate::daemon::pending_changes::{Files, list_pending_changes};
+use crate::daemon::quorum_poller::probe_quorum;
+use cluster_config::check::{self, ConfigFinding, Severity};
+use cluster_config::push::{Candidate, FileImage, compute_revision};
+use cluster_config::{Cluster, Module, Problem, Quorum};
+use cluster_core::replica::Role;
+use fsrepl::engine::volume::has_user_files;
+use fsrepl::identity::META_DIR;
+use fsrepl_net::wire::KeyRing;
+use fsrepl_types::report::{Failure, FailureKind};
+use std::path::PathBuf;
+
+/// Returns the effects of installing `files`. With `checks_node`, also checks that this machine
+/// meets the requirements of the files that have changed.
+///
+/// # Errors
+/// The files are invalid, or cannot be used on this node.
+pub fn preview_config(
+    node: &Node,
+    files: &[FileImage],
+    checks_node: bool,
+) -> Result<NodePreview, Failure> {
+    let invalid = |problems: Vec<Problem>| {
+        let hint = "correct it; `understudy config check` lists all errors";
+        build_failure(node, Problem::summarize(&problems), hint)
+    };
+    let dir = std::path::absolute(&node.config.dir)
+        .map_err(|err| build_failure(node, err.to_string(), ""))?;
+    let revision = compute_revision(files);
+    let current = collect_config_files(&node.config).map(|packed| packed.files);
+    let is_installed = (current.as_deref()).is_ok_and(|own| compute_revision(own) == revision);
+    let candidate = match is_installed {
+        true => Candidate::installed(&dir),
+        false => {
+            Candidate::stage(&dir, files).map_err(|err| build_failure(node, err.to_string(), ""))?
+        }
+    };
+    let staged_modules = candidate.validate().map_err(invalid)?;
+    let cluster = candidate.load_cluster().map_err(invalid)?;
+    let warnings = match checks_node {
+        true => check_node(node, &candidate, &cluster, staged_modules.clone())?,
+        false => Vec::new(),
+    };
+    // Some defaults of a module depend on `cluster.toml`. They change when the daemon restarts,
+    // and must not count as changes of the module.
+    let reloaded = candidate.load_modules(&node.config.cluster);
+    let needs_new_daemon = reloaded.is_err();
+    let modules = reloaded.or_else(|_| candidate.load_modules(&cluster));
+    let name_nodes = |module: &Module| {
+        let names = module.nodes.iter().map(|&id| cluster.node_name(id).into());
+        (module.name.clone(), names.collect())
+    };
+    let mut preview = NodePreview {
+        revision,
+        is_installed,
+        has_local_edits: !is_installed
+            && !current.is_ok_and(|own| node.changes.applied.is_accepted(&own)),
+        needs_new_daemon,
+        members: cluster.nodes.iter().map(|one| one.name.clone()).collect(),
+        modules: staged_modules.iter().map(name_nodes).collect(),
+        changes: Vec::new(),
+        warnings,
+    };
+    let files = Files::with_keys(node, cluster, modules.map_err(invalid)?).ok_or_else(|| {
+        let hint = "run `understudy config check` there";
+        build_failure(node, "a key file is missing or invalid", hint)
+    })?;
+    for (module, change) in list_pending_changes(node, &files) {
+        preview.changes.push(PreviewedChange {
+            module,
+            key: change.key,
+            change: change.kind.into(),
+            activation: change.activation.into(),
+            coordination: change.coordination.into(),
+        });
+    }
+    Ok(preview)
+}
+
+fn build_failure(node: &Node, reason: impl Into<String>, hint: &str) -> Failure {
+    let operation = format!("the configuration cannot be used on {}", node.name());
+    Failure::new(FailureKind::Usage, operation, reason, hint)
+}
+
+/// Checks the requirements of `cluster.toml` and of the modules, as far as they have changed. An
+/// existing problem thus does not prevent an unrelated change. Returns the warnings.
+fn check_node(
+    node: &Node,
+    candidate: &Candidate,
+    cluster: &Cluster,
+    mut modules: Vec<Module>,
+) -> Result<Vec<String>, Failure> {
+    let Some(local) = cluster.node(node.name()) else {
+        let hint = "to remove it, run `understudy node remove` on another node";
+        return Err(build_failure(node, "it does not list this node", hint));
+    };
+    let state = &node.config.paths.state;
+    modules.retain(|module| {
+        let running = node.modules.get(&module.name);
+        module.nodes.contains(&local.id)
+            && running.is_none_or(|handle| handle.module.digest != module.digest)
+    });
+    (modules.iter_mut()).for_each(|module| module.resolve_volume_directories(state));
+    let has_cluster_changed = cluster.digest != *node.config.digest.read();
+    let mut findings = match has_cluster_changed {
+        true => check::check_local_node(cluster, &modules, local),
+        false => modules.iter().flat_map(check::check_module).collect(),
+    };
+    findings.extend(cluster_config::disks::check_disks(&modules, local, state));
+    // Received files get safe modes when they are installed.
+    if candidate.is_installed() {
+        findings.extend(check::check_writers(cluster, &modules, &node.config.dir));
+    }
+    let has_severity = |severity| move |finding: &&ConfigFinding| finding.severity == severity;
+    if let Some(error) = findings.iter().find(has_severity(Severity::Error)) {
+        let reason = format!("{}: {}", error.subject, error.text);
+        return Err(build_failure(node, reason, &error.hint));
+    }
+    (modules.iter()).try_for_each(|module| check_added_directories(node, module))?;
+    check_cluster_key(node, cluster)?;
+    check_quorum(node, cluster)?;
+    let warnings = findings.iter().filter(has_severity(Severity::Warning));
+    Ok(warnings
+        .map(|finding| format!("{}: {}", finding.subject, finding.text))
+        .collect())
+}
+
+/// Rejects a new directory that has files on the secondary, which would refuse to replicate.
+fn check_added_directories(node: &Node, module: &Module) -> Result<(), Failure> {
+    let (_, statuses) = node.status_store.local_module_statuses_with_version();
+    let facts = statuses
+        .get(&module.name)
+        .and_then(|one| one.facts.as_ref());
+    let is_secondary = facts
+        .map(|facts| &facts.candidate.replica)
+        .is_some_and(|replica| replica.current.is_some() && replica.role != Role::Primary);
+    let Some(running) = node.modules.get(&module.name).filter(|_| is_secondary) else {
+        return Ok(());
+    };
+    let is_new =
+        |path: &&PathBuf| (running.module.replicate.iter()).all(|one| one.directory != **path);
+    let mut added = module
+        .replicate
+        .iter()
+        .map(|one| &one.directory)
+        .filter(is_new);
+    match added.find(|path| !path.join(META_DIR).exists() && has_user_files(path)) {
+        Some(path) => Err(build_failure(
+            node,
+            format!(
+                "it is the secondary of {}, and has files in {}",
+                module.name,
+                path.display()
+            ),
+            "move them elsewhere, because the primary's content of a new directory is replicated",
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a new cluster key, with which this node could lose contact with the others.
+fn check_cluster_key(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
+    if KeyRing::load(&cluster.key_file).is_ok_and(|ring| ring != node.peers.keys.key_ring()) {
+        let reason = format!("{} differs from the key in use", cluster.key_file.display());
+        let hint = "restore the file, and change the key with `understudy key rotate`";
+        return Err(build_failure(node, reason, hint));
+    }
+    Ok(())
+}
+
+/// Rejects a new quorum that does not respond, and the accidental removal of the current one.
+fn check_quorum(node: &Node, cluster: &Cluster) -> Result<(), Failure> {
+    let running = &node.config.cluster.quorum;
+    let Some(quorum) = &cluster.quorum else {
+        if matches!(running, None | Some(Quorum::Disabled)) {
+            return Ok(());
+        }
+        let hint = "to remove the quorum, keep the table and set `kind = \"none\"`";
+        return Err(build_failure(node, "it has no [quorum] table", hint));
+    };
+    let client = QuorumClient::from_config(quorum, &cluster.name, &node.config.paths.state)
+        .map_err(|err| build_failure(node, err.to_string(), ""))?;
+    let is_unchanged = cluster.quorum == *running
+        && client.key_fingerprint() == node.quorum.client.key_fingerprint();
+    if !is_unchanged
+        && let Some(cause) = probe_quorum(&QuorumHandle::new(&client), &cluster.profile)
+    {
+        let reason = format!("cannot query {}: {cause}", quorum.description());
+        let hint = "check its address, the files in [quorum], and any firewall in between";
+        return Err(build_failure(node, reason, hint));
+    }
+    Ok(())
+}

@@ -1,0 +1,114 @@
+//! Switches a node between the witness and fencing, as `config apply` or a restart with edited files
+//! does (ADR 94). Each node changes on its own, so a fault can interrupt the change at any step.
+
+use super::log::node_name;
+use super::queue::Proc;
+use super::world::World;
+use cluster_core::controller::Input;
+use cluster_core::failover::{Event, Policy};
+use cluster_core::quorum::QuorumKind;
+use cluster_core::quorum::lease::may_adopt_new_arbiter;
+
+/// A node's arbiter. `false` stands for the configured one, and `true` for fencing.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ArbiterChoice {
+    /// The arbiter in the configuration files.
+    in_files: bool,
+    /// The arbiter with which the daemon started.
+    in_daemon: bool,
+    /// The arbiter of the running engine.
+    in_engine: bool,
+    /// True from a daemon start with another arbiter until the nodes agree on it. It is durable.
+    is_unconfirmed: bool,
+    /// The number of daemon ticks until the daemon restarts. The lease is pinned meanwhile.
+    ticks_until_restart: Option<u8>,
+}
+
+impl World {
+    /// Returns the policy under which a process of `node` arbitrates.
+    pub(super) fn policy_of(&self, node: usize, process: Proc) -> Policy {
+        let arbiter = self.hosts[node].arbiter;
+        let uses_fencing = match process {
+            Proc::Engine => arbiter.in_engine,
+            Proc::Daemon | Proc::App => arbiter.in_daemon,
+        };
+        let mut policy = self.config.policy;
+        if uses_fencing {
+            (policy.kind, policy.arbitrates_by_fencing) = (QuorumKind::None, true);
+        }
+        policy
+    }
+
+    /// Edits the files of `node`, and restarts its daemon after `ticks`.
+    pub(super) fn change_arbiter(&mut self, node: usize, uses_fencing: bool, ticks: u8) {
+        let arbiter = &mut self.hosts[node].arbiter;
+        (arbiter.in_files, arbiter.ticks_until_restart) = (uses_fencing, Some(ticks));
+    }
+
+    /// Gives both nodes the files of the first.
+    pub(super) fn finish_arbiter_change(&mut self) {
+        let wanted = self.hosts[0].arbiter.in_files;
+        if self.hosts[1].arbiter.in_files != wanted {
+            self.change_arbiter(1, wanted, 0);
+        }
+    }
+
+    /// Reads the arbiter from the files, for a starting daemon.
+    pub(super) fn load_arbiter(&mut self, node: usize) {
+        let arbiter = &mut self.hosts[node].arbiter;
+        arbiter.is_unconfirmed |= arbiter.in_daemon != arbiter.in_files;
+        (arbiter.in_daemon, arbiter.ticks_until_restart) = (arbiter.in_files, None);
+    }
+
+    /// Passes the daemon's arbiter to the engine.
+    pub(super) fn pass_arbiter_to_engine(&mut self, node: usize) {
+        let arbiter = &mut self.hosts[node].arbiter;
+        arbiter.in_engine = arbiter.in_daemon;
+    }
+
+    pub(super) fn is_arbiter_suspended(&self, node: usize) -> bool {
+        let arbiter = self.hosts[node].arbiter;
+        (arbiter.is_unconfirmed || arbiter.ticks_until_restart.is_some())
+            && !self.defects.never_suspends_arbiter
+    }
+
+    /// Performs the next step of a change, at a tick of the daemon.
+    pub(super) fn advance_arbiter_change(&mut self, node: usize) {
+        match &mut self.hosts[node].arbiter.ticks_until_restart {
+            Some(0) => return self.kill_daemon(node, true),
+            Some(ticks) => *ticks -= 1,
+            None => self.confirm_arbiter_with_peer(node),
+        }
+        self.notify_controller_of_arbiter(node);
+    }
+
+    pub(super) fn notify_controller_of_arbiter(&mut self, node: usize) {
+        let is_suspended = self.is_arbiter_suspended(node);
+        let known = self.hosts[node].daemon.as_ref().map(|daemon| {
+            let machine = daemon.controller.failover_state_machine();
+            machine.decision_inputs().is_arbiter_suspended
+        });
+        if known == Some(!is_suspended) {
+            self.run_controller(node, Input::Event(Event::ArbiterSuspended(is_suspended)));
+        }
+    }
+
+    fn confirm_arbiter_with_peer(&mut self, node: usize) {
+        let (local, peer) = (&self.hosts[node], &self.hosts[1 - node]);
+        let responds = self.net.is_connected()
+            && peer.daemon.is_some()
+            && peer.paused_until[Proc::Daemon as usize] <= self.now;
+        if local.arbiter.is_unconfirmed
+            && responds
+            && peer.arbiter.in_daemon == local.arbiter.in_daemon
+            && (self.defects.ignores_previous_grant
+                || may_adopt_new_arbiter(&local.disk.replica, &peer.disk.replica))
+        {
+            self.hosts[node].arbiter.is_unconfirmed = false;
+            self.pass_arbiter_to_engine(node);
+            self.log.info(self.now, node_name(node), || {
+                "confirms the new arbiter".into()
+            });
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Changes that are rejected, fail or are interrupted.
+
+use super::{
+    Bench, assert_status_ok, read_config, read_module, render_check, with_witness, write_script,
+};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use rustix::process::Signal;
+use serde_json::Value;
+use std::io::{BufRead, BufReader};
+use std::process::Child;
+use tests::cluster::setup::render_witness_quorum_toml;
+use tests::cluster::{Node, REACTION_TIMEOUT};
+use tests::engine::poll_until_some;
+use tests::lab::run_scenario;
+
+/// Asserts that a change is rolled back for a reason that contains `cause`.
+fn assert_rolled_back(bench: &Bench, cause: &str) {
+    let [a, b] = &bench.site.nodes;
+    let (files, edited) = (
+        (read_module(b), read_config(b, "cluster.toml")),
+        read_module(a),
+    );
+    let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
+    eprintln!("{output}");
+    assert!(code == Some(1) && output.contains(cause), "{output}");
+    assert!(
+        output.contains("previous configuration is in effect"),
+        "{output}"
+    );
+    for node in [a, b] {
+        assert_eq!(
+            (read_module(node), read_config(node, "cluster.toml")),
+            files
+        );
+    }
+    assert_eq!(
+        read_config(a, "../config.previous/modules/ledger/module.toml"),
+        edited
+    );
+    bench.clients.wait_for_acks(50, WORK_TIMEOUT);
+    assert_status_ok(a);
+}
+
+/// Starts `config apply`, and returns when a step with this `action` begins for the `count`th time.
+fn start_apply_until(node: &Node, action: &str, count: usize) -> Child {
+    let mut child = node.spawn_cli(&["config", "apply", "--yes", "--json", "--timeout", "8s"]);
+    let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
+    let mut steps = lines.map_while(Result::ok).filter(|line| {
+        serde_json::from_str::<Value>(line).expect("JSON")["step"]["action"] == action
+    });
+    assert!(steps.nth(count - 1).is_some(), "no step `{action}`");
+    child
+}
+
+/// Sends a signal to the command that `nsenter` has started.
+fn signal_apply(nsenter: &Child, signal: Signal) {
+    let children = format!("/proc/{0}/task/{0}/children", nsenter.id());
+    let pid = std::fs::read_to_string(children).expect("list the children");
+    tests::hosts::send_signal(pid.trim().parse().expect("one child"), signal);
+}
+
+/// Regression test: a missing certificate was found only at the other daemon's next start.
+#[test]
+fn change_that_one_node_cannot_use_is_rejected_before_anything_changes() {
+    run_scenario("c-apply-reject", SCENARIO_TIMEOUT, |lab| {
+        let bench = Bench::start(lab, "c-apply-reject", with_witness());
+        let [a, b] = &bench.site.nodes;
+        let original = read_config(a, "cluster.toml");
+        for name in ["http.pem", "http.key", "http.token"] {
+            let path = a.config_file(name).display().to_string();
+            a.host.run(["install", "--mode=600", "/dev/null", &path]);
+        }
+        let http = "[http]\ntls_port = 7443\ncertificate = \"http.pem\"\nkey = \"http.key\"\n\
+                    token_file = \"http.token\"\n";
+        let witness = render_witness_quorum_toml(bench.site.host_address(9), &bench.site.keys[1]);
+        for (text, cause) in [
+            (original.clone() + http, "cannot be used on b"),
+            (original.clone() + "[times]\nhold = 1\n", "times.hold"),
+            (
+                original.replace(":7409", ":7410"),
+                "cannot query the witness",
+            ),
+            (original.replace(&witness, ""), "no [quorum] table"),
+        ] {
+            a.edit_config("cluster.toml", |_| text);
+            let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
+            assert!(code == Some(2) && output.contains(cause), "{output}");
+            assert_eq!(read_config(b, "cluster.toml"), original);
+        }
+
+        // The files exist on both nodes now, but the daemons cannot use them.
+        for name in ["http.pem", "http.key", "http.token"] {
+            std::fs::copy(a.config_file(name), b.config_file(name)).expect("copy a file");
+        }
+        let pids = bench.list_pids();
+        a.edit_config("cluster.toml", |_| original + http);
+        assert_rolled_back(&bench, "[http]");
+        assert_eq!(bench.list_pids(), pids);
+        bench.finish();
+    });
+}
+
+#[test]
+fn failing_check_and_failing_application_are_rolled_back() {
+    run_scenario("c-apply-rollback", SCENARIO_TIMEOUT, |lab| {
+        let bench = Bench::start(lab, "c-apply-rollback", with_witness());
+        let (a, pids) = (&bench.site.nodes[0], bench.list_pids());
+        write_script(a, "broken", "echo wrong password; exit 1");
+        a.edit_module(|text| text + &render_check("broken", "restart"));
+        assert_rolled_back(&bench, "wrong password");
+        assert_eq!(bench.list_pids(), pids);
+        assert!(!a.config_file("modules/ledger/broken").exists());
+
+        a.edit_module(|text| text.replace("run = [", "run = [\"/bin/false\", "));
+        assert_rolled_back(&bench, "has failed on b");
+        bench.finish();
+    });
+}
+
+#[test]
+fn interrupted_command_leaves_no_module_stopped_and_is_completed_by_the_next() {
+    run_scenario("c-apply-killed", SCENARIO_TIMEOUT, |lab| {
+        let bench = Bench::start(lab, "c-apply-killed", with_witness());
+        let [a, b] = &bench.site.nodes;
+        let original = read_module(a);
+        let edit = |text: String| text.replace("ack = \"memory\"", "transport = \"plain\"");
+
+        a.edit_module(edit);
+        let mut child = start_apply_until(a, "start", 1);
+        signal_apply(&child, Signal::INT);
+        assert_eq!(child.wait().expect("wait for the command").code(), Some(1));
+        assert_eq!(
+            (read_module(a), read_module(b)),
+            (original.clone(), original)
+        );
+        bench.site.wait_in_sync_with_primary(0);
+
+        a.edit_module(edit);
+        let mut child = start_apply_until(a, "stop", 1);
+        b.wait_state("STOP", REACTION_TIMEOUT);
+        signal_apply(&child, Signal::KILL);
+        child.wait().expect("wait for the command");
+        let (code, output) = b.try_run_cli(["config", "apply", "--yes"]);
+        assert!(
+            code == Some(3) && output.contains("in progress"),
+            "{output}"
+        );
+        let is_resumed =
+            || (b.try_run_cli(["config", "apply", "--yes"]).0 == Some(0)).then_some(());
+        assert!(poll_until_some(REACTION_TIMEOUT * 2, is_resumed).is_some());
+        assert_status_ok(a);
+        assert_eq!(a.module_status()["transport"]["name"], "plain");
+        bench.finish();
+    });
+}
+
+#[test]
+fn node_that_fails_during_a_change_of_the_quorum_returns_to_the_previous_one() {
+    run_scenario("c-apply-crash", SCENARIO_TIMEOUT, |lab| {
+        let mut bench = Bench::start(lab, "c-apply-crash", with_witness());
+        let original = read_config(&bench.site.nodes[0], "cluster.toml");
+        let witness = render_witness_quorum_toml(bench.site.host_address(9), &bench.site.keys[1]);
+        let edited = original.replace(&witness, "\n[quorum]\nkind = \"none\"\n");
+        bench.site.nodes[0].edit_config("cluster.toml", |_| edited.clone());
+        let mut child = start_apply_until(&bench.site.nodes[0], "restart_daemons", 1);
+        bench.site.power_off(1);
+        assert_eq!(child.wait().expect("wait for the command").code(), Some(1));
+        bench.clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
+        assert_eq!(read_config(&bench.site.nodes[0], "cluster.toml"), original);
+        assert_eq!(read_config(&bench.site.nodes[1], "cluster.toml"), edited);
+
+        bench.site.power_on(1);
+        let [a, b] = &bench.site.nodes;
+        let has_returned = || (read_config(b, "cluster.toml") == original).then_some(());
+        assert!(poll_until_some(REACTION_TIMEOUT * 2, has_returned).is_some());
+        assert_status_ok(a);
+        bench.site.power_off(0);
+        bench.assert_takeover_by(1);
+    });
+}
+
+#[test]
+fn rollback_keeps_a_change_that_was_completed_while_the_failing_one_was_pending() {
+    run_scenario("c-apply-base", SCENARIO_TIMEOUT, |lab| {
+        let bench = Bench::start(lab, "c-apply-base", with_witness());
+        let a = &bench.site.nodes[0];
+        let original = read_module(a);
+        write_script(a, "broken", "exit 1");
+        a.edit_module(|text| text + &render_check("broken", "log"));
+        a.run_cli(["config", "push"]);
+        let file = a.config_file("modules/app/module.toml");
+        let module = "schema = 1\nkind = \"service\"\nnodes = [\"a\"]\n\
+                      [application]\nrun = [\"/bin/sleep\", \"600\"]\n";
+        std::fs::create_dir(a.config_file("modules/app")).expect("create a module");
+        std::fs::write(&file, module).expect("write module.toml");
+        a.run_cli(["config", "push"]);
+        a.run_cli(["start", "app"]);
+
+        let (code, output) = a.try_run_cli(["config", "apply"]);
+        assert!(
+            code == Some(1) && output.contains("in effect again"),
+            "{output}"
+        );
+        assert!(file.exists() && read_module(a) == original);
+        assert_status_ok(a);
+    });
+}

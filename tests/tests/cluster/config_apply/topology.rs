@@ -1,0 +1,168 @@
+//! Moves a module to other servers, and removes nodes and modules.
+
+use super::{Bench, assert_status_ok, read_module, with_witness};
+use crate::SCENARIO_TIMEOUT;
+use std::fs;
+use std::sync::Arc;
+use tests::cluster::{Node, REACTION_TIMEOUT, Site};
+use tests::engine::poll_until_some;
+use tests::lab::{Lab, run_scenario};
+
+/// Starts a cluster whose keys are next to `cluster.toml`, as an invitation requires.
+fn start_with_local_keys(lab: &Arc<Lab>, name: &str) -> Bench {
+    let mut site = Site::create_without_starting(lab, with_witness());
+    for node in &site.nodes {
+        for (shared, name) in site.keys.iter().zip(["cluster.key", "witness.key"]) {
+            fs::copy(shared, node.config_file(name)).expect("copy a key");
+            node.edit_config("cluster.toml", |text| {
+                text.replace(&shared.display().to_string(), name)
+            });
+        }
+    }
+    site.perform_first_start();
+    Bench::attach(site, name)
+}
+
+fn join_new_node(site: &Site, inviter: &Node, name: &'static str, host: u8) -> Node {
+    let mut node = site.start_spare_node(name, host);
+    let invitation = inviter.create_invitation(&[]);
+    node.join_cluster(&invitation);
+    invitation.wait_for_exit();
+    node.start_daemon();
+    node
+}
+
+#[test]
+fn cluster_moves_to_two_new_servers_with_eight_commands() {
+    run_scenario("c-move-pair", SCENARIO_TIMEOUT, |lab| {
+        let mut bench = start_with_local_keys(lab, "c-move-pair");
+        let [a, b] = &bench.site.nodes;
+        let (code, output) = a.try_run_cli(["node", "remove", "b"]);
+        assert!(
+            code == Some(3) && output.contains("module move"),
+            "{output}"
+        );
+
+        let c = join_new_node(&bench.site, a, "c", 3);
+        let d = join_new_node(&bench.site, a, "d", 4);
+        // Installing the application usually creates files.
+        fs::write(c.backing_dir().join("installed"), "").expect("write a file");
+        let command = "understudy module move db --from node2 --to node3 --yes";
+        let output = bench.run_task("move the secondary", a, command);
+        assert!(output.contains("was unprotected for"), "{output}");
+        assert!(!c.backing_dir().join("installed").exists());
+        let copies = fs::read_dir(c.backing_dir().join(".understudy/kept"));
+        let copy = copies
+            .expect("list the conflict copies")
+            .flatten()
+            .next()
+            .expect("a copy");
+        assert!(copy.path().join("tree/installed").exists());
+        let id = copy.file_name().display().to_string();
+        c.run_cli(["kept", "ledger", "remove", &id, "--node", "c"]);
+        assert!(
+            bench
+                .run_task("repeat it", a, command)
+                .contains("already in effect")
+        );
+        let command = "understudy module move db --from node1 --to node4 --yes";
+        bench.run_task("move the primary", a, command);
+        bench.run_task("remove a node", &c, "understudy node remove node1");
+        bench.run_task("remove a node", &c, "understudy node remove node2");
+        assert_status_ok(&c);
+
+        for old in [a, b] {
+            let entries = fs::read_dir(old.backing_dir()).expect("list the old copy");
+            assert!(entries.count() > 1, "{} keeps its data", old.name);
+            bench.run_task("release the old copy", old, "understudy release db");
+            fs::write(old.mounted_dir().join("local"), "").expect("a released copy is writable");
+        }
+        bench.run_task("change the key", &c, "understudy key rotate");
+
+        bench.site.nodes = [c, d];
+        bench.site.nodes[1].run_cli(["stop", "ledger", "--node", "d"]);
+        bench.site.nodes[1].stop_daemon();
+        bench.site.nodes[1].start_daemon();
+        bench.site.nodes[1].run_cli(["start", "ledger", "--node", "d"]);
+        bench.site.wait_in_sync_with_primary(0);
+        bench.site.nodes[0].power_off();
+        bench.assert_takeover_by(1);
+    });
+}
+
+#[test]
+fn dead_node_is_removed_and_refused_when_it_returns() {
+    run_scenario("c-move-dead", SCENARIO_TIMEOUT, |lab| {
+        let mut bench = start_with_local_keys(lab, "c-move-dead");
+        let c = join_new_node(&bench.site, &bench.site.nodes[0], "c", 3);
+        bench.site.power_off(1);
+        let a = &bench.site.nodes[0];
+        a.wait_phase("Alone", REACTION_TIMEOUT);
+
+        // Neither an edit nor a move may leave the module without its newest copy.
+        let original = read_module(a);
+        a.edit_module(|text| text.replace("[\"a\", \"b\"]", "[\"c\", \"b\"]"));
+        let (code, output) = a.try_run_cli(["config", "apply", "--yes"]);
+        assert!(
+            code == Some(3) && output.contains("module move"),
+            "{output}"
+        );
+        a.edit_module(|_| original);
+        let (code, output) = a.try_run_cli("module move ledger --from a --to c --yes".split(' '));
+        assert!(
+            code == Some(3) && output.contains("nor in sync"),
+            "{output}"
+        );
+
+        let command = "understudy module move db --from node2 --to node3 --yes";
+        bench.run_task("replace a dead secondary", a, command);
+        bench.run_task("remove a dead node", a, "understudy node remove node2");
+        assert_status_ok(a);
+
+        bench.site.power_on(1);
+        bench.site.nodes[1].wait_for_status("the refusal", REACTION_TIMEOUT, |status| {
+            status["reason"]
+                .as_str()
+                .is_some_and(|text| text.contains("was removed"))
+        });
+        assert_status_ok(&bench.site.nodes[0]);
+        bench.site.nodes[1] = c;
+        bench.site.wait_in_sync_with_primary(0);
+        bench.site.power_off(0);
+        bench.assert_takeover_by(1);
+    });
+}
+
+#[test]
+fn removed_module_stops_everywhere_and_keeps_its_data() {
+    run_scenario("c-module-remove", SCENARIO_TIMEOUT, |lab| {
+        let Bench { site, clients } = Bench::start(lab, "c-module-remove", with_witness());
+        let [a, b] = &site.nodes;
+        let (present, hidden) = (b.config_file("modules/ledger"), b.config_file("modules/.x"));
+        fs::rename(&present, &hidden).expect("hide the module");
+        let (code, output) = b.try_run_cli(["config", "apply", "--yes"]);
+        assert!(
+            code == Some(3) && output.contains("module remove"),
+            "{output}"
+        );
+        fs::rename(&hidden, &present).expect("restore the module");
+
+        assert_eq!(b.try_run_cli(["module", "remove", "ledger"]).0, Some(3));
+        assert!(super::PAGES[1].contains("understudy module remove db --yes"));
+        eprintln!("{}", b.run_cli(["module", "remove", "ledger", "--yes"]));
+        let history = clients.stop();
+        let address = site.virtual_address().to_string();
+        for (index, node) in site.nodes.iter().enumerate() {
+            assert!(!node.config_file("modules/ledger").exists());
+            assert!(!node.host.run(["ip", "address"]).contains(&address));
+            let is_gone = || {
+                node.try_run_cli(["release", "ledger"])
+                    .0
+                    .filter(|code| *code == 0)
+            };
+            assert!(poll_until_some(REACTION_TIMEOUT, is_gone).is_some());
+            site.assert_acked_writes_present(index, &history);
+        }
+        a.run_cli(["module", "remove", "ledger"]);
+    });
+}
