@@ -91,6 +91,8 @@ pub enum ModuleMessage {
     Presence(Presence),
     /// Whether the peer has been reachable for long enough to be relied on.
     Steady(bool),
+    /// The peer's daemon has restarted.
+    PeerRestarted,
     /// The condition of one of this node's components has changed.
     Health(Component, Condition),
     /// The measurements of the paths to the clients have changed.

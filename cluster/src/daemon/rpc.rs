@@ -222,6 +222,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                 PeerChange::Restarted => {
                     tracing::info!(peer = name, "the peer's daemon has restarted");
                     node.peers.outboxes.resend_state(peer);
+                    node.modules
+                        .dispatch_heartbeat_event(peer, PeerUpdate::Restarted);
                     node.changes.wake_reconciler();
                 }
                 PeerChange::Rebooted => tracing::warn!(peer = name, "the peer has rebooted"),

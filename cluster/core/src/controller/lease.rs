@@ -58,6 +58,13 @@ impl LeaseState {
         }
     }
 
+    /// Handles a restart of the peer's daemon.
+    pub(super) fn on_peer_restarted(&mut self, now: Moment) {
+        if let Some((_, lease)) = &mut self.primary {
+            lease.retry_transfer_after_peer_restart(now);
+        }
+    }
+
     /// Returns whether the pair can tolerate the failure of either node, or `None` if the pair is
     /// not in sync or this node is the secondary.
     pub fn can_survive_either_node_failure(&self) -> Option<bool> {

@@ -86,6 +86,8 @@ pub enum Input {
     Quorum(LeaseEvent, Duration),
     /// The new holder of the failover lease ([`Effect::MoveLease`]) could not be written to disk.
     LeaseMoveFailed(Session),
+    /// The peer's daemon has restarted.
+    PeerRestarted,
     /// Adding the virtual addresses ([`Effect::AddAddresses`]) failed, for the given reason.
     AddressesFailed(String),
     /// The named virtual address was lost, and is not restored until it is added again.
@@ -397,6 +399,7 @@ impl Controller {
             Input::LeaseMoveFailed(session) => {
                 self.lease.on_persisting_lease_holder_failed(session, now)
             }
+            Input::PeerRestarted => self.lease.on_peer_restarted(now),
             Input::AddressesFailed(reason) => {
                 if std::mem::take(&mut self.wants_addresses) {
                     self.dispatch_to_state_machine(Event::AppFailed(reason));

@@ -176,6 +176,17 @@ impl FailoverLease {
         self.begin_returning_lease_to_primary(now, &mut Vec::new());
     }
 
+    /// Handles a restart of the secondary's daemon, which has forgotten the round number and would
+    /// ignore `Take`. A transfer to the quorum starts again, without waiting for its timeout.
+    pub fn retry_transfer_after_peer_restart(&mut self, now: Moment) {
+        if matches!(
+            self.stage,
+            Stage::Confirming { .. } | Stage::Registering { .. } | Stage::Arming
+        ) {
+            self.begin_returning_lease_to_primary(now, &mut Vec::new());
+        }
+    }
+
     /// Processes an event and returns the actions. For a response from the quorum, the caller may
     /// pass the time at which it sent the request as `now`.
     pub fn handle_event(&mut self, now: Moment, event: &LeaseEvent) -> Vec<LeaseAction> {

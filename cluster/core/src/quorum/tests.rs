@@ -762,6 +762,35 @@ fn lease_moves_to_quorum_immediately_without_witness() {
     }
 }
 
+/// Regression test: when the daemons restarted one after the other, failover was impossible until the
+/// transfer timed out after 30 s, and `config apply` rolled back.
+#[test]
+fn reported_restart_of_the_secondary_repeats_the_lease_transfer_without_a_timeout() {
+    let (nodes, start) = ((NodeId(1), NodeId(2)), moment_at_ms(0));
+    let mut lease = FailoverLease::new(
+        QuorumKind::None,
+        LAN,
+        nodes,
+        numbered_generation(1),
+        0,
+        start,
+    );
+    lease.handle_event(start, &LeaseEvent::Tick);
+    lease.handle_event(start, &LeaseEvent::Message(LeaseMessage::Given(1)));
+    lease.retry_transfer_after_peer_restart(start);
+    run_lease_protocol(
+        &mut lease,
+        &mut SecondaryLease::default(),
+        &mut Witness::without_records(Uuid::nil()),
+        start + LAN.resend,
+    );
+    assert!(lease.can_survive_either_node_failing());
+
+    // A completed transfer is not repeated.
+    lease.retry_transfer_after_peer_restart(start + LAN.resend);
+    assert!(lease.can_survive_either_node_failing());
+}
+
 /// Regression test: the secondary's daemon restarted in the middle of a lease transfer (between the
 /// `Give` and `Take` messages) and forgot the round number. `Take` was repeated forever, and
 /// neither node could take over.

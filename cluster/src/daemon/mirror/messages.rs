@@ -41,6 +41,7 @@ impl Mirror {
                 }
                 self.feed_event_to_controller(Event::Presence(presence));
             }
+            ModuleMessage::PeerRestarted => self.feed_input_to_controller(Input::PeerRestarted),
             ModuleMessage::Steady(steady) => self.feed_event_to_controller(Event::Steady(steady)),
             ModuleMessage::Health(component, condition) => {
                 self.on_health_change(component, condition)

@@ -150,6 +150,7 @@ impl Modules {
         match event {
             PeerUpdate::Presence(presence) => known.0 = presence,
             PeerUpdate::Steady(steady) => known.1 = steady,
+            PeerUpdate::Restarted => {}
         }
         self.send_to_modules_mirrored_with(peer, || event.to_message());
     }
@@ -172,6 +173,8 @@ pub enum PeerUpdate {
     Presence(Presence),
     /// Whether the peer has been reachable long enough for non-urgent actions.
     Steady(bool),
+    /// The peer's daemon has restarted.
+    Restarted,
 }
 
 impl PeerUpdate {
@@ -179,6 +182,7 @@ impl PeerUpdate {
         match self {
             PeerUpdate::Presence(presence) => ModuleMessage::Presence(presence),
             PeerUpdate::Steady(steady) => ModuleMessage::Steady(steady),
+            PeerUpdate::Restarted => ModuleMessage::PeerRestarted,
         }
     }
 }
