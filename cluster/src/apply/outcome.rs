@@ -100,7 +100,10 @@ impl Expectation {
         let is = |is: fn(&ModuleReport) -> bool| now.values().any(|one| is(one));
         let is_farm = is(|one| one.kind == ModuleKind::Farm);
         let has_stopped_serving = |(node, report): (&&str, &&ModuleReport)| {
-            before.get(node).is_none_or(|old| old.is_serving()) && !report.is_serving()
+            // An added server is stopped until a later step starts it.
+            let must_serve =
+                (before.get(node)).map_or(report.state != State::Stop, |old| old.is_serving());
+            must_serve && !report.is_serving()
         };
         let is_down = match is_farm {
             true => now.iter().any(has_stopped_serving),
