@@ -163,6 +163,18 @@ impl CheckEvent {
     }
 }
 
+/// Returns the first module in `depends_on` that is not serving on this node.
+pub fn find_missing_dependency(node: &Node, module: &Module) -> Option<String> {
+    let is_serving = |name: &&String| {
+        (node.status_store.local_module_status(name)).is_some_and(|status| status.serves)
+    };
+    module
+        .depends_on
+        .iter()
+        .find(|name| !is_serving(name))
+        .cloned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -437,17 +437,7 @@ pub fn notify_modules_of_dependency_state(node: &Node) {
         if (handle.module.depends_on.iter()).any(|name| node.status_store.is_status_pending(name)) {
             continue;
         }
-        let serves = |name: &&String| {
-            node.status_store
-                .local_module_status(name)
-                .is_some_and(|shown| shown.serves)
-        };
-        let missing = handle
-            .module
-            .depends_on
-            .iter()
-            .find(|name| !serves(name))
-            .cloned();
+        let missing = super::parts::find_missing_dependency(node, &handle.module);
         let _ = handle
             .inputs
             .send(ModuleMessage::MissingDependency(missing));

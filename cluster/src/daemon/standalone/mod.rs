@@ -164,19 +164,7 @@ impl Standalone {
                 self.checks_on = on;
                 self.checks.set_enabled(on);
             }
-            ModuleMessage::MissingDependency(missing_dependency)
-                if missing_dependency != self.missing_dependency =>
-            {
-                let event = missing_dependency
-                    .clone()
-                    .map_or(ServiceEvent::WaitCleared, |name| {
-                        ServiceEvent::Wait(format!(
-                            "the module depends on {name}, which is not serving on this node"
-                        ))
-                    });
-                self.missing_dependency = missing_dependency;
-                self.handle_service_event(event);
-            }
+            ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),
             ModuleMessage::ConfigFilesChanged(module) => {
                 self.reset_farm_start_backoff();
                 if let Some(farm) = &self.farm {
@@ -256,8 +244,25 @@ impl Standalone {
         }
     }
 
+    fn set_missing_dependency(&mut self, missing: Option<String>) {
+        if missing == self.missing_dependency {
+            return;
+        }
+        let event = missing.as_ref().map_or(ServiceEvent::WaitCleared, |name| {
+            ServiceEvent::Wait(format!(
+                "the module depends on {name}, which is not serving on this node"
+            ))
+        });
+        self.missing_dependency = missing;
+        self.handle_service_event(event);
+    }
+
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
         let event = command_to_event(command)?;
+        // The periodic report may be outdated, and there has been none yet at boot.
+        if event == ServiceEvent::Start && self.machine.state() == State::Stop {
+            self.set_missing_dependency(parts::find_missing_dependency(&self.node, &self.module));
+        }
         self.reset_farm_start_backoff();
         self.handle_service_event(event);
         Ok(self.machine.reason_and_code().0.to_owned())
