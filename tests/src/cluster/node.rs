@@ -387,6 +387,12 @@ impl Node {
         )
     }
 
+    /// Returns the settings that the running engine reports.
+    pub fn query_engine_settings(&self) -> Result<Value, String> {
+        let sockets = (self.host).path_from_test_process(&self.dir_path("run/settings"));
+        control::send_control_request(&sockets, MODULE, "report", &json!({}), REQUEST_TIMEOUT)
+    }
+
     /// Waits until the engine has recorded the holder of the failover lease: `here`, `quorum` or
     /// `peer`. The daemon's status does not always show it.
     pub fn wait_lease_holder(&self, holder: &str, timeout: Duration) {

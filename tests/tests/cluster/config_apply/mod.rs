@@ -1,6 +1,7 @@
 //! The procedures of `docs/changing-configuration.md` and `docs/moving.md`, under client load.
 
 mod failures;
+mod keys;
 mod procedures;
 mod topology;
 

@@ -1,0 +1,193 @@
+//! The top-level keys of a mirror.
+
+use super::super::with_witness;
+use super::Class::{Live, Swap};
+use super::rig::{Rig, wait_for_text, wait_until};
+use super::{Case, Suite};
+use std::fs;
+use tests::cluster::REACTION_TIMEOUT;
+
+#[test]
+fn mirror_settings() {
+    SUITE.run_in_full_tier();
+}
+
+#[test]
+fn placement_of_a_mirror() {
+    PLACEMENT.run_in_full_tier();
+}
+
+/// Returns the targets of the file descriptors of the primary's engine.
+fn list_engine_files(rig: &Rig) -> String {
+    let pid = rig.site.nodes[rig.primary()].engine_pid();
+    let entries = fs::read_dir(format!("/proc/{}/fd", pid.expect("an engine")));
+    let entries = entries.expect("list the descriptors").flatten();
+    let targets = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
+    format!("{:?}", targets.collect::<Vec<_>>())
+}
+
+/// Stops the module on `a` or `b` until the other node serves alone, and starts it again.
+fn restart_on(rig: &Rig, index: usize, while_stopped: impl FnOnce()) {
+    let node = &rig.site.nodes[index];
+    node.send_local_module_request("stop");
+    node.wait_state("STOP", REACTION_TIMEOUT);
+    rig.site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
+    while_stopped();
+    node.send_local_module_request("start");
+}
+
+pub(super) const SUITE: Suite = Suite {
+    name: "c-keys-mirror",
+    start: |lab| {
+        let rig = Rig::create(lab, with_witness());
+        rig.set_cluster("times.settle = '1s'");
+        rig.set_module("resync_max_rate = '10KiB/s'");
+        rig.start_mirror()
+    },
+    cases: &[
+        Case {
+            keys: "module.ack",
+            class: Swap,
+            change: |rig| rig.set_module("ack = 'fsync'"),
+            // Only a primary that acknowledges writes early reports a lag.
+            observe: |rig| {
+                let status = || rig.status(rig.primary());
+                wait_until("the lag", status, |status| status["lag"].is_object());
+            },
+        },
+        Case {
+            keys: "module.transport",
+            class: Swap,
+            change: |rig| rig.set_module("transport = 'plain'"),
+            observe: |rig| {
+                assert!(!list_engine_files(rig).contains("io_uring"));
+                (0..2).for_each(|at| assert_eq!(rig.status(at)["transport"]["name"], "plain"));
+            },
+        },
+        Case {
+            keys: "module.low_latency",
+            class: Swap,
+            change: |rig| rig.set_module("low_latency = true"),
+            observe: |rig| assert!(list_engine_files(rig).contains("/dev/cpu_dma_latency")),
+        },
+        Case {
+            keys: "module.idmap",
+            class: Swap,
+            change: |rig| rig.set_module("idmap = true"),
+            // The effect depends on the kernel, so this uses the reports of the engines.
+            observe: |rig| (0..2).for_each(|at| assert_eq!(rig.engine_spec(at)["idmap"], true)),
+        },
+        Case {
+            keys: "module.keep_budget",
+            class: Swap,
+            change: |rig| rig.set_module("keep_budget = '7MiB'"),
+            // The resync that this starts would take half an hour.
+            observe: |rig| {
+                let primary = rig.primary();
+                let script = "head -c 18M /dev/urandom > $LAB/data/large";
+                restart_on(rig, 1 - primary, || drop(rig.run_on(primary, script)));
+                let read_budget = || rig.status(1 - primary)["consistent"]["budget_bytes"].clone();
+                wait_until("the snapshot", read_budget, |budget| *budget == 7 << 20);
+            },
+        },
+        Case {
+            keys: "module.resync_max_rate",
+            class: Live,
+            change: |rig| rig.set_module("resync_max_rate = '100MiB/s'"),
+            observe: |rig| rig.wait_until_ok(),
+        },
+        Case {
+            keys: "application.probe",
+            class: Live,
+            change: |rig| {
+                rig.write_module_script("probe", "echo $UNDERSTUDY_NODE >> $LAB/probed");
+                rig.set_module("application.probe = 'probe'");
+            },
+            observe: |rig| {
+                let primary = rig.swap();
+                rig.wait_for_file("probed", rig.site.nodes[primary].name);
+            },
+        },
+        Case {
+            keys: "module.preferred_node module.failback",
+            class: Live,
+            change: |rig| {
+                let name = rig.site.nodes[rig.primary()].name;
+                rig.set_module(&format!("preferred_node = '{name}'\nfailback = true"));
+            },
+            observe: |rig| {
+                let preferred = rig.primary();
+                restart_on(rig, preferred, || ());
+                rig.site.wait_in_sync_with_primary(preferred);
+            },
+        },
+        Case {
+            keys: "module.start_after_power_cut",
+            class: Live,
+            change: |rig| rig.set_module("start_after_power_cut = true"),
+            observe: |rig| {
+                let primary = rig.primary();
+                rig.site.nodes[1 - primary].freeze();
+                rig.site.power_off(primary);
+                rig.site.power_off(1 - primary);
+                rig.site.power_on(primary);
+                rig.site.nodes[primary].wait_phase("Alone", REACTION_TIMEOUT);
+                rig.site.power_on(1 - primary);
+                rig.site.wait_in_sync_with_primary(primary);
+            },
+        },
+        Case {
+            keys: "module.alike",
+            class: Live,
+            change: |rig| {
+                rig.write_module_script("alike", "echo \"colour = $UNDERSTUDY_NODE\"");
+                rig.set_module("alike = 'alike'");
+            },
+            observe: |rig| {
+                let status = || rig.site.nodes[0].try_run_cli(["status", "--json"]).1;
+                wait_for_text("not_alike", status);
+            },
+        },
+    ],
+};
+
+pub(super) const PLACEMENT: Suite = Suite {
+    name: "c-keys-placement",
+    start: |lab| {
+        let rig = Rig::create(lab, with_witness());
+        rig.set_cluster("times.settle = '1h'");
+        rig.set_module("preferred_node = 'a'\nfailback = true");
+        rig.write(
+            "a/config/modules/agent/module.toml",
+            "schema = 1\nkind = 'service'\nnodes = ['a']\nboot = 'on'\ndepends_on = ['ledger']\n\
+             application.run = ['$LAB/launch', '/bin/sleep', '3600']",
+        );
+        rig.start_mirror()
+    },
+    cases: &[
+        // The restart of the daemons must not restart the service that depends on the mirror.
+        Case {
+            keys: "module.preferred_node",
+            class: Live,
+            change: |rig| {
+                wait_until(
+                    "both applications",
+                    || rig.count_starts(),
+                    |count| *count == 2,
+                );
+                rig.set_module("preferred_node = 'b'");
+            },
+            // The next case observes the failback.
+            observe: |rig| assert_eq!(rig.primary(), 0),
+        },
+        Case {
+            keys: "times.settle",
+            class: Live,
+            change: |rig| {
+                rig.run_cli("module remove agent --yes");
+                rig.set_cluster("times.settle = '15s'");
+            },
+            observe: |rig| rig.site.wait_in_sync_with_primary(1),
+        },
+    ],
+};
