@@ -11,6 +11,7 @@ use super::holders::{Holder, find_processes_using_dir};
 
 use super::mountinfo::{self, Mount};
 use super::private::clone_mount_at;
+use super::scratch::is_scratch_layer;
 use super::writable;
 use crate::limits::{
     LOG_RATE_LIMIT_INTERVAL, LOST_MOUNTS, MAX_RELOCATED_MOUNTS, MOUNT_CHECK_INTERVAL,
@@ -355,6 +356,8 @@ impl MountGuard {
             .iter()
             .copied()
             .skip_while(|mount| self.preexisting.contains(&mount.id))
+            // A secondary tolerates a scratch layer, whose writes do not reach the directory.
+            .filter(|mount| replica.is_some() || !is_scratch_layer(mount))
             .collect();
         let Some((top, lower)) = later.split_last() else {
             return MountStep::Cover { is_exposed: true };

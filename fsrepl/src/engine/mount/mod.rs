@@ -7,6 +7,7 @@ pub mod holders;
 pub mod mountinfo;
 pub mod nested;
 pub mod private;
+pub mod scratch;
 pub mod volume;
 pub mod volume_users;
 pub(super) mod writable;
@@ -430,10 +431,10 @@ pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
 
 // Removal, at the next start, of the mounts that a killed engine left on its directory.
 //
-// Only two kinds of mount are ever removed: FUSE mounts of our type whose engine is dead, and
-// covers (read-only mounts that protect the directory). A cover is recognised from the mount table
-// rather than from a file, which could be lost: it is a read-only bind mount of the very directory
-// that it covers.
+// Only three kinds of mount are ever removed: FUSE mounts of our type whose engine is dead, scratch
+// layers, and covers (read-only mounts that protect the directory). A cover is recognised from the
+// mount table rather than from a file, which could be lost: it is a read-only bind mount of the
+// very directory that it covers.
 
 /// Removes the mounts that killed engines left on `dir`, topmost first, and returns a message for
 /// each. Stops at the first mount that is not ours.
@@ -499,6 +500,7 @@ pub(super) fn find_protective_read_only_mount_id(dir: &Path) -> Result<Option<u6
 enum StaleMountKind {
     Engine,
     Cover,
+    Scratch,
 }
 
 impl StaleMountKind {
@@ -506,6 +508,7 @@ impl StaleMountKind {
         match self {
             StaleMountKind::Engine => "the stale mount of a killed replication engine",
             StaleMountKind::Cover => "the read-only mount of a killed replication engine",
+            StaleMountKind::Scratch => "the scratch layer for package scripts",
         }
     }
 }
@@ -520,6 +523,9 @@ fn find_topmost_stale_mount(dir: &Path) -> Result<Option<(StaleMountKind, u64)>,
     };
     if top.fs_type == FUSE_FS_TYPE {
         return Ok(Some((StaleMountKind::Engine, top.id)));
+    }
+    if scratch::is_scratch_layer(top) {
+        return Ok(Some((StaleMountKind::Scratch, top.id)));
     }
     let parent_mount = mounts.iter().find(|m| m.id == top.parent);
     let is_cover = |parent_mount: &&Mount| {

@@ -34,6 +34,8 @@ pub struct Mount {
     pub superblock_read_only: bool,
     /// The file system type, including the subtype (`fuse.understudy`).
     pub fs_type: String,
+    /// The device or name from which the file system was mounted.
+    pub source: PathBuf,
     /// The layers of an overlay. It is empty for other file systems.
     pub layers: OverlayLayers,
 }
@@ -134,8 +136,9 @@ pub(super) fn parse_line(line: &[u8]) -> Option<Mount> {
     // The optional propagation fields end with a single dash, which is followed by the type.
     fields.by_ref().find(|field| *field == b"-")?;
     let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
-    // The source precedes the superblock's options, which start with `ro` or `rw`.
-    let options = fields.nth(1).unwrap_or_default();
+    let source = unescape_path(fields.next().unwrap_or_default());
+    // The superblock's options start with `ro` or `rw`.
+    let options = fields.next().unwrap_or_default();
     let superblock_read_only = options == b"ro" || options.starts_with(b"ro,");
     let layers = match fs_type.as_str() {
         OVERLAY_FS_TYPE => OverlayLayers::parse(options),
@@ -150,6 +153,7 @@ pub(super) fn parse_line(line: &[u8]) -> Option<Mount> {
         read_only,
         superblock_read_only,
         fs_type,
+        source,
         layers,
     })
 }

@@ -1,0 +1,109 @@
+//! A disposable writable layer over a write-protected replica, for package scripts (ADR 98).
+//!
+//! The layer is an overlay whose lower directory is the read-only cover, so no write reaches the
+//! replica. The cover stays in place below it, and protects the directory once it is unmounted.
+//! Like a cover, a layer is recognised from the mount table. A starting engine removes it.
+
+use super::mountinfo::{self, Mount};
+use crate::limits::STALE_MOUNTS;
+use crate::sys::{enter_new_mount_namespace, run_in_disposable_thread};
+use rustix::fs::{Mode, OFlags, StatVfsMountFlags, fstatvfs};
+use rustix::mount::{MountFlags, mount};
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+
+/// The mount source that identifies a scratch layer.
+const SOURCE: &str = "understudy-scratch";
+/// With this option, `chown -R` does not copy the content of the files. Some kernels reject it.
+const METADATA_ONLY_COPIES: &str = ",metacopy=on,redirect_dir=on";
+
+pub(super) fn is_scratch_layer(mount: &Mount) -> bool {
+    mount.fs_type == "overlay" && mount.source == Path::new(SOURCE)
+}
+
+/// Returns the canonical path of `dir` and the ID of its topmost mount, if that is a scratch layer.
+fn find(dir: &Path) -> Option<(PathBuf, u64)> {
+    let dir = mountinfo::canonicalize_mount_point(dir).ok()?;
+    let table = mountinfo::list_mounts().ok()?;
+    let top = *mountinfo::mounts_stacked_on(&table, &dir).ok()?.last()?;
+    is_scratch_layer(top).then_some((dir, top.id))
+}
+
+/// Returns true if the topmost mount on `dir` is a scratch layer.
+pub fn is_mounted(dir: &Path) -> bool {
+    find(dir).is_some()
+}
+
+/// Mounts a scratch layer on `dir`. Its changes are stored in the new directory `storage`.
+///
+/// # Errors
+/// `dir` is not write-protected, or the file system of `storage` cannot hold an overlay.
+pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
+    mountinfo::reject_untrusted_symlink(dir)?;
+    // Descriptors need no escaping in the options, and cannot be redirected after the check.
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let lower = rustix::fs::open(dir, flags, Mode::empty())?;
+    if !fstatvfs(&lower)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        return Err(io::Error::other("the directory is not write-protected"));
+    }
+    let create = |name: &str| {
+        let path = storage.join(name);
+        (fs::DirBuilder::new().recursive(true).mode(0o700)).create(&path)?;
+        File::open(path)
+    };
+    let (upper, work) = (create("upper")?, create("work")?);
+    let path_of = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
+    // The root of an overlay has the owner and mode of the upper directory.
+    let root = fs::metadata(path_of(&lower))?;
+    fchown(&upper, Some(root.uid()), Some(root.gid()))?;
+    upper.set_permissions(root.permissions())?;
+    let (upper, work) = (OwnedFd::from(upper), OwnedFd::from(work));
+    let [lower_path, upper_path, work_path] = [&lower, &upper, &work].map(path_of);
+    let mount_with = |extra: &str| -> io::Result<()> {
+        let options = CString::new(format!(
+            "lowerdir={lower_path},upperdir={upper_path},workdir={work_path},index=off{extra}"
+        ))?;
+        let flags = MountFlags::NOSUID | MountFlags::NODEV;
+        Ok(mount(SOURCE, &lower_path, "overlay", flags, &*options)?)
+    };
+    mount_with(METADATA_ONLY_COPIES).or_else(|_| mount_with(""))
+}
+
+/// Unmounts the scratch layers on top of `dir`. A process that still uses one keeps its files, and
+/// remains unable to modify the replica.
+///
+/// # Errors
+/// A layer could not be unmounted.
+pub fn detach(dir: &Path) -> io::Result<()> {
+    for _ in 0..STALE_MOUNTS {
+        let Some((dir, id)) = find(dir) else {
+            return Ok(());
+        };
+        mountinfo::lazy_unmount_if_topmost(&dir, id)?;
+    }
+    Err(io::Error::other(
+        "the directory has too many scratch layers",
+    ))
+}
+
+/// Runs `operation` such that it reaches the replicas in `dirs` instead of their scratch layers.
+///
+/// If there is a layer, it runs in a private mount namespace. Its changes to the mounts therefore
+/// never expose a replica to a package script.
+///
+/// # Errors
+/// The namespace could not be prepared.
+pub fn run_below<T: Send>(dirs: &[PathBuf], operation: impl FnOnce() -> T + Send) -> io::Result<T> {
+    if !dirs.iter().any(|dir| is_mounted(dir)) {
+        return Ok(operation());
+    }
+    run_in_disposable_thread(|| {
+        enter_new_mount_namespace()?;
+        dirs.iter().try_for_each(|dir| detach(dir))?;
+        Ok(operation())
+    })
+}
