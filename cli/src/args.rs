@@ -117,6 +117,8 @@ pub enum Command {
     Failover(SwitchArgs),
     /// Enable or disable the health checks of a module
     Checks(SwitchArgs),
+    /// Begin or end the maintenance of a node or a module
+    Maintenance(MaintenanceArgs),
     /// Reset the failure counters of a module
     Reset(ModuleNodeArgs),
     /// Make the directories of a stopped module read-only again
@@ -161,6 +163,9 @@ pub enum Command {
     /// Run a module's replication engine (started by the daemon)
     #[command(hide = true)]
     Engine(EngineArgs),
+    /// Report a run of the package manager to the daemon (called by dpkg)
+    #[command(hide = true)]
+    PackageHook(PackageHookArgs),
     /// Run a witness, which prevents split brain, on a third host
     Witness(WitnessArgs),
     /// Create a new cluster configuration on this node

@@ -147,6 +147,46 @@ pub struct SwitchArgs {
     pub order: ModuleNodeArgs,
 }
 
+const MAINTENANCE_EXAMPLES: &str = "\
+Examples:
+  Move all modules away from this node:      understudy maintenance on
+  Return node2 to service:                   understudy maintenance off --node node2
+  Stop managing the application of db:       understudy maintenance on db
+
+A node in maintenance runs no modules and is never promoted. A module in maintenance keeps its
+replication and its virtual IPs, but its application is neither started nor checked.";
+
+/// The arguments of `maintenance`.
+#[derive(Clone, Debug, Args)]
+#[command(after_help = MAINTENANCE_EXAMPLES)]
+pub struct MaintenanceArgs {
+    /// Whether to begin or end the maintenance
+    #[arg(value_name = "on|off")]
+    pub to: Switch,
+    /// Module whose application is maintained [default: the maintenance applies to a node]
+    #[arg(value_name = "MODULE")]
+    pub module: Option<String>,
+    /// Node that is maintained [default: this node]
+    #[arg(long, value_name = "NODE", conflicts_with = "module")]
+    pub node: Option<String>,
+    /// Begin the maintenance of a node even if a service goes down
+    #[arg(long, short, conflicts_with = "module")]
+    pub yes: bool,
+    #[command(flatten)]
+    pub pace: OperationOptions,
+}
+
+/// The arguments of `package-hook`.
+#[derive(Clone, Debug, Args)]
+pub struct PackageHookArgs {
+    /// Process ID of the package manager
+    #[arg(value_name = "PID")]
+    pub pid: u32,
+    /// The package manager has finished
+    #[arg(long)]
+    pub finished: bool,
+}
+
 const WAIT_EXAMPLES: &str = "\
 Examples:
   Wait until this node is an in-sync primary:   understudy wait db --state PRIM

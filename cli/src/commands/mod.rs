@@ -10,6 +10,7 @@ mod kept;
 mod key;
 mod lifecycle;
 mod log;
+mod maintenance;
 mod module;
 mod process;
 mod replica;
@@ -48,6 +49,8 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Promote(args) => lifecycle::promote_node(args, global),
         Command::Failover(args) => switch::set_automatic_failover(args, global),
         Command::Checks(args) => switch::set_checks_enabled(args, global),
+        Command::Maintenance(args) => maintenance::run_maintenance(args, global),
+        Command::PackageHook(args) => maintenance::run_package_hook(args, global),
         Command::Reset(args) => switch::reset_failure_count(args, global),
         Command::Guard(args) => switch::set_write_protection(args, true, global),
         Command::Unguard(args) => switch::set_write_protection(args, false, global),

@@ -6,6 +6,7 @@ use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
 use crate::writers::{UnsafeFile, WriterPolicy};
 use cluster_core::quorum::fence::longest_io_suspension;
+use fsrepl::engine::mount::scratch;
 use fsrepl_net::wire::keys::{KeyError, KeyRing};
 use fsrepl_types::report::format_bytes;
 use serde::{Deserialize, Serialize};
@@ -452,9 +453,9 @@ fn check_volume(module: &Module, replicate: &ReplicateConfig, findings: &mut Con
 fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     let shown = directory.display();
     let kind = system::find_file_system_type(directory);
-    // The FUSE mount of a running or killed replication engine hides the directory. Skip it,
-    // because the engine checks the directory when it starts.
-    if kind.as_deref() == Some("fuse.understudy") {
+    // The FUSE mount of a running or killed replication engine hides the directory, and so does a
+    // scratch layer. Skip it, because the engine checks the directory when it starts.
+    if kind.as_deref() == Some("fuse.understudy") || scratch::is_mounted(directory) {
         return;
     }
     let metadata = match std::fs::metadata(directory) {

@@ -101,11 +101,13 @@ const isNew = (module) => module.kind === "mirror" && module.nodes.every((on) =>
 /** Cards lose their colour while the node is unreachable, because the status may be stale. */
 const cardClass = (level) => `card ${state.unreachable ? "" : level}`;
 
+const maintenanceBadge = () => [" ", h("span", { class: "level maintenance" }, t("maintenance"))];
+
 function card(module, fallback) {
   const { level, code, what, lost, todo } = verdict(module);
   return h("section", { id: `card-${module.name}`, class: cardClass(level) },
     h("h2", {}, h("a", { id: `module-${module.name}`, href: `#/module/${encodeURIComponent(module.name)}` }, module.name), " ",
-      h("span", { class: "level" }, state.unreachable ? t("last_known") : level.toUpperCase())),
+      h("span", { class: "level" }, state.unreachable ? t("last_known") : level.toUpperCase()), module.nodes.some((on) => on.maintenance) && maintenanceBadge()),
     h("div", { lang: "en" }, h("p", {}, withCode(what)), lost && h("p", {}, withCode(lost)), todo && h("p", {}, h("strong", {}, withCode(todo)))),
     !state.unreachable && (remedyButton(module.name, code) ?? fallback));
 }
@@ -129,7 +131,7 @@ function overview() {
 }
 
 const nodeCard = (on) => h("section", { class: cardClass(!on.reachable ? "critical" : on.readiness === "ready" ? "ok" : "warning") },
-  h("h2", {}, on.node, " ", h("span", { class: "level" }, on.reachable ? on.state : t("unreachable"))),
+  h("h2", {}, on.node, " ", h("span", { class: "level" }, on.reachable ? on.state : t("unreachable")), on.node_maintenance && maintenanceBadge()),
   h("p", { lang: "en" }, on.reason),
   on.reachable && on.congestion && h("p", {}, h("strong", {}, t("congested", { size: formatSize(on.congestion.bytes), seconds: on.congestion.seconds.toFixed(1) }))),
   on.reachable && h("p", { class: "quiet" }, on.data, " ", on.since && [t("since"), " ", timeElement(on.since)]));

@@ -8,11 +8,13 @@
 //! - [`node_health`]: whether this node's disks, engine and client network work;
 //! - [`quorum`]: which node may continue without its peer;
 //! - [`failover`]: the state machine of one module on one node, as a table;
+//! - [`maintenance`]: what the maintenance of a node means for each module;
 //! - [`controller`]: combines the above for one module.
 
 pub mod controller;
 pub mod failover;
 pub mod heartbeat;
+pub mod maintenance;
 pub mod node_health;
 pub mod quorum;
 pub mod replica;

@@ -167,6 +167,8 @@ pub struct NodeReport {
     pub faults: Vec<String>,
     /// The modules that `config apply` has stopped, and has to start again.
     pub held: BTreeSet<String>,
+    /// True if the node is in maintenance, and therefore starts no module.
+    pub is_in_maintenance: bool,
     pub modules: BTreeMap<String, ModuleReport>,
 }
 
@@ -199,6 +201,8 @@ pub struct ModuleReport {
     pub fails_back_here: bool,
     pub depends_on: Vec<String>,
     pub is_arbiter_suspended: bool,
+    /// True if the module is in maintenance on this node.
+    pub is_in_maintenance: bool,
     pub can_fail_over: CanFailOver,
     pub replica: Option<Replica>,
     pub failure: Option<LastFailure>,

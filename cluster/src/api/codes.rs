@@ -49,6 +49,8 @@ pub enum HealthCode {
     Stopped,
     Drained,
     PartlyUp,
+    Maintenance,
+    NodeMaintenance,
 
     // Critical.
     NodeFailed,
@@ -130,6 +132,8 @@ pub enum FindingCode {
     HttpUnavailable,
     KeyMismatch,
     NearlyFull,
+    Maintenance,
+    NodeMaintenance,
     Network,
     NoQuorum,
     NotifyFailed,

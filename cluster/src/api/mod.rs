@@ -9,6 +9,7 @@
 pub mod apply;
 pub mod codes;
 pub mod keys;
+pub mod maintenance;
 pub mod setup;
 pub mod status;
 
@@ -49,6 +50,16 @@ pub enum Request {
     /// Enables or disables, according to `on`, the read-only mounts that protect a stopped module's
     /// directories from writes.
     Guard(ModuleCommand),
+    /// Begins or ends the maintenance of a module, according to `on`.
+    Maintenance(ModuleCommand),
+    /// Begins, ends or inspects the maintenance of a node. Returns [`maintenance::NodeMaintenance`].
+    NodeMaintenance(maintenance::NodeMaintenanceRequest),
+    /// Reports that the package manager with this PID is about to run package scripts on this node,
+    /// or has finished.
+    PackageRun {
+        pid: u32,
+        is_finished: bool,
+    },
     /// Returns the [`status::ClusterStatus`] of one module or of all modules.
     Status {
         #[serde(default)]
@@ -203,6 +214,7 @@ impl Request {
             | Request::Failover(command)
             | Request::Checks(command)
             | Request::Drain(command)
+            | Request::Maintenance(command)
             | Request::Guard(command) => Some(command),
             _ => None,
         }
@@ -213,6 +225,7 @@ impl Request {
         match self {
             Request::ReadLog(LogRequest { node, .. })
             | Request::RestoreSnapshot { node, .. }
+            | Request::NodeMaintenance(maintenance::NodeMaintenanceRequest { node, .. })
             | Request::Support { node } => node.as_deref(),
             _ => None,
         }

@@ -317,6 +317,12 @@ pub struct ModuleState {
     /// The first loop devices that the module's volumes no longer use, but that are still attached.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stale_devices: Vec<String>,
+    /// True if the module is in maintenance on this node, so that its application is not managed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub maintenance: bool,
+    /// True if the node is in maintenance.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub node_maintenance: bool,
     /// The program version of the running engine. It is empty if there is none or the version is
     /// unknown.
     pub engine_version: String,

@@ -201,6 +201,10 @@ pub enum PlanError {
     NoCurrentCopy { module: String },
     #[error("{module} cannot move to {node}, which is unreachable")]
     DestinationAbsent { module: String, node: String },
+    #[error("the application of {module} must be stopped, but the module is in maintenance")]
+    ModuleInMaintenance { module: String },
+    #[error("{module} must be started on {node}, which is in maintenance")]
+    NodeInMaintenance { module: String, node: String },
 }
 
 impl PlanError {
@@ -223,6 +227,12 @@ impl PlanError {
                 "restore them, because they are needed to stop it, and run `understudy module \
                  remove {module}`"
             ),
+            PlanError::ModuleInMaintenance { module } => {
+                format!("run `understudy maintenance off {module}` first")
+            }
+            PlanError::NodeInMaintenance { node, .. } => {
+                format!("run `understudy maintenance off --node {node}` first")
+            }
             PlanError::NoCurrentCopy { module } => {
                 format!("start {module}, and wait until that node is in sync")
             }
@@ -247,6 +257,7 @@ pub fn build_plan(survey: &Survey, purpose: &Purpose) -> Result<Plan, PlanError>
     };
     planner.check_preconditions()?;
     planner.add_steps()?;
+    planner.check_maintenance()?;
     planner.add_interruptions_of_dependents();
     Ok(planner.plan)
 }
@@ -455,6 +466,28 @@ impl Planner<'_> {
                     self.require_healthy_cluster(key)?
                 }
                 _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a plan that would stop or start anything that is in maintenance.
+    fn check_maintenance(&self) -> Result<(), PlanError> {
+        let survey = self.survey;
+        for Interruption { module, .. } in &self.plan.interruptions {
+            if survey.hosts(module).any(|(_, one)| one.is_in_maintenance) {
+                let module = module.clone();
+                return Err(PlanError::ModuleInMaintenance { module });
+            }
+        }
+        let is_in_maintenance =
+            |node: &&String| survey.report(node).is_some_and(|one| one.is_in_maintenance);
+        for step in &self.plan.steps {
+            if let Step::Start { module, nodes } = step
+                && let Some(node) = nodes.iter().find(is_in_maintenance)
+            {
+                let (module, node) = (module.clone(), node.clone());
+                return Err(PlanError::NodeInMaintenance { module, node });
             }
         }
         Ok(())

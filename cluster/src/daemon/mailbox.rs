@@ -9,6 +9,7 @@ use crate::arbiter;
 use crate::engine::ProcessEvent;
 use crate::module::application::AppEvent;
 use crate::module::checks::{self, CheckEvent, Checks, DriftValues};
+use crate::module::presence::ApplicationPresence;
 use crate::module::process::CommandError;
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
@@ -81,6 +82,14 @@ impl ClientPaths {
     }
 }
 
+/// The result of looking for an application that may have been stopped or started externally.
+pub struct ApplicationSearch {
+    pub id: u64,
+    pub presence: ApplicationPresence,
+    /// The channel of a caller that waits until it is dropped.
+    pub waiter: Option<Sender<()>>,
+}
+
 /// A message for a module's thread.
 pub enum ModuleMessage {
     /// An event from the module's engine. The ID tells which start of the engine it belongs to.
@@ -136,6 +145,13 @@ pub enum ModuleMessage {
     Drain(bool),
     /// Enable or disable the module's health checks.
     Checks(bool),
+    /// The maintenance of the module or of this node may have begun or ended.
+    MaintenanceChanged,
+    /// A package manager is about to run package scripts. The channel is dropped when they may run.
+    PackageRunStarted(Sender<()>),
+    /// A package manager has finished. The channel is dropped when its effects have been examined.
+    PackageRunFinished(Sender<()>),
+    ApplicationSearched(ApplicationSearch),
     /// A virtual address was lost and will not be restored.
     AddressLost(String),
     /// A virtual address of the module has appeared on an interface of this node.
@@ -187,6 +203,9 @@ pub struct ModuleSnapshot {
     /// True if the module's thread does not use the arbiter. It is known only for the local node.
     #[serde(skip)]
     pub is_arbiter_suspended: bool,
+    /// The reason why a scratch layer is missing. It is known only for the local node.
+    #[serde(skip)]
+    pub scratch_error: Option<String>,
     pub resync: Option<Resync>,
     /// The state of each directory, if there are several.
     pub directories: Vec<Directory>,

@@ -17,6 +17,7 @@
 //! - `mailbox`: messages for a module's thread
 //! - `mirror`: one thread for each mirror module
 //! - `standalone`: one thread for each service and farm
+//! - `maintenance`: the parts of maintenance that all kinds of module share
 //! - `parts`: a module's application and checks
 //! - `node`: the shared state, divided into configuration, peers, quorum and modules
 //! - `warnings`: warnings about free space and outdated programs
@@ -37,6 +38,7 @@ mod evidence_expiry;
 pub mod http;
 mod key_mismatch;
 mod mailbox;
+mod maintenance;
 mod mirror;
 mod module_digests;
 mod next_attempt;
@@ -396,6 +398,7 @@ fn build_node(
         .map_err(build_startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
     let changes = ConfigChangeState::load(&options.config, &options.state, &options.run, &cluster);
+    let maintenance = node::MaintenanceState::load(&options.state, &options.run);
     let node = Node {
         config: LocalConfig {
             cluster,
@@ -408,6 +411,7 @@ fn build_node(
         },
         running,
         changes,
+        maintenance,
         addresses,
         status_store,
         notify,

@@ -218,6 +218,9 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
         .local_module_status(&name)
         .is_some_and(|shown| shown.state == State::Stop)
     {
+        if current.replicate != module.replicate {
+            mirror::discard_scratch_layers(&node.config, &current);
+        }
         let _ = handle.inputs.send(match handle.module.kind {
             ModuleKind::Mirror => ModuleMessage::Superseded(Arc::new(module.clone())),
             ModuleKind::Farm | ModuleKind::Service => ModuleMessage::Shutdown,
@@ -290,10 +293,13 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     }
     if let Some(handle) = node.modules.handles.write().remove(name) {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
+        mirror::discard_scratch_layers(&node.config, &handle.module);
     }
     node.modules.farms.lock().remove(name);
     // A later module of the same name must not start by itself.
-    (node.status_store).update_desired_state(name, |desired| desired.started = false);
+    (node.status_store).update_desired_state(name, |desired| {
+        (desired.started, desired.maintenance) = (false, false);
+    });
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);
     remove_systemd_drop_ins(&node.config, |module| module == name);

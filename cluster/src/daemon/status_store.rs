@@ -53,6 +53,9 @@ pub struct DesiredState {
     /// writes that would bypass replication.
     #[serde(default = "default_true")]
     pub guard: bool,
+    /// Whether the module is in maintenance.
+    #[serde(default)]
+    pub maintenance: bool,
 }
 
 fn default_true() -> bool {
@@ -69,6 +72,7 @@ impl Default for DesiredState {
             checks: true,
             drained: false,
             guard: true,
+            maintenance: false,
         }
     }
 }

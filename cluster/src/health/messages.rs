@@ -100,6 +100,11 @@ cases! {
     AllDrained
     PartlyUp
     Down
+    // Maintenance.
+    Maintenance
+    PeerInMaintenance
+    ServerInMaintenance
+    StoppedForMaintenance
 }
 
 /// The parts of a health summary: the severity, the stable code, and the texts that describe the
@@ -116,6 +121,36 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
              {node} fails.",
             "{lost}",
             "",
+        ),
+        Case::Maintenance => (
+            Warning,
+            HealthCode::Maintenance,
+            "{module} is in maintenance. Its application is not managed and may be stopped. It is \
+             not started after a failure or a failover.",
+            "",
+            "When the work is done, run `understudy maintenance off {module}`.",
+        ),
+        Case::PeerInMaintenance => (
+            Warning,
+            HealthCode::NodeMaintenance,
+            "{module} is running on {node}{since}{before}. {peer} is in maintenance.",
+            "{lost}",
+            "There is no second copy. When the work is done, run `understudy maintenance off \
+             --node {peer}`.",
+        ),
+        Case::ServerInMaintenance => (
+            Warning,
+            HealthCode::NodeMaintenance,
+            "{module} is running on {nodes}. {node} is in maintenance.",
+            "",
+            "When the work is done, run `understudy maintenance off --node {node}`.",
+        ),
+        Case::StoppedForMaintenance => (
+            Warning,
+            HealthCode::NodeMaintenance,
+            "{module} is stopped on all nodes. {node} is in maintenance.",
+            "{complete}",
+            "When the work is done, run `understudy maintenance off --node {node}`.",
         ),
         Case::NodeSuspect => (
             Warning,

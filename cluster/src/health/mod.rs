@@ -8,6 +8,7 @@ mod evidence;
 mod farm_evidence;
 mod farm_network;
 pub mod incidents;
+mod maintenance;
 mod messages;
 mod mounts;
 pub mod notify;
@@ -42,6 +43,7 @@ pub fn evaluate_module_health(
         farm_network::classify_network_faults(module)
             .unwrap_or_else(|| classify_service_or_farm_health(module))
     };
+    let (case, node, peer) = maintenance::reclassify(module, (case, node, peer));
     let renderer = MessageRenderer {
         module,
         quorum,
@@ -706,6 +708,7 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
         )
     });
     add_node_health_findings(status, &mut found);
+    maintenance::warn_about_maintenance(status, &mut found);
     pending_config::warn_about_pending_config(status, &mut found);
     found.found
 }

@@ -15,6 +15,7 @@ pub mod checks;
 pub mod events;
 pub mod limits;
 pub mod output;
+pub mod presence;
 pub mod process;
 
 pub mod stale;

@@ -110,6 +110,13 @@ impl Findings {
                 .is_some()
     }
 
+    /// Returns true if the application as a whole is running: there is an instance, or it has units
+    /// and none of them is stopped.
+    pub(super) fn is_complete(&self) -> bool {
+        let running = self.unit_names_in_state(UnitActivity::Running).count();
+        !self.instances.is_empty() || (running > 0 && running == self.units.len())
+    }
+
     fn unit_names_in_state(&self, state: UnitActivity) -> impl Iterator<Item = &str> {
         let matching = self.units.iter().filter(move |unit| unit.state == state);
         matching.map(|unit| unit.name.as_str())

@@ -634,6 +634,7 @@ impl World {
             Effect::AddAddresses(_) => self.hosts[node].addresses = true,
             Effect::RemoveAddresses(_) => self.hosts[node].addresses = false,
             Effect::StartApplication(_) => self.start_app(node),
+            Effect::LeaveApplicationToOperator => {}
             Effect::StopApplication(_) => self.stop_app(node, false),
             Effect::ForceStopApplication(_) | Effect::KillApplication(_) => {
                 self.stop_app(node, true)

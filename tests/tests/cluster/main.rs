@@ -49,6 +49,7 @@ mod key_rotation;
 mod link_cut;
 mod live_settings;
 mod lossy_network;
+mod maintenance;
 mod many_modules;
 mod mapped_writes;
 mod nfs;

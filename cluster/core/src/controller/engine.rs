@@ -141,11 +141,11 @@ impl Controller {
         (self.engine_running, self.report) = (true, report.clone());
         self.wants_addresses = phase.is_primary();
         if phase == Phase::Starting {
-            self.effects.push(Effect::StartApplication(ScriptContext {
+            self.request_application_start(ScriptContext {
                 state: State::Alone,
                 next: State::Alone,
                 action: ScriptAction::Start,
-            }));
+            });
         }
         if report.in_sync && report.primary {
             self.start_failover_lease();

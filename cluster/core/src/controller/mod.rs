@@ -196,6 +196,9 @@ pub enum Effect {
     RemoveAddresses(ScriptContext),
     /// Starts the application (→ [`Event::AppStarted`], [`Event::AppFailed`]).
     StartApplication(ScriptContext),
+    /// Takes the place of [`Effect::StartApplication`] during maintenance. Nothing is started, but
+    /// the operator may start the application, so a later stop must be performed.
+    LeaveApplicationToOperator,
     /// Stops the application (→ [`Event::AppStopped`]).
     StopApplication(ScriptContext),
     /// Stops the application with force.
@@ -246,6 +249,8 @@ impl Refusal {
                     | ReasonCode::AlreadySecondary
                     | ReasonCode::Stopped
                     | ReasonCode::Replaced
+                    | ReasonCode::Maintenance
+                    | ReasonCode::NodeMaintenance
             ),
         })
     }
@@ -409,6 +414,9 @@ impl Controller {
                 // If the peer does not take over, the next start must add the address again.
                 self.wants_addresses = false;
                 self.dispatch_to_state_machine(Event::CheckFailed(name, OnFailure::Failover));
+                if self.machine.decision_inputs().is_in_maintenance {
+                    self.restore_lost_addresses();
+                }
             }
         }
         std::mem::take(&mut self.effects)
@@ -516,7 +524,11 @@ impl Controller {
             _ => {}
         }
         let replaced = matches!(event, Event::Replaced(_));
+        let ends_maintenance = event == Event::Maintenance(false);
         self.dispatch_to_state_machine(event);
+        if ends_maintenance {
+            self.restore_lost_addresses();
+        }
         self.update_lease_pin();
         // A server that has been replaced must record that its data is superseded. If no engine is
         // running, record that here. Otherwise it is recorded while the engine shuts down.
@@ -750,9 +762,25 @@ impl Controller {
         } else {
             State::Alone
         };
-        self.effects.push(Effect::StartApplication(
-            self.script_context_for_transition(step, next),
-        ));
+        self.request_application_start(self.script_context_for_transition(step, next));
+    }
+
+    fn request_application_start(&mut self, context: ScriptContext) {
+        let effect = match self.machine.decision_inputs().is_in_maintenance {
+            true => Effect::LeaveApplicationToOperator,
+            false => Effect::StartApplication(context),
+        };
+        self.effects.push(effect);
+    }
+
+    /// Adds the addresses of a primary again without restarting its application.
+    fn restore_lost_addresses(&mut self) {
+        if matches!(self.machine.phase(), Phase::Alone | Phase::Prim)
+            && !std::mem::replace(&mut self.wants_addresses, true)
+        {
+            let context = self.script_context_for_virtual_ip_change();
+            self.effects.push(Effect::AddAddresses(context));
+        }
     }
 
     /// Escalates the stop. After a failed normal stop, a forced stop is tried once. If no stop was

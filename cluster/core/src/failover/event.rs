@@ -105,6 +105,12 @@ pub enum Event {
     /// The wait for [`Action::ProbeSecondary`] has ended. If a disk of the secondary hangs, the
     /// peer has been reported as unhealthy or not ready by now.
     SecondaryProbed,
+    /// The maintenance of the module has begun (true) or ended (false).
+    Maintenance(bool),
+    /// The maintenance of this node has begun (true) or ended (false).
+    NodeMaintenance(bool),
+    /// An operator or a package script has stopped the application. This is not a failure.
+    AppMissing,
     /// A command from the operator.
     Command(Command),
 }
@@ -198,6 +204,8 @@ pub enum Trigger {
     AppFailed,
     /// All processes of the application have exited.
     AppStopped,
+    /// An operator or a package script has stopped the application.
+    AppMissing,
     /// The replication session has ended.
     ReplicationLost,
     /// A health check with `on_failure = "failover"` has failed.
@@ -246,6 +254,7 @@ impl Trigger {
             Trigger::AppStarted => "application started",
             Trigger::AppFailed => "application failed",
             Trigger::AppStopped => "application stopped",
+            Trigger::AppMissing => "application stopped externally",
             Trigger::ReplicationLost => "replication lost",
             Trigger::CheckFailover => "check: failover",
             Trigger::CheckStop => "check: stop",

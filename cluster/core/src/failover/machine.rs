@@ -185,6 +185,13 @@ impl Machine {
     /// Updates the decision inputs (`view`) from an event, and returns the trigger to look up in
     /// the transition table, if any.
     fn apply_event(&mut self, event: Event) -> Option<Trigger> {
+        let is_application_failure = matches!(
+            event,
+            Event::AppFailed(_) | Event::CheckFailed(_, OnFailure::Failover | OnFailure::Stop)
+        );
+        if is_application_failure && self.view.is_in_maintenance {
+            return None;
+        }
         self.track_last_failure(&event);
         let view = &mut self.view;
         match event {
@@ -312,6 +319,21 @@ impl Machine {
                 view.peer_failovers = FailoverHistory::default();
                 None
             }
+            Event::Maintenance(is_on) => {
+                if std::mem::replace(&mut view.is_in_maintenance, is_on) != is_on {
+                    view.restart_budget.reset();
+                    // A start that is still running must not time out.
+                    self.deadline.take_if(|_| view.phase == Phase::Starting);
+                }
+                None
+            }
+            Event::NodeMaintenance(is_on) => {
+                let was_on = std::mem::replace(&mut view.is_node_in_maintenance, is_on);
+                // At the end, the trigger only replaces the reason of a stopped module.
+                (is_on != was_on && (is_on || view.phase == Phase::Stopped))
+                    .then_some(Trigger::Stop)
+            }
+            Event::AppMissing => Some(Trigger::AppMissing),
             Event::Command(command) => self.apply_command(command),
         }
     }
@@ -347,6 +369,8 @@ impl Machine {
                 *last_failure = trouble(FailedComponent::Copy, reason)
             }
             Event::AppStarted
+            | Event::Maintenance(true)
+            | Event::NodeMaintenance(true)
             | Event::Command(
                 Command::Start
                 | Command::Stop

@@ -16,6 +16,8 @@ pub enum ReasonCode {
     #[strum(serialize = "found")]
     Adopted,
     Drained,
+    Maintenance,
+    NodeMaintenance,
     Stopped,
     #[strum(serialize = "unknown")]
     NotReported,
@@ -153,4 +155,5 @@ pub enum ReasonCode {
     StaleInstance,
     StaleCheckFailed,
     UnitGuardFailed,
+    ScratchFailed,
 }

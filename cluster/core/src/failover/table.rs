@@ -70,6 +70,34 @@ const PRIMARY_PHASES: &[Phase] = &[
 ];
 const SECONDARY_PHASES: &[Phase] = &[Joining, Second];
 
+/// Rows for a node in maintenance, which stays stopped. It begins to stop as it does for `stop`.
+const NODE_MAINTENANCE_ROWS: &[Row] = rows_of![
+    &[Stopped], Evaluate, NODE_MAINTENANCE => None, [], "stopped for the maintenance of this node", NodeMaintenance;
+    // Some handovers end in this phase although a stop was requested.
+    &[Waiting], Evaluate, NODE_MAINTENANCE => Some(Stopped), [], "stopped for the maintenance of this node", NodeMaintenance;
+    &[Stopped, HandStop, HandSeal, HandOffer, Fencing, StopApp, StopSeal, Leaving], Start, NODE_MAINTENANCE => None, [Refuse],
+        "the node is in maintenance; run `understudy maintenance off` on it", NodeMaintenance;
+    &[Stopped], Promote, NODE_MAINTENANCE => None, [Refuse], "the node is in maintenance; run `understudy maintenance off` on it", NodeMaintenance;
+];
+
+/// Rows for a module in maintenance. Failures of its application and checks trigger no row, and
+/// `StartApplication` starts nothing.
+const MAINTENANCE_ROWS: &[Row] = rows_of![
+    &[Starting], Evaluate, MAINTENANCE_IN_SYNC => Some(Prim), [StartTimer(Timer::Settle)], "in sync with {peer}", InSync;
+    &[Starting], Evaluate, MAINTENANCE => Some(Alone), [], "primary without a secondary", Alone;
+    &[Pausing, Returning], Evaluate, MAINTENANCE => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
+        "the application is not restarted during maintenance", Maintenance;
+    &[Alone, Prim], AppMissing, NO_MAINTENANCE => Some(Restarting), [StopApplication, StartTimer(Timer::Stop)],
+        "the application was stopped outside understudy; starting it", StartingApplication;
+];
+
+/// Rows that refuse the commands which would have to start the application of a module in
+/// maintenance.
+const MAINTENANCE_COMMAND_ROWS: &[Row] = rows_of![
+    &[Alone, Prim], Swap, MAINTENANCE => None, [Refuse], "the module is in maintenance; end it with `understudy maintenance off MODULE`", Maintenance;
+    &[Alone, Prim], Restart, MAINTENANCE => None, [Refuse], "the module is in maintenance; end it with `understudy maintenance off MODULE`", Maintenance;
+];
+
 /// Rows for a server that has been replaced by another one. It serves nothing, and its data is
 /// never used.
 const REPLACED_ROWS: &[Row] = rows_of![
@@ -187,7 +215,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
          a conflict copy", SplitLost;
     &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote the node whose data you want to keep, with --accept split", SplitServing;
     // The check may have begun to fail in an earlier phase, such as during the promotion.
-    SERVING_PHASES, Evaluate, CHECK_FAILS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
+    SERVING_PHASES, Evaluate, CHECK_FAILS_NO_MAINTENANCE => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "the check `{check}` is failing; the service is suspended", CheckWaits;
     &[Fencing], AppStopped, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped: {why}", Stopped;
     &[Fencing], AppStopped, ALWAYS => Some(Waiting), [StopEngine], "the application is stopped", Fenced;
@@ -374,10 +402,13 @@ const WAIT_ROWS: &[Row] = rows_of![
 /// Returns all rows, in order.
 pub fn build_transition_table() -> Vec<Row> {
     [
+        NODE_MAINTENANCE_ROWS,
         REPLACED_ROWS,
         UNAVAILABLE_ROWS,
+        MAINTENANCE_COMMAND_ROWS,
         COMMAND_ROWS,
         PRIMARY_ROWS,
+        MAINTENANCE_ROWS,
         HANDOVER_ROWS,
         HEALTH_ROWS,
         SECONDARY_ROWS,

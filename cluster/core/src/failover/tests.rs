@@ -9,6 +9,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 mod backoff;
+mod maintenance;
 
 fn moment_at_ms(ms: u64) -> Moment {
     Duration::from_millis(ms)

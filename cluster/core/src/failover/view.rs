@@ -100,6 +100,10 @@ pub struct View {
     /// The quorum or the fence agent is being changed. Only the peer's consent or the failover
     /// lease permits a promotion, and a primary keeps the lease.
     pub is_arbiter_suspended: bool,
+    /// True if the module is in maintenance: its application is neither started nor monitored.
+    pub is_in_maintenance: bool,
+    /// True if this node is in maintenance, so that the module must stay stopped here.
+    pub is_node_in_maintenance: bool,
     /// True if the peer handed the primary role over cleanly and has not been in sync with this
     /// node since.
     pub was_handed_over: bool,
@@ -147,6 +151,8 @@ impl View {
             peer_config_differs: false,
             is_verifying: false,
             is_arbiter_suspended: false,
+            is_in_maintenance: false,
+            is_node_in_maintenance: false,
             was_handed_over: false,
             stop_requested: false,
             stops_all: false,
@@ -541,11 +547,16 @@ guards! {
     DISK_FAILED_PEER_HEALTHY "a disk has failed; secondary ready and healthy, failover on" |view| {
         view.health.disk.has_failed() && may_hand_over_to_healthier_peer(view)
     };
-    NETWORK_FAILED_PEER_HEALTHY "the client network has failed; secondary ready and healthy, failover on" |view| {
-        view.health.client_network.has_failed() && may_hand_over_to_healthier_peer(view)
+    NETWORK_FAILED_PEER_HEALTHY "the client network has failed; secondary ready and healthy, failover on, no maintenance" |view| {
+        view.health.client_network.has_failed() && !view.is_in_maintenance && may_hand_over_to_healthier_peer(view)
     };
     BACKING_OFF "backing off" |view| view.now < view.backoff_until;
+    MAINTENANCE "the module is in maintenance" |view| view.is_in_maintenance;
+    MAINTENANCE_IN_SYNC "the module is in maintenance; in sync" |view| view.is_in_maintenance && view.in_sync;
+    NO_MAINTENANCE "the module is not in maintenance" |view| !view.is_in_maintenance;
+    NODE_MAINTENANCE "this node is in maintenance" |view| view.is_node_in_maintenance;
     CHECK_FAILS "a failing check suspends the service" |view| view.blocking_check.is_some();
+    CHECK_FAILS_NO_MAINTENANCE "a failing check suspends the service; no maintenance" |view| view.blocking_check.is_some() && !view.is_in_maintenance;
     COOLING_DOWN "failed too often, most recently within 30 s" View::is_cooling_down;
     HANDED_OVER "the peer handed over" |view| view.was_handed_over;
     PEER_SERVES "peer is primary, its data is the same or newer" |view| view.serving_peer().is_some() && can_replicate_from_peer(view);
@@ -625,10 +636,10 @@ guards! {
     };
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
-    PREFERRED_READY "preferred node ready, healthy and stable, with the same configuration; no verify is running; the failback backoff has ended" |view| {
+    PREFERRED_READY "preferred node ready, healthy and stable, with the same configuration; no verify is running; no maintenance; the failback backoff has ended" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
-            && view.failback_delayed_until().is_none() && !is_peer_unhealthy(view)
+            && view.failback_delayed_until().is_none() && !is_peer_unhealthy(view) && !view.is_in_maintenance
     };
     NO_DATA_PEER_UNREADABLE "no data on this node, the peer cannot read its replica" |view| {
         view.replica.current.is_none() && view.reachable_peer().is_some_and(|peer| peer.candidate.replica.is_unreadable)

@@ -218,3 +218,25 @@ fn plan_names_the_modules_that_depend_on_a_restarted_one() {
         ]
     );
 }
+
+#[test]
+fn nothing_in_maintenance_is_restarted() {
+    let mut survey = survey_module_change(Switchover);
+    db(&mut survey, 1).is_in_maintenance = true;
+    let module = "db".into();
+    let refused = build_plan(&survey, &Purpose::Change);
+    assert_eq!(refused, Err(PlanError::ModuleInMaintenance { module }));
+
+    let mut survey = survey_module_change(DaemonRestart);
+    db(&mut survey, 1).is_in_maintenance = true;
+    assert!(build_plan(&survey, &Purpose::Change).is_ok());
+
+    let mut survey = survey_module_change(Switchover);
+    survey.reports[0].is_in_maintenance = true;
+    let refused = build_plan(&survey, &Purpose::Change);
+    assert!(matches!(refused, Err(PlanError::NodeInMaintenance { .. })));
+    db(&mut survey, 0).state = State::Stop.into();
+    db(&mut survey, 1).state = State::Alone.into();
+    let steps = list_steps(&survey, &Purpose::Change);
+    assert_eq!(steps, ["stop db on a", "start db on a"]);
+}

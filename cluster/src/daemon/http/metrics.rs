@@ -336,6 +336,16 @@ fn write_application_health_metrics(
         "1 while checks are enabled",
         all(|module| module.snapshot.checks_on),
     )?;
+    out.write_gauge(
+        "module_maintenance",
+        "1 while the module is in maintenance, so that its application is not managed",
+        all(|module| module.snapshot.maintenance),
+    )?;
+    out.write_gauge(
+        "module_node_maintenance",
+        "1 while this node is in maintenance, so that the module is kept stopped",
+        all(|module| module.snapshot.node_maintenance),
+    )?;
     let restarts = modules
         .iter()
         .map(|module| (build_module_labels(module), module.restarts));

@@ -171,7 +171,21 @@ impl LocalReplica {
             return Err(self.worker.not_responding());
         }
         let (directories, state) = (self.directories.clone(), self.state.clone());
-        self.worker.run(move || operation(&directories, &state))
+        let paths: Vec<PathBuf> = directories.iter().map(|one| one.path.clone()).collect();
+        // A record that is written to a scratch layer would be discarded with it.
+        let run = move || mount::scratch::run_below(&paths, || operation(&directories, &state));
+        self.worker.run(run)?.map_err(|err| {
+            let operation = "cannot access the replica below its scratch layer";
+            Failure::from_io(operation, &err, "")
+        })
+    }
+
+    /// Runs an operation that accesses the disks, with the same time limit as any other access.
+    pub fn run_with_time_limit<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        self.worker.run(operation)
     }
 
     /// Starts to measure whether the state directory responds, without waiting.
@@ -351,6 +365,10 @@ impl LocalReplica {
     /// the mount point of a missing disk.
     pub fn make_directories_read_only(&self) {
         for directory in &self.directories {
+            // A scratch layer is mounted only over a read-only cover.
+            if mount::scratch::is_mounted(&directory.path) {
+                continue;
+            }
             // Consult the mount table first, so that neither a protected disk nor the mount of an
             // unresponsive engine is accessed.
             let is_protected = mount::has_protective_read_only_mount(&directory.path)

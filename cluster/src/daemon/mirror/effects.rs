@@ -233,6 +233,13 @@ impl Mirror {
                     Err(err) => inputs.push_back(Input::Event(Event::AppFailed(err.to_string()))),
                 }
             }
+            Effect::LeaveApplicationToOperator => {
+                // An instance from before the mount must not be adopted when the maintenance ends.
+                match self.stale.kill_application_started_during_mount() {
+                    Ok(()) => self.app.assume_running(),
+                    Err(err) => self.stale.log_failure(&err),
+                }
+            }
             Effect::StopApplication(context) => {
                 self.send_application_command(ApplicationRunner::stop, context)
             }
@@ -279,6 +286,7 @@ impl Mirror {
             accepted,
             fence,
         } = promotion;
+        self.discard_scratch_layers();
         let generation = generation.unwrap_or_else(Uuid::new_v4);
         if accepted {
             self.report_forced_promotion_to_witness(generation);

@@ -50,6 +50,7 @@ impl Mirror {
         if matches!(role, RoleSpec::Primary(_)) {
             self.disk.mark_primary_engine_running();
         }
+        self.discard_scratch_layers();
         let spec = self.build_engine_spec(role);
         let (id, on_event) = self.create_event_handler();
         let engine = Engine::start(&self.node.config.paths, &spec, on_event)

@@ -103,12 +103,18 @@ impl Mirror {
             ModuleMessage::Drain(_) | ModuleMessage::FarmHeartbeat(..) => {}
             ModuleMessage::Checks(on) => {
                 self.checks_on = on;
-                self.checks.set_enabled(on);
-                self.client_checks.set_enabled(on);
+                self.update_check_enablement();
                 if !on {
                     self.feed_event_to_controller(Event::ChecksPassed);
                 }
             }
+            ModuleMessage::MaintenanceChanged => {
+                self.update_module_maintenance();
+                self.update_node_maintenance();
+            }
+            ModuleMessage::PackageRunStarted(_waiter) => self.reconcile_scratch_layers(),
+            ModuleMessage::PackageRunFinished(waiter) => self.on_package_run_finished(waiter),
+            ModuleMessage::ApplicationSearched(search) => self.on_application_searched(search),
             ModuleMessage::AddressLost(cause) => {
                 self.feed_input_to_controller(Input::AddressLost(cause))
             }
@@ -246,6 +252,14 @@ impl Mirror {
                 format!("cannot restore the pre-resync snapshot of {name}"),
                 cause,
                 hint,
+            ));
+        }
+        if self.node.maintenance.is_on() {
+            return Err(Failure::new(
+                FailureKind::Refused,
+                format!("cannot restore the pre-resync snapshot of {name}"),
+                "the node is in maintenance",
+                "run `understudy maintenance off` first",
             ));
         }
         let result = self.disk.restore_pre_resync_snapshot(dry_run);

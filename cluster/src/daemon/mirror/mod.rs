@@ -15,10 +15,12 @@
 //! - `disk_worker` limits the wait for a hung disk.
 //! - `deferred` records that the replica is outdated when its own disks have failed.
 //! - `lease` describes the virtual IPs that the engine renews.
+//! - `maintenance` follows the maintenance of the module and of the node.
 //! - `mount_check` decides when the mount table is read again.
 //! - `mount_problems` finds unreplicated mounts and stale loop devices.
 //! - `pause` detects pauses after which the role must be confirmed.
 //! - `protection` keeps the directories read-only while no engine is running.
+//! - `scratch` lets package scripts write to a disposable layer over the replica.
 //! - `scripted` handles addresses that are moved by scripts.
 //! - `secondary_probe` delays a switchover until the disks of the secondary have been probed.
 //! - `stale` handles application instances that predate the mount.
@@ -37,11 +39,13 @@ mod engine;
 mod evidence;
 mod fence;
 mod lease;
+mod maintenance;
 mod messages;
 mod mount_check;
 mod mount_problems;
 mod pause;
 mod protection;
+mod scratch;
 mod scripted;
 mod secondary_probe;
 mod stale;
@@ -51,8 +55,10 @@ mod volumes;
 mod withdrawal;
 
 pub use data::LocalReplica;
+pub use scratch::discard_scratch_layers;
 
 use super::mailbox::{ClientPaths, ModuleMessage};
+use super::maintenance::Maintenance;
 use super::next_attempt::NextAttempt;
 use super::node::{LocalConfig, Node, build_state_event};
 use super::parts;
@@ -86,6 +92,7 @@ use mount_check::MountCheck;
 use mount_problems::MountProblems;
 use parking_lot::Mutex;
 use pause::PauseDetector;
+use scratch::ScratchLayers;
 use scripted::ScriptedAddresses;
 use secondary_probe::SecondaryProbe;
 use stale::StaleGuard;
@@ -151,6 +158,8 @@ pub struct Mirror {
     drift_values: DriftValues,
     scripted: ScriptedAddresses,
     stale: StaleGuard,
+    maintenance: Maintenance,
+    scratch: ScratchLayers,
     /// The earliest time at which a stray virtual IP may be removed.
     next_stray_removal: Instant,
     withdrawal: Withdrawal,
@@ -220,6 +229,8 @@ impl Mirror {
             module: module.clone(),
             peer,
             status_store: node.status_store.clone(),
+            maintenance: Maintenance::new(node, module, mailbox.clone()),
+            scratch: ScratchLayers::default(),
             mailbox,
             controller: Controller::new(
                 machine,
@@ -286,7 +297,10 @@ impl Mirror {
     pub fn run(mut self, mailbox: &Receiver<ModuleMessage>) {
         crate::watchdog::record_progress();
         self.update_arbiter_suspension();
+        // The module's maintenance must be known first, so that no application is started.
+        self.update_module_maintenance();
         self.reattach_engine_and_application();
+        self.update_node_maintenance();
         fsrepl::sys::set_timer_slack(TICK / 10);
         let mut due = Instant::now() + align_delay(self.tick_interval());
         loop {
@@ -355,7 +369,9 @@ impl Mirror {
         self.poll_fence_result();
         self.feed_input_to_controller(Input::Tick);
         self.poll_secondary_probe();
+        self.update_node_maintenance();
         self.reconcile_write_protection();
+        self.reconcile_scratch_layers();
         self.update_mount_problems();
         self.remove_stray_addresses();
         self.track_pauses();
@@ -484,6 +500,9 @@ impl Mirror {
         self.add_evidence_to_status(&mut snapshot);
         self.mount_problems.add_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
+        snapshot.maintenance = machine.decision_inputs().is_in_maintenance;
+        snapshot.node_maintenance = machine.decision_inputs().is_node_in_maintenance;
+        snapshot.scratch_error.clone_from(&self.scratch.error);
         snapshot.is_arbiter_suspended = self.is_arbiter_suspended();
         snapshot.drift_values = self.drift_values.clone();
         self.node.publish_module_status(

@@ -191,6 +191,11 @@ impl StaleGuard {
         Ok(())
     }
 
+    /// Returns true if no running instance can predate the current mount.
+    pub(super) fn is_mount_verified(&self) -> bool {
+        self.is_mount_verified
+    }
+
     /// Records that a previous daemon started the application on the current mount.
     pub(super) fn mark_application_as_started_after_mount(&mut self) {
         self.is_mount_verified = true;
@@ -204,7 +209,7 @@ impl StaleGuard {
         kill_and_log_instances(inspector, &KillPermit::default(), &self.status_store)
     }
 
-    fn log_failure(&self, err: &StaleError) {
+    pub(super) fn log_failure(&self, err: &StaleError) {
         self.status_store.log_notice(
             &self.module.name,
             &err.to_string(),

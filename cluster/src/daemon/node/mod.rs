@@ -6,6 +6,7 @@ mod arbiter_record;
 mod changes;
 mod config;
 mod console;
+mod maintenance;
 mod modules;
 mod peers;
 mod quorum;
@@ -14,6 +15,7 @@ mod running;
 pub use changes::{ApplyLock, ConfigChangeState, LOCK_TIMEOUT, LockError};
 pub use config::LocalConfig;
 pub use console::ConsoleHooks;
+pub use maintenance::MaintenanceState;
 pub use modules::{LocalFarm, ModuleHandle, Modules, PeerUpdate};
 pub use peers::Peers;
 pub use quorum::QuorumAccess;
@@ -42,6 +44,8 @@ pub struct Node {
     pub running: RunningConfig,
     /// The state of configuration changes.
     pub changes: ConfigChangeState,
+    /// The maintenance of this node, and the running package manager.
+    pub maintenance: MaintenanceState,
     /// The virtual address manager.
     pub addresses: Manager,
     /// The published status of modules and nodes.

@@ -281,6 +281,7 @@ pub fn build_report(node: &Node) -> NodeReport {
         history: node.changes.applied.history(),
         faults: faults.into_iter().map(|fault| fault.text).collect(),
         held: node.changes.current_lock().unwrap_or_default().held,
+        is_in_maintenance: node.maintenance.is_on(),
         modules,
     }
 }
@@ -308,6 +309,7 @@ fn build_module_report(node: &Node, module: &Module, status: PeerStatus) -> Modu
         fails_back_here: module.failback && module.preferred == Some(node.config.local_id),
         depends_on: module.depends_on.clone(),
         is_arbiter_suspended: snapshot.is_arbiter_suspended,
+        is_in_maintenance: snapshot.maintenance,
         replica: status.facts.map(|facts| facts.candidate.replica),
         checks: checks.collect(),
         can_fail_over: snapshot.can_fail_over,

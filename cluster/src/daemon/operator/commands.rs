@@ -3,7 +3,7 @@
 use super::super::mailbox::{ModuleMessage, Refusal};
 use super::super::node::{LocalConfig, ModuleHandle, Node};
 use super::super::status_store::DesiredState;
-use super::{build_refusal_failure, build_usage_failure, first_start, switchover};
+use super::{build_refusal_failure, build_usage_failure, first_start, maintenance, switchover};
 use crate::api::{
     ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
     SCHEMA, ShutdownResponse,
@@ -118,7 +118,7 @@ pub fn route_command(
         },
         Target::All => run_command_on_all_nodes(node, &handle, request, args)?,
     };
-    if matches!(request, Request::Promote(_)) || direction.is_some() {
+    if matches!(request, Request::Promote(_) | Request::Maintenance(_)) || direction.is_some() {
         response.changed = Some(response.nodes.iter().any(|outcome| !outcome.unchanged));
     }
     if let Some((status, _)) = (args.dry_run && response.changed != Some(false))
@@ -259,6 +259,9 @@ pub fn run_local_command(
         Request::Checks(_) => {
             return switch(ModuleMessage::Checks(on), &|desired| desired.checks = on);
         }
+        Request::Maintenance(_) => {
+            return Ok(maintenance::switch_module(node, &handle, on, args.dry_run));
+        }
         Request::Drain(_) => {
             return switch(ModuleMessage::Drain(on), &|desired| desired.drained = on);
         }
@@ -267,6 +270,13 @@ pub fn run_local_command(
                 .status_store
                 .local_module_status(module)
                 .is_some_and(|snapshot_entry| snapshot_entry.state == State::Stop);
+            if !on && node.maintenance.is_on() {
+                return Err(build_refusal_failure(
+                    format!("cannot remove the write protection from the directories of {module}"),
+                    "the node is in maintenance",
+                    "run `understudy maintenance off` on it first",
+                ));
+            }
             if !on && !stopped {
                 let operation =
                     format!("cannot remove the write protection from the directories of {module}");

@@ -5,7 +5,7 @@ use super::{build_refusal_failure, build_usage_failure};
 use cluster_config::Module;
 use fsrepl::engine::control::api::{AddressedRequest, ConflictCopies, Request, Status};
 use fsrepl::engine::control::{self, conflict_commands};
-use fsrepl::engine::mount::has_engine_mount;
+use fsrepl::engine::mount::{has_engine_mount, scratch};
 use fsrepl::engine::options::{DirectoryOptions, select_directories};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::Value;
@@ -67,7 +67,16 @@ pub fn forward_to_engine(
     match control::call_engine(&config.paths.run, &module.name, &addressed, timeout) {
         Err(failure) if failure.kind == FailureKind::Unreachable && works_offline => {
             ensure_no_engine_mount(&directories)?;
-            conflict_commands::handle_offline_request(&directories, &selected, request)
+            let paths: Vec<_> = directories.iter().map(|one| one.path.clone()).collect();
+            let handle =
+                || conflict_commands::handle_offline_request(&directories, &selected, request);
+            scratch::run_below(&paths, handle).map_err(|err| {
+                Failure::from_io(
+                    "cannot access the conflict copies below the scratch layer",
+                    &err,
+                    "",
+                )
+            })?
         }
         Err(failure) if failure.kind == FailureKind::Unreachable => Err(Failure {
             reason: format!(

@@ -10,6 +10,7 @@ mod farm_checks;
 mod first_start;
 mod key_rotation;
 mod keys;
+mod maintenance;
 mod push_failure;
 mod push_notes;
 pub mod status;
@@ -83,6 +84,10 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
             dry_run,
         } => to_json(config::replace_node(node, &name, dry_run)?),
         Request::KeyRotate { dry_run } => to_json(key_rotation::rotate_cluster_key(node, dry_run)?),
+        Request::PackageRun { pid, is_finished } => {
+            maintenance::handle_package_run(node, pid, is_finished);
+            to_json(Confirmed { schema: SCHEMA })
+        }
         Request::Apply(request) => apply::route_step(node, request),
         Request::WitnessKeyRotate { dry_run } => {
             to_json(witness_key::rotate_witness_key(node, dry_run)?)
@@ -143,6 +148,9 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
         Request::Apply(request) => apply::perform_step(node, &request),
+        Request::NodeMaintenance(request) => {
+            to_json(maintenance::handle_node_request(node, &request)?)
+        }
         Request::KeyInspect {} => to_json(keys::inspect_keys(node, keys::KeyKind::Cluster)?),
         Request::KeyUpdate(update) => {
             to_json(keys::update_keys(node, keys::KeyKind::Cluster, &update)?)

@@ -6,11 +6,13 @@
 mod evidence;
 mod heartbeat_parts;
 pub mod leftover_farms;
+mod maintenance;
 mod network;
 mod start_backoff;
 mod table;
 
 use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
+use super::maintenance::Maintenance;
 use super::next_attempt::NextAttempt;
 use super::node::{LocalFarm, Node, build_state_event};
 use super::parts;
@@ -48,6 +50,8 @@ pub struct Standalone {
     app: ApplicationRunner,
     checks: Checks,
     checks_on: bool,
+    maintenance: Maintenance,
+    is_node_in_maintenance: bool,
     missing_dependency: Option<String>,
     /// The message to show if this server has been replaced.
     replaced: Option<String>,
@@ -85,6 +89,8 @@ impl Standalone {
             app,
             checks,
             checks_on: true,
+            maintenance: Maintenance::new(node, module, inputs),
+            is_node_in_maintenance: false,
             missing_dependency: None,
             replaced: None,
             farm,
@@ -97,6 +103,7 @@ impl Standalone {
 
     /// Runs the module's thread until the daemon exits. The application is left running.
     pub fn run(mut self, inputs: &Receiver<ModuleMessage>) {
+        self.update_module_maintenance();
         if self.app.adopt_running_application() {
             self.checks.set_application_running(true);
             self.handle_service_event(ServiceEvent::Adopted);
@@ -108,6 +115,7 @@ impl Standalone {
                 Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) => {}
             }
+            self.update_node_maintenance();
             self.handle_service_event(ServiceEvent::Tick);
             self.update_network_health();
             if let Some(farm) = &self.farm {
@@ -162,8 +170,11 @@ impl Standalone {
             }
             ModuleMessage::Checks(on) => {
                 self.checks_on = on;
-                self.checks.set_enabled(on);
+                self.update_check_enablement();
             }
+            ModuleMessage::MaintenanceChanged => self.update_module_maintenance(),
+            ModuleMessage::PackageRunFinished(waiter) => self.on_package_run_finished(waiter),
+            ModuleMessage::ApplicationSearched(search) => self.on_application_searched(search),
             ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),
             ModuleMessage::ConfigFilesChanged(module) => {
                 self.reset_farm_start_backoff();
@@ -258,6 +269,7 @@ impl Standalone {
     }
 
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
+        self.check_maintenance(command)?;
         let event = command_to_event(command)?;
         // The periodic report may be outdated, and there has been none yet at boot.
         if event == ServiceEvent::Start && self.machine.state() == State::Stop {
@@ -276,6 +288,7 @@ impl Standalone {
     }
 
     fn dry_run_command(&self, command: Command) -> Result<String, Refusal> {
+        self.check_maintenance(command)?;
         let mut machine = self.machine.clone();
         let steps = machine.handle_event(
             self.node.time_since_daemon_start(),
@@ -318,6 +331,10 @@ impl Standalone {
         for action in &step.actions {
             match action {
                 ServiceAction::Start => self.app.start(context.clone()),
+                ServiceAction::Adopt => {
+                    self.app.assume_running();
+                    self.checks.set_application_running(true);
+                }
                 ServiceAction::Stop => {
                     self.checks.set_application_running(false);
                     self.app.stop(context.clone());
@@ -356,6 +373,11 @@ impl Standalone {
         };
         let (reason, code) = if drained && self.machine.is_serving() {
             ("drained; accepting no new clients", ReasonCode::Drained)
+        } else if self.is_node_in_maintenance && !self.machine.is_active() {
+            (
+                "stopped for the maintenance of this node",
+                ReasonCode::NodeMaintenance,
+            )
         } else {
             (reason, code)
         };
@@ -371,6 +393,8 @@ impl Standalone {
             collect_check_statuses(&self.checks)
         };
         snapshot.checks_on = self.checks_on;
+        snapshot.maintenance = self.machine.is_in_maintenance();
+        snapshot.node_maintenance = self.is_node_in_maintenance;
         snapshot.here.health = self.network.published.clone();
         snapshot.default_routes = self.network.paths.format_default_routes();
         snapshot.is_cut_off = self.is_cut_off();

@@ -12,6 +12,9 @@
 //! | Stopping | stopped | the planned state | repeated failures back off first |
 //! | Backoff | delay over, restart or reset | Starting | Waiting instead if the service is suspended |
 //! | Stopping | timeout | Stopping | stops with force, then kills |
+//! | Up | missing application | Stopping, then Starting | not counted as a failure |
+//!
+//! During maintenance, failures are ignored, and every start leads to Waiting instead.
 
 use cluster_config::Application;
 use cluster_core::Moment;
@@ -40,12 +43,21 @@ pub enum ServiceEvent {
     /// Suspend the service for the given reason until `WaitCleared`.
     Wait(String),
     WaitCleared,
+    MaintenanceStarted,
+    /// The maintenance has ended. `is_running` is true if the application was found.
+    MaintenanceEnded {
+        is_running: bool,
+    },
+    /// A package script has stopped the application.
+    AppMissing,
 }
 
 /// An action on the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceAction {
     Start,
+    /// Monitor an instance that an operator has started.
+    Adopt,
     Stop,
     Force,
     Kill,
@@ -94,6 +106,7 @@ pub struct ServiceMachine {
     code: ReasonCode,
     /// The reason why the service must stay suspended, if any.
     wait_reason: Option<String>,
+    is_in_maintenance: bool,
 }
 
 impl ServiceMachine {
@@ -112,6 +125,7 @@ impl ServiceMachine {
             reason: "stopped".into(),
             code: ReasonCode::Stopped,
             wait_reason: None,
+            is_in_maintenance: false,
         }
     }
 
@@ -143,6 +157,11 @@ impl ServiceMachine {
     /// Returns true if the application is being started.
     pub fn is_starting(&self) -> bool {
         self.phase == ServicePhase::Starting
+    }
+
+    /// Returns true if the application is not managed.
+    pub fn is_in_maintenance(&self) -> bool {
+        self.is_in_maintenance
     }
 
     /// Returns the time of the next start, or `None` unless the machine is backing off.
@@ -184,6 +203,23 @@ impl ServiceMachine {
     fn apply_event(&mut self, event: ServiceEvent) -> Option<ServiceStep> {
         let is_running = matches!(self.phase, ServicePhase::Starting | ServicePhase::Up);
         match event {
+            ServiceEvent::MaintenanceStarted => {
+                self.is_in_maintenance = true;
+                self.restart_budget.reset();
+                self.next_attempt()
+                    .map(|_| self.wait_for_end_of_maintenance())
+            }
+            ServiceEvent::MaintenanceEnded { is_running } => self.end_maintenance(is_running),
+            ServiceEvent::Wait(reason) if self.is_in_maintenance => {
+                self.wait_reason = Some(reason);
+                None
+            }
+            ServiceEvent::AppFailed(_) | ServiceEvent::GiveUp(_) | ServiceEvent::AppMissing
+                if self.is_in_maintenance =>
+            {
+                (self.phase == ServicePhase::Starting).then(|| self.wait_for_end_of_maintenance())
+            }
+            ServiceEvent::AppMissing if self.is_serving() => Some(self.start_missing_application()),
             ServiceEvent::Start if self.phase == ServicePhase::Stopped => {
                 Some(match self.wait_reason.clone() {
                     Some(reason) => self.transition(
@@ -241,8 +277,48 @@ impl ServiceMachine {
         }
     }
 
+    /// Leaves the application as it is. A farm server gets no clients meanwhile.
+    fn wait_for_end_of_maintenance(&mut self) -> ServiceStep {
+        let reason = "the application is not started during maintenance";
+        self.transition(
+            ServicePhase::Waiting,
+            vec![],
+            reason,
+            ReasonCode::Maintenance,
+        )
+    }
+
+    fn end_maintenance(&mut self, is_running: bool) -> Option<ServiceStep> {
+        self.is_in_maintenance = false;
+        if !matches!(self.phase, ServicePhase::Up | ServicePhase::Waiting) {
+            return None;
+        }
+        Some(match self.wait_reason.clone() {
+            Some(reason) => self.begin_stop(AfterStop::Wait, &reason, ReasonCode::CheckWaits),
+            None if is_running => self.transition(
+                ServicePhase::Up,
+                vec![ServiceAction::Adopt],
+                "the application is running",
+                ReasonCode::Up,
+            ),
+            None => self.start_missing_application(),
+        })
+    }
+
+    /// Stops the application first, which removes anything that is left of it.
+    fn start_missing_application(&mut self) -> ServiceStep {
+        let reason = "the application was stopped outside understudy; starting it";
+        self.begin_stop(AfterStop::Start, reason, ReasonCode::StartingApplication)
+    }
+
     fn on_stop_command(&mut self) -> Option<ServiceStep> {
         match self.phase {
+            // A start that has failed during maintenance may have left processes.
+            ServicePhase::Waiting if self.is_in_maintenance => Some(self.begin_stop(
+                AfterStop::Stop,
+                "stopped by the operator",
+                ReasonCode::Stopping,
+            )),
             ServicePhase::Starting | ServicePhase::Up => Some(self.begin_stop(
                 AfterStop::Stop,
                 "stopped by the operator",
@@ -315,6 +391,9 @@ impl ServiceMachine {
 
     fn on_timeout(&mut self) -> Option<ServiceStep> {
         match self.phase {
+            ServicePhase::Starting if self.is_in_maintenance => {
+                Some(self.wait_for_end_of_maintenance())
+            }
             ServicePhase::Starting => Some(self.on_failure("the start timed out")),
             ServicePhase::Stopping(then, attempts) => {
                 let action = if attempts == 0 {
@@ -336,6 +415,9 @@ impl ServiceMachine {
     }
 
     fn begin_start(&mut self, reason: &str, code: ReasonCode) -> ServiceStep {
+        if self.is_in_maintenance {
+            return self.wait_for_end_of_maintenance();
+        }
         let step = self.transition(
             ServicePhase::Starting,
             vec![ServiceAction::Start],
@@ -405,6 +487,29 @@ mod tests {
         machine.handle_event(moment_at_seconds(1), ServiceEvent::AppStarted);
         assert!(machine.is_serving());
         machine
+    }
+
+    #[test]
+    fn maintenance_starts_nothing_and_ends_with_an_adoption_or_a_start() {
+        let mut machine = create_serving_machine();
+        let mut send = |event| -> Vec<ServiceAction> {
+            let steps = machine.handle_event(moment_at_seconds(2), event);
+            steps.into_iter().flat_map(|step| step.actions).collect()
+        };
+        let end = |is_running| ServiceEvent::MaintenanceEnded { is_running };
+        for _ in 0..5 {
+            send(ServiceEvent::MaintenanceStarted);
+            assert_eq!(send(ServiceEvent::AppFailed("died".into())), []);
+            assert_eq!(send(end(false)), [ServiceAction::Stop]);
+            assert_eq!(send(ServiceEvent::AppStopped), [ServiceAction::Start]);
+            send(ServiceEvent::AppStarted);
+        }
+        send(ServiceEvent::MaintenanceStarted);
+        assert_eq!(send(ServiceEvent::Stop), [ServiceAction::Stop]);
+        send(ServiceEvent::AppStopped);
+        assert_eq!(send(ServiceEvent::Start), []);
+        assert_eq!(send(end(true)), [ServiceAction::Adopt]);
+        assert!(machine.is_serving());
     }
 
     #[test]

@@ -185,6 +185,7 @@ impl Actor {
                 let _ = reply.send(exists);
                 self.resume_monitoring_application(found);
             }
+            ActorMessage::AssumeRunning => self.assume_running(),
             ActorMessage::ProcessExited(token, end) => self.on_process_exit(token, end),
             ActorMessage::UnitPolled(state) => self.on_unit_state(state),
             ActorMessage::SweepFinished(remaining) => self.on_remaining_processes_killed(remaining),
@@ -264,6 +265,21 @@ impl Actor {
                 self.save_application_process_record(false);
             }
             Err(err) => self.on_failed(err.to_string()),
+        }
+    }
+
+    fn assume_running(&mut self) {
+        if !matches!(
+            self.stage,
+            ApplicationStage::Down | ApplicationStage::Broken
+        ) {
+            return;
+        }
+        self.enter_stage(ApplicationStage::Up);
+        self.save_application_process_record(true);
+        self.wake_at = self.is_systemd_unit().then(Instant::now);
+        if matches!(self.launch_method(), Some(Launch::Run(_))) {
+            self.on_failed("the application is not running".to_owned());
         }
     }
 

@@ -96,6 +96,7 @@ enum ActorMessage {
     Force(CallContext),
     Kill(CallContext),
     Adopt(Sender<bool>),
+    AssumeRunning,
     ProcessExited(u64, super::process::ProcessExit),
     UnitPolled(Result<super::systemd::UnitState, super::systemd::SystemdError>),
     SweepFinished(Option<String>),
@@ -161,6 +162,14 @@ impl ApplicationRunner {
         let (reply_tx, reply_rx) = bounded(1);
         self.send(ActorMessage::Adopt(reply_tx));
         reply_rx.recv().unwrap_or(false)
+    }
+
+    /// Takes responsibility for an instance that an operator has started or may start, so that it is
+    /// monitored and a later stop is performed. Starts nothing.
+    ///
+    /// Reports [`AppEvent::Failed`] for a `run` command that this runner is not monitoring.
+    pub fn assume_running(&self) {
+        self.send(ActorMessage::AssumeRunning);
     }
 
     /// Returns true if the application was started and has not been reported as stopped, so parts

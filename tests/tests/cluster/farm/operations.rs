@@ -149,3 +149,27 @@ fn third_server_is_added_as_documented() {
         wait_for_output(&b, "status web", "c is serving (33 %");
     });
 }
+
+#[test]
+fn server_in_maintenance_hands_its_share_over() {
+    run_scenario("c-farm-maint", SCENARIO_TIMEOUT, |lab| {
+        let (_hub, a, b) = start_two_servers(lab);
+        a.run_cli(["maintenance", "on", "--node", "b"]);
+        wait_for_output(&a, "status web", "a is serving (100 %");
+        wait_for_output(
+            &a,
+            "status web",
+            "web is running on a. b is in maintenance.",
+        );
+        assert_eq!(a.try_run_cli(["maintenance", "on"]).0, Some(3));
+        b.reexecute_daemon();
+        wait_for_output(&b, "status web", "stopped for the maintenance of this node");
+        b.run_cli(["maintenance", "off"]);
+        wait_for_output(&a, "status web", "b is serving (50 %");
+
+        a.run_cli(["maintenance", "on", "web"]);
+        wait_for_output(&b, "status web", "web is in maintenance.");
+        a.run_cli(["maintenance", "off", "web"]);
+        wait_for_output(&a, "status web", "b is serving (50 %");
+    });
+}

@@ -1,0 +1,234 @@
+//! `understudy maintenance`, and the hook that dpkg calls.
+
+use super::lifecycle::{check_all_nodes_accepted, print_dry_run};
+use crate::args::{Global, MaintenanceArgs, OperationOptions, PackageHookArgs, Switch};
+use crate::{node, output};
+use cluster::api::maintenance::{
+    Impact, ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest,
+};
+use cluster::api::status::{ModuleOnNode, ModuleStatus};
+use cluster::api::{CommandResponse, ModuleCommand, Request};
+use cluster_core::failover::State;
+use fsrepl::engine::options::EngineResult;
+use fsrepl_types::report::{Failure, FailureKind};
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+/// The interval between status polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for which dpkg waits for the daemon. It exceeds the daemon's own limit.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(25);
+
+pub fn run_maintenance(args: &MaintenanceArgs, global: &Global) -> EngineResult {
+    match &args.module {
+        Some(module) => switch_module(module, args, global),
+        None => switch_node(args, global),
+    }
+}
+
+/// Notifies the daemon, if one is running.
+pub fn run_package_hook(args: &PackageHookArgs, global: &Global) -> EngineResult {
+    let request = Request::PackageRun {
+        pid: args.pid,
+        is_finished: args.finished,
+    };
+    match node::call_daemon::<Value>(global, &request, HOOK_TIMEOUT) {
+        Err(failure) if !node::is_daemon_down(&failure) => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+fn format_verb(args: &MaintenanceArgs) -> &'static str {
+    match args.to {
+        Switch::On => "maintenance on",
+        Switch::Off => "maintenance off",
+    }
+}
+
+/// Polls `find_pending` until it returns `None`. Otherwise it describes what is outstanding.
+fn wait_until_settled(
+    operation: &str,
+    pace: &OperationOptions,
+    find_pending: impl Fn() -> Result<Option<String>, Failure>,
+) -> EngineResult {
+    if pace.no_wait {
+        return Ok(());
+    }
+    let started_at = Instant::now();
+    loop {
+        let pending = match find_pending() {
+            Ok(None) => return Ok(()),
+            Ok(Some(pending)) => pending,
+            // A daemon may be restarting. The operation continues regardless.
+            Err(failure) if failure.kind == FailureKind::Unreachable => failure.without_hint(),
+            Err(failure) => return Err(failure),
+        };
+        if started_at.elapsed() >= pace.timeout {
+            return Err(Failure::new(
+                FailureKind::TimedOut,
+                format!("timed out waiting for `{operation}`"),
+                pending,
+                "the operation continues; see `understudy status`",
+            ));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn print_result(subject: &str, is_on: bool, changed: bool) {
+    output::print_line(&match (is_on, changed) {
+        (true, true) => format!("{subject} is in maintenance"),
+        (true, false) => format!("{subject} is already in maintenance; nothing was changed"),
+        (false, true) => format!("{subject} is no longer in maintenance"),
+        (false, false) => format!("{subject} is not in maintenance; nothing was changed"),
+    });
+}
+
+fn switch_module(name: &str, args: &MaintenanceArgs, global: &Global) -> EngineResult {
+    let (is_on, verb) = (args.to == Switch::On, format_verb(args));
+    let request = Request::Maintenance(ModuleCommand {
+        module: name.to_owned(),
+        on: Some(is_on),
+        dry_run: args.pace.dry_run,
+        ..ModuleCommand::default()
+    });
+    let response: CommandResponse = node::call_daemon(global, &request, node::REQUEST_TIMEOUT)?;
+    if args.pace.dry_run {
+        print_dry_run(name, verb, &response, global);
+        return Ok(());
+    }
+    let nodes: Vec<&str> = response.nodes.iter().map(|one| one.node.as_str()).collect();
+    wait_until_settled(verb, &args.pace, || {
+        find_pending_module_step(&node::fetch_module_status(global, name)?, &nodes, is_on)
+    })?;
+    let changed = response.changed != Some(false);
+    if global.json {
+        let event = if args.pace.no_wait { "ordered" } else { "done" };
+        output::print_json(
+            &json!({ "event": event, "module": name, "verb": verb, "nodes": nodes, "changed": changed }),
+        );
+    } else {
+        print_result(name, is_on, changed);
+    }
+    check_all_nodes_accepted(name, &response)
+}
+
+/// Describes what `nodes` have yet to do. After maintenance, that includes starting the application.
+fn find_pending_module_step(
+    module: &ModuleStatus,
+    nodes: &[&str],
+    is_on: bool,
+) -> Result<Option<String>, Failure> {
+    let states =
+        || (module.nodes.iter()).filter(|one| one.reachable && nodes.contains(&&*one.node));
+    let describe = |one: &ModuleOnNode| format!("{}: {}", one.node, one.reason);
+    if let Some(one) = states().find(|one| one.maintenance != is_on) {
+        return Ok(Some(format!(
+            "{} has not applied the setting yet",
+            one.node
+        )));
+    }
+    if is_on || module.is_mirror() && states().any(ModuleOnNode::is_serving) {
+        return Ok(None);
+    }
+    if let Some(one) = states().find(|one| one.is_awaiting_retry()) {
+        return Err(Failure::new(
+            FailureKind::Failed,
+            format!(
+                "the maintenance of {} has ended, but it does not start",
+                module.name
+            ),
+            describe(one),
+            format!("see `understudy log {}`", module.name),
+        ));
+    }
+    let is_pending =
+        |one: &&ModuleOnNode| one.state != State::Stop && !one.is_serving() && !one.is_drained();
+    Ok(states().find(is_pending).map(describe))
+}
+
+fn switch_node(args: &MaintenanceArgs, global: &Global) -> EngineResult {
+    global.leave_working_directory();
+    let (is_on, verb) = (args.to == Switch::On, format_verb(args));
+    let send = |on: Option<bool>| -> Result<NodeMaintenance, Failure> {
+        let request = Request::NodeMaintenance(NodeMaintenanceRequest {
+            node: args.node.clone(),
+            on,
+            accepts_outage: args.yes,
+        });
+        node::call_daemon(global, &request, node::REQUEST_TIMEOUT)
+    };
+    let first = send(Some(is_on).filter(|_| !args.pace.dry_run))?;
+    let changed = first.changed || first.on != is_on;
+    if changed && !global.json {
+        for one in &first.modules {
+            let effect = describe_effect(one, is_on);
+            output::print_line(&format!("{} on {}: {effect}", one.module, first.node));
+        }
+    }
+    if !args.pace.dry_run {
+        wait_until_settled(verb, &args.pace, || {
+            find_pending_node_step(&first, &send(None)?)
+        })?;
+    }
+    if global.json {
+        let event = match (args.pace.dry_run, args.pace.no_wait) {
+            (true, _) => "dry_run",
+            (false, true) => "ordered",
+            (false, false) => "done",
+        };
+        let effect = |one: &ModuleMaintenance| json!({ "module": one.module, "impact": is_on.then_some(one.impact), "follows": describe_effect(one, is_on) });
+        let modules: Vec<Value> = first.modules.iter().map(effect).collect();
+        output::print_json(
+            &json!({ "event": event, "node": first.node, "verb": verb, "changed": changed, "modules": modules }),
+        );
+    } else if changed && args.pace.dry_run {
+        output::print_line("This was a dry run; nothing was changed.");
+    } else if changed && args.pace.no_wait {
+        output::print_line(&format!("{}: {verb} requested", first.node));
+    } else {
+        print_result(&first.node, is_on, changed);
+    }
+    Ok(())
+}
+
+fn describe_effect(module: &ModuleMaintenance, is_on: bool) -> &'static str {
+    match module.impact {
+        _ if !is_on && module.started => "starts again",
+        _ if !is_on => "stays stopped",
+        Impact::None => "is not running",
+        Impact::Switchover => "moves to the secondary, which continues without a second copy",
+        Impact::LosesSecondary => "stops; the primary continues without a second copy",
+        Impact::LosesServer => "stops; the other servers take over its clients",
+        Impact::Outage => "stops, and no other node is ready to serve it (needs --yes)",
+    }
+}
+
+/// Describes a module that has yet to stop, move or recover. `first` is the response to the command.
+fn find_pending_node_step(
+    first: &NodeMaintenance,
+    now: &NodeMaintenance,
+) -> Result<Option<String>, Failure> {
+    let fail = |reason: String| {
+        let operation = format!("cannot complete the change of maintenance on {}", now.node);
+        Err(Failure::new(FailureKind::Failed, operation, reason, ""))
+    };
+    if now.on != first.on {
+        return fail("another command has reversed it".into());
+    }
+    for one in &now.modules {
+        let name = &one.module;
+        let is_moved = now.on
+            && (first.modules.iter())
+                .any(|before| before.module == *name && before.impact == Impact::Switchover);
+        match &one.error {
+            _ if !one.settled => return Ok(Some(format!("{name}: {}", one.reason))),
+            Some(error) if now.on => return fail(format!("{name}: {error}")),
+            _ if is_moved && !one.served_elsewhere => {
+                return Ok(Some(format!("{name} is not serving on the other node yet")));
+            }
+            _ => {}
+        }
+    }
+    Ok(None)
+}

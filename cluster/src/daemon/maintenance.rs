@@ -1,0 +1,112 @@
+//! The parts of maintenance that the threads of all kinds of module share (ADR 98).
+
+use super::mailbox::{ApplicationSearch, ModuleMessage};
+use super::node::Node;
+use super::parts;
+use crate::module::presence::{ApplicationPresence, find_application};
+use crate::module::stale::Inspector;
+use cluster_config::Module;
+use cluster_core::failover::ReasonCode;
+use crossbeam::channel::Sender;
+use std::sync::Arc;
+
+/// The maintenance state of a module's thread.
+pub struct Maintenance {
+    node: Arc<Node>,
+    module: Arc<Module>,
+    mailbox: Sender<ModuleMessage>,
+    /// The ID of the only search for the application whose result is still valid.
+    search_id: u64,
+    /// True from the start of the node's maintenance until the module has been started again.
+    is_start_pending: bool,
+}
+
+impl Maintenance {
+    pub fn new(
+        node: &Arc<Node>,
+        module: &Arc<Module>,
+        mailbox: Sender<ModuleMessage>,
+    ) -> Maintenance {
+        Maintenance {
+            node: node.clone(),
+            module: module.clone(),
+            mailbox,
+            search_id: 0,
+            is_start_pending: node.maintenance.is_on(),
+        }
+    }
+
+    /// Returns true if the operator has put the module into maintenance.
+    pub fn is_desired(&self) -> bool {
+        (self.node.status_store.desired_state(&self.module.name)).maintenance
+    }
+
+    /// Logs that the module's maintenance has begun or ended.
+    pub fn log_change(&self, is_on: bool) {
+        let text = match is_on {
+            true => "maintenance has begun: the application is not managed",
+            false => "maintenance has ended: the application is managed again",
+        };
+        (self.node.status_store).log_notice(&self.module.name, text, ReasonCode::Maintenance);
+    }
+
+    /// Invalidates the result of a running search.
+    pub fn cancel_search(&mut self) {
+        self.search_id += 1;
+    }
+
+    /// Returns true if `search` is the latest one, and was not cancelled.
+    pub fn is_current(&self, search: &ApplicationSearch) -> bool {
+        search.id == self.search_id
+    }
+
+    /// Looks for the application in the background, and sends
+    /// [`ModuleMessage::ApplicationSearched`]. `waiter` is dropped when that has been handled.
+    pub fn search_application(&mut self, waiter: Option<Sender<()>>) {
+        self.search_id += 1;
+        let inspector = self
+            .module
+            .application
+            .clone()
+            .map(|application| Inspector {
+                application,
+                checks: self.module.checks.clone(),
+                context: parts::build_check_context(&self.node, &self.module),
+            });
+        let record = (self.node.config.paths.run).join(format!("{}.app.json", self.module.name));
+        let (id, mailbox) = (self.search_id, self.mailbox.clone());
+        let search = move || {
+            let presence = inspector.map_or(ApplicationPresence::Running, |inspector| {
+                find_application(&inspector, &record)
+            });
+            let result = ApplicationSearch {
+                id,
+                presence,
+                waiter,
+            };
+            let _ = mailbox.send(ModuleMessage::ApplicationSearched(result));
+        };
+        if let Err(err) = std::thread::Builder::new()
+            .name("app-search".into())
+            .spawn(search)
+        {
+            tracing::error!(
+                module = self.module.name,
+                %err,
+                "failed to start the thread that looks for the application; repeat the command"
+            );
+        }
+    }
+
+    /// Returns true, once, when the node's maintenance has ended and the module must start again.
+    pub fn take_pending_start(&mut self, is_node_in_maintenance: bool, is_stopped: bool) -> bool {
+        if is_node_in_maintenance || !is_stopped {
+            self.is_start_pending |= is_node_in_maintenance;
+            return false;
+        }
+        let name = &self.module.name;
+        std::mem::take(&mut self.is_start_pending)
+            && self.node.status_store.desired_state(name).started
+            && !self.node.changes.is_held(name)
+    }
+}

@@ -1,0 +1,106 @@
+//! Follows the maintenance of the module and of the node, and the runs of the package manager
+//! (ADR 98).
+
+use super::Mirror;
+use crate::daemon::mailbox::{ApplicationSearch, ModuleMessage};
+use crate::module::presence::ApplicationPresence;
+use cluster_core::failover::{Command, Event, Phase, View};
+use crossbeam::channel::Sender;
+
+impl Mirror {
+    fn decision_inputs(&self) -> &View {
+        self.controller.failover_state_machine().decision_inputs()
+    }
+
+    fn is_established_primary(&self) -> bool {
+        matches!(self.decision_inputs().phase, Phase::Alone | Phase::Prim)
+    }
+
+    /// Runs the checks unless they are disabled or the module is in maintenance.
+    pub(super) fn update_check_enablement(&self) {
+        let is_enabled = self.checks_on && !self.decision_inputs().is_in_maintenance;
+        self.checks.set_enabled(is_enabled);
+        self.client_checks.set_enabled(is_enabled);
+    }
+
+    /// Begins or ends the module's maintenance, according to the desired state. On a primary, it
+    /// ends only when it is known whether the application is running.
+    pub(super) fn update_module_maintenance(&mut self) {
+        self.maintenance.cancel_search();
+        match (
+            self.maintenance.is_desired(),
+            self.decision_inputs().is_in_maintenance,
+        ) {
+            (true, false) => {
+                self.set_module_maintenance(true);
+                if self.missing_dependency.is_none() {
+                    self.feed_event_to_controller(Event::ChecksPassed);
+                }
+            }
+            (false, true) if self.is_established_primary() => {
+                self.maintenance.search_application(None)
+            }
+            (false, true) => self.set_module_maintenance(false),
+            (true, true) | (false, false) => {}
+        }
+    }
+
+    fn set_module_maintenance(&mut self, is_on: bool) {
+        self.maintenance.log_change(is_on);
+        self.feed_event_to_controller(Event::Maintenance(is_on));
+        self.update_check_enablement();
+    }
+
+    /// Stops the module when the node enters maintenance, and starts it again afterwards.
+    pub(super) fn update_node_maintenance(&mut self) {
+        let is_on = self.node.maintenance.is_on();
+        if is_on != self.decision_inputs().is_node_in_maintenance {
+            // Package scripts must not reach the replica even after `unguard`.
+            let desired = self.status_store.desired_state(&self.module.name);
+            if !desired.guard {
+                self.handle_message(ModuleMessage::Guard(is_on));
+            }
+            self.feed_event_to_controller(Event::NodeMaintenance(is_on));
+        }
+        let is_stopped = self.decision_inputs().phase == Phase::Stopped;
+        if self.maintenance.take_pending_start(is_on, is_stopped) {
+            // A stopped module refuses to start only during maintenance.
+            let _ = self.run_command(Command::Start);
+        }
+    }
+
+    /// Removes the scratch layers, and checks whether a package script has stopped the application.
+    pub(super) fn on_package_run_finished(&mut self, waiter: Sender<()>) {
+        self.reconcile_scratch_layers();
+        if self.is_established_primary()
+            && self.checks_on
+            && !self.decision_inputs().is_in_maintenance
+        {
+            self.maintenance.search_application(Some(waiter));
+        }
+    }
+
+    /// Adopts or starts the application, and ends the module's maintenance.
+    pub(super) fn on_application_searched(&mut self, search: ApplicationSearch) {
+        if !self.maintenance.is_current(&search) {
+            return;
+        }
+        let mut is_missing = search.presence == ApplicationPresence::Stopped;
+        if self.decision_inputs().is_in_maintenance {
+            // A restart kills an instance that may predate the mount.
+            is_missing =
+                search.presence != ApplicationPresence::Running || !self.stale.is_mount_verified();
+            self.set_module_maintenance(false);
+            if !is_missing && self.is_established_primary() {
+                self.app.assume_running();
+                self.checks.set_application_running(true);
+            }
+        }
+        if is_missing {
+            self.feed_event_to_controller(Event::AppMissing);
+        }
+        // The waiter reads the status next.
+        self.publish_status();
+        drop(search.waiter);
+    }
+}

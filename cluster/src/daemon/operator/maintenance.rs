@@ -1,0 +1,175 @@
+//! `understudy maintenance`, and the hook of the package manager (ADR 98).
+
+use super::build_refusal_failure;
+use super::status::is_reachable;
+use crate::api::codes::{FailoverReason, FailureCode};
+use crate::api::maintenance::{ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest};
+use crate::api::{NodeOutcome, SCHEMA};
+use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot, PeerStatus};
+use crate::daemon::node::{ModuleHandle, Node};
+use crate::module::process::ProcessIdentity;
+use cluster_config::{Module, ModuleKind};
+use cluster_core::failover::{Readiness, ReasonCode, State};
+use cluster_core::maintenance::{Impact, LocalRole, OtherNodes, assess_impact};
+use crossbeam::channel::bounded;
+use fsrepl_types::report::Failure;
+use std::time::{Duration, Instant};
+
+/// The longest time for which one call of its hook delays the package manager.
+const PACKAGE_HOOK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Begins or ends the maintenance of a module on this node.
+pub(super) fn switch_module(
+    node: &Node,
+    handle: &ModuleHandle,
+    is_on: bool,
+    dry_run: bool,
+) -> NodeOutcome {
+    let name = &handle.module.name;
+    let unchanged = node.status_store.desired_state(name).maintenance == is_on;
+    if !dry_run {
+        (node.status_store).update_desired_state(name, |desired| desired.maintenance = is_on);
+        let _ = handle.inputs.send(ModuleMessage::MaintenanceChanged);
+    }
+    let effect = match (unchanged, is_on) {
+        (true, _) => "nothing changes",
+        (false, true) => "the application is no longer started, checked or restarted",
+        (false, false) => "the application is managed again",
+    };
+    NodeOutcome {
+        node: node.name().to_owned(),
+        effect: effect.to_owned(),
+        unchanged,
+        ..NodeOutcome::default()
+    }
+}
+
+/// Begins, ends or inspects the maintenance of this node.
+pub(super) fn handle_node_request(
+    node: &Node,
+    request: &NodeMaintenanceRequest,
+) -> Result<NodeMaintenance, Failure> {
+    let was_on = node.maintenance.is_on();
+    let is_on = request.on.unwrap_or(was_on);
+    let modules: Vec<ModuleMaintenance> = (node.modules.list().iter())
+        .filter_map(|handle| inspect_module(node, &handle.module, is_on))
+        .collect();
+    let mut changed = false;
+    if is_on != was_on {
+        let verb = if is_on { "begin" } else { "end" };
+        let operation = format!("cannot {verb} the maintenance of {}", node.name());
+        if node.changes.current_lock().is_some() {
+            let reason = "`understudy config apply` is in progress";
+            let failure = build_refusal_failure(operation, reason, "wait until it has finished");
+            return Err(failure.with_code(FailureCode::Busy));
+        }
+        let outage = modules.iter().find(|one| one.impact == Impact::Outage);
+        if let Some(one) = outage.filter(|_| is_on && !request.accepts_outage) {
+            let reason = format!("no other node is ready to serve {}", one.module);
+            let hint = "wait until `understudy status` is OK, or accept the outage with --yes";
+            let failure = build_refusal_failure(operation, reason, hint);
+            return Err(failure.with_code(FailureCode::ConfirmationRequired));
+        }
+        changed = (node.maintenance.set(is_on))
+            .map_err(|err| Failure::from_io(operation, &err, "check the state directory"))?;
+        tracing::info!(is_on, "the maintenance mode of this node has changed");
+        node.modules
+            .send_to_all(|| ModuleMessage::MaintenanceChanged);
+    }
+    Ok(NodeMaintenance {
+        schema: SCHEMA,
+        node: node.name().to_owned(),
+        on: is_on,
+        changed,
+        modules,
+    })
+}
+
+fn inspect_module(node: &Node, module: &Module, is_on: bool) -> Option<ModuleMaintenance> {
+    let local = node.status_store.local_module_status(&module.name)?;
+    let started = node.status_store.desired_state(&module.name).started;
+    let role = match local.state.known() {
+        Some(State::Stop) => LocalRole::Stopped,
+        _ if module.kind != ModuleKind::Mirror => LocalRole::Server,
+        // A mirror has no service to lose before its first start.
+        _ if local.reason_code == ReasonCode::FirstStart => LocalRole::Stopped,
+        Some(state) if state.is_primary() => LocalRole::Primary,
+        _ => LocalRole::Standby,
+    };
+    let others = assess_other_nodes(node, module, &local);
+    let needs_operator = matches!(
+        local.reason_code.known(),
+        Some(ReasonCode::Drained | ReasonCode::FirstStart | ReasonCode::Maintenance)
+    );
+    let has_reached_goal = match is_on {
+        true => local.state == State::Stop,
+        false => !started || needs_operator || local.readiness == Readiness::Ready,
+    };
+    Some(ModuleMaintenance {
+        module: module.name.clone(),
+        impact: assess_impact(role, others),
+        started,
+        settled: local.node_maintenance == is_on && has_reached_goal,
+        served_elsewhere: others.is_serving,
+        reason: local.here.reason,
+        error: local.scratch_error,
+    })
+}
+
+fn assess_other_nodes(node: &Node, module: &Module, local: &ModuleSnapshot) -> OtherNodes {
+    let others: Vec<PeerStatus> = (module.nodes.iter())
+        .filter(|&&id| id != node.config.local_id && is_reachable(node, id))
+        .filter_map(|&id| {
+            node.status_store
+                .remote_status(id)?
+                .modules
+                .get(&module.name)
+                .cloned()
+        })
+        .filter(|other| !other.snapshot.node_maintenance)
+        .collect();
+    let is_ready_secondary = |other: &PeerStatus| {
+        let snapshot = &other.snapshot;
+        snapshot.state == State::Second
+            && snapshot.readiness == Readiness::Ready
+            && snapshot.health.is_healthy()
+            && !snapshot.maintenance
+            && (other.facts.as_ref()).is_some_and(|facts| facts.candidate.willing)
+    };
+    OtherNodes {
+        is_serving: others.iter().any(|other| other.snapshot.serves),
+        can_take_over: local.state == State::Prim
+            && local.can_fail_over.reason_code != FailoverReason::OtherConfiguration
+            && others.iter().any(is_ready_secondary),
+    }
+}
+
+/// Prepares the modules for package scripts, or restores them afterwards. The hook must never make
+/// the package manager fail, so a timeout is not an error.
+pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
+    let deadline = Instant::now() + PACKAGE_HOOK_TIMEOUT;
+    let manager = ProcessIdentity::from_pid(pid).filter(|_| !is_finished);
+    node.maintenance.set_package_manager(manager);
+    let serves =
+        |name: &String| (node.status_store.local_module_status(name)).is_some_and(|one| one.serves);
+    let serving: Vec<String> = node.modules.names().into_iter().filter(serves).collect();
+    let (waiter, released) = bounded(0);
+    for handle in node.modules.list() {
+        let message = match is_finished {
+            true => ModuleMessage::PackageRunFinished(waiter.clone()),
+            false => ModuleMessage::PackageRunStarted(waiter.clone()),
+        };
+        let _ = handle.inputs.send_deadline(message, deadline);
+    }
+    drop(waiter);
+    let _ = released.recv_deadline(deadline);
+    // The scripts of the next run must not interfere with a start of the application.
+    let is_starting = |name: &String| {
+        (node.status_store.local_module_status(name)).is_some_and(|one| {
+            !one.serves && one.state != State::Second && one.state != State::Stop
+        })
+    };
+    while serving.iter().any(is_starting) && Instant::now() < deadline {
+        (node.status_store).wait_for_change(Duration::from_millis(200));
+    }
+}

@@ -1,0 +1,91 @@
+//! Follows the maintenance of the module and of the node, and the runs of the package manager
+//! (ADR 98).
+
+use super::Standalone;
+use super::table::ServiceEvent;
+use crate::daemon::mailbox::{ApplicationSearch, Refusal};
+use crate::module::presence::ApplicationPresence;
+use cluster_core::failover::{Command, ReasonCode};
+use crossbeam::channel::Sender;
+
+impl Standalone {
+    /// Runs the checks unless they are disabled or the module is in maintenance.
+    pub(super) fn update_check_enablement(&self) {
+        (self.checks).set_enabled(self.checks_on && !self.machine.is_in_maintenance());
+    }
+
+    /// Refuses a command that would start the application during maintenance.
+    pub(super) fn check_maintenance(&self, command: Command) -> Result<(), Refusal> {
+        let (code, reason) = match command {
+            Command::Start if self.node.maintenance.is_on() => (
+                ReasonCode::NodeMaintenance,
+                "the node is in maintenance; run `understudy maintenance off` on it",
+            ),
+            Command::Restart if self.machine.is_in_maintenance() => (
+                ReasonCode::Maintenance,
+                "the module is in maintenance; end it with `understudy maintenance off MODULE`",
+            ),
+            _ => return Ok(()),
+        };
+        Err(Refusal {
+            reason_code: Some(code),
+            includes_hint: true,
+            ..reason.into()
+        })
+    }
+
+    /// Begins or ends the module's maintenance, according to the desired state. It ends only when it
+    /// is known whether the application is running.
+    pub(super) fn update_module_maintenance(&mut self) {
+        self.maintenance.cancel_search();
+        match (
+            self.maintenance.is_desired(),
+            self.machine.is_in_maintenance(),
+        ) {
+            (true, false) => {
+                self.maintenance.log_change(true);
+                self.handle_service_event(ServiceEvent::MaintenanceStarted);
+                self.update_check_enablement();
+            }
+            (false, true) => self.maintenance.search_application(None),
+            (true, true) | (false, false) => {}
+        }
+    }
+
+    /// Stops the module when the node enters maintenance, and starts it again afterwards.
+    pub(super) fn update_node_maintenance(&mut self) {
+        let is_on = self.node.maintenance.is_on();
+        if !std::mem::replace(&mut self.is_node_in_maintenance, is_on) && is_on {
+            self.handle_service_event(ServiceEvent::Stop);
+        }
+        if (self.maintenance).take_pending_start(is_on, !self.machine.is_active()) {
+            // A stopped module refuses to start only during maintenance.
+            let _ = self.run_command(Command::Start);
+        }
+    }
+
+    /// Checks whether a package script has stopped the application.
+    pub(super) fn on_package_run_finished(&mut self, waiter: Sender<()>) {
+        if self.machine.is_serving() && self.checks_on && !self.machine.is_in_maintenance() {
+            self.maintenance.search_application(Some(waiter));
+        }
+    }
+
+    /// Adopts or starts the application, and ends the module's maintenance.
+    pub(super) fn on_application_searched(&mut self, search: ApplicationSearch) {
+        if !self.maintenance.is_current(&search) {
+            return;
+        }
+        if self.machine.is_in_maintenance() {
+            self.maintenance.log_change(false);
+            let is_running = search.presence == ApplicationPresence::Running;
+            self.handle_service_event(ServiceEvent::MaintenanceEnded { is_running });
+            self.update_check_enablement();
+        } else if search.presence == ApplicationPresence::Stopped {
+            self.handle_service_event(ServiceEvent::AppMissing);
+        }
+        // The waiter reads the status next.
+        self.publish_status();
+        drop(search.waiter);
+    }
+}

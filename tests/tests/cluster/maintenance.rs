@@ -1,0 +1,273 @@
+//! The procedures of `docs/maintenance.md`, under client load.
+
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::Value;
+use std::sync::Arc;
+use tests::cluster::{Clients, Node, REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
+use tests::lab::{Lab, run_scenario};
+
+const PAGE: &str = include_str!("../../../docs/maintenance.md");
+
+fn start_under_load(lab: &Arc<Lab>, name: &str, setup: Setup) -> (Site, Clients) {
+    let mut site = Site::start_in_sync(lab, setup);
+    site.keep_config_at_boot();
+    let clients = site.start_clients(name);
+    clients.wait_for_acks(50, WORK_TIMEOUT);
+    (site, clients)
+}
+
+fn with_witness() -> Setup {
+    Setup {
+        witness: true,
+        ..Setup::DEFAULT
+    }
+}
+
+/// Runs a command of the manual, and returns whether it has changed anything.
+fn run_documented(node: &Node, command: &str) -> bool {
+    assert!(
+        PAGE.contains(&format!("{command}\n")),
+        "the manual lacks `{command}`"
+    );
+    let words = command.split(' ').skip(1);
+    let output = node.run_cli(
+        words
+            .map(|word| if word == "db" { "ledger" } else { word })
+            .chain(["--json"]),
+    );
+    let event: Value = serde_json::from_str(&output).expect(&output);
+    event["changed"].as_bool().expect(&output)
+}
+
+fn assert_refused(node: &Node, command: &str, reason_code: &str) {
+    let (code, output) = node.try_run_cli(command.split(' ').chain(["--json"]));
+    assert!(
+        code == Some(3) && output.contains(reason_code),
+        "{command}: {output}"
+    );
+}
+
+fn wait_for_warning(node: &Node, code: &str) {
+    let has_warning = || {
+        let verdict = node.module_status()["verdict"].clone();
+        (verdict["code"] == code && verdict["level"] == "warning").then_some(())
+    };
+    let found = poll_until_some(REACTION_TIMEOUT, has_warning);
+    assert!(found.is_some(), "{}", node.try_run_cli(["status"]).1);
+}
+
+/// Runs a shell command on `node`, with the replicated directory in `$1`.
+fn run_in_directory(node: &Node, script: &str) -> String {
+    let directory = node.module_status()["directories"][0].clone();
+    let directory = directory.as_str().expect("a directory");
+    node.host.run(["sh", "-ec", script, "sh", directory])
+}
+
+fn wait_until(node: &Node, condition: &str) {
+    let script = format!("if {condition}; then echo yes; fi");
+    let holds = || {
+        run_in_directory(node, &script)
+            .contains("yes")
+            .then_some(())
+    };
+    let found = poll_until_some(REACTION_TIMEOUT, holds);
+    assert!(
+        found.is_some(),
+        "{}: timed out waiting for `{condition}`",
+        node.name
+    );
+}
+
+const HAS_SCRATCH: &str = "findmnt --mountpoint \"$1\" | grep -q understudy-scratch";
+/// What a careless package script might do. Files may vanish meanwhile on a running secondary.
+const DAMAGE: &str = "chown -R 7:7 \"$1\" || chown 7:7 \"$1\"; chmod 700 \"$1\"; echo x > \"$1/junk\"; \
+    for file in \"$1\"/* \"$1/.understudy/identity\"; do [ ! -f \"$file\" ] || : > \"$file\"; done";
+const IS_UNDAMAGED: &str = "[ ! -e \"$1/junk\" ] && [ -z \"$(find \"$1\" -uid 7)\" ]";
+
+/// Reboots the secondary, powers the primary off, and checks that nothing was lost.
+fn finish(mut site: Site, clients: Clients) {
+    let primary = site.wait_for_primary();
+    site.wait_in_sync_with_primary(primary);
+    site.power_off(1 - primary);
+    site.nodes[primary].wait_phase("Alone", REACTION_TIMEOUT);
+    site.power_on(1 - primary);
+    site.wait_in_sync_with_primary(primary);
+    site.power_off(primary);
+    clients.wait_for_acks_from(site.nodes[1 - primary].name, 100, WORK_TIMEOUT);
+    site.assert_acked_writes_present(1 - primary, &clients.stop());
+}
+
+#[test]
+fn application_of_a_module_in_maintenance_is_not_managed() {
+    run_scenario("c-maint-module", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            check: Some("failover"),
+            max_restarts: 0,
+            ..with_witness()
+        };
+        let (mut site, clients) = start_under_load(lab, "c-maint-module", setup);
+        let [a, b] = &site.nodes;
+        let pid = a.application_pid();
+        b.run_cli(["maintenance", "on", "ledger", "--dry-run"]);
+        assert!(run_documented(b, "understudy maintenance on db"));
+        assert!(!run_documented(a, "understudy maintenance on db"));
+        wait_for_warning(b, "maintenance");
+        let metrics = a
+            .host
+            .run(["curl", "--silent", "http://127.0.0.1:7480/metrics"]);
+        assert!(metrics.contains("understudy_module_maintenance{module=\"ledger\"} 1"));
+        assert_refused(a, "swap ledger", "maintenance");
+        assert_refused(a, "restart ledger", "maintenance");
+
+        // A running application is adopted, also after a restart of the daemon.
+        a.reexecute_daemon();
+        wait_for_warning(a, "maintenance");
+        assert!(run_documented(a, "understudy maintenance off db"));
+        assert!(!run_documented(a, "understudy maintenance off db"));
+        assert_eq!(a.application_pid(), pid);
+
+        // Either failure would cause a failover, because no restart is allowed.
+        run_documented(a, "understudy maintenance on db");
+        site.set_check_failing(0, true);
+        a.kill_named_process("application");
+        a.reexecute_daemon();
+        wait_for_warning(a, "maintenance");
+        run_in_directory(a, "echo kept > \"$1/note\"");
+        run_in_directory(
+            b,
+            "grep kept \"$1/note\"; rm \"$1/note\" 2> /dev/null && exit 1; :",
+        );
+        run_in_directory(a, "rm \"$1/note\"");
+        assert_eq!(a.application_pid(), None);
+        site.set_check_failing(0, false);
+        run_documented(b, "understudy maintenance off db");
+        assert!(a.application_pid().is_some());
+        clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
+        let codes = a.logged_reason_codes();
+        let is_failure =
+            |code: &String| ["restart", "check_failed", "application_failed"].contains(&&**code);
+        assert!(!codes.iter().any(is_failure), "{codes:?}");
+
+        // A failover moves the data, but starts no application. Neither does a reboot.
+        site.wait_in_sync_with_primary(0);
+        run_documented(a, "understudy maintenance on db");
+        site.power_off(0);
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+        site.power_on(0);
+        site.wait_in_sync_with_primary(1);
+        let [a, b] = &site.nodes;
+        assert_eq!(a.module_status()["maintenance"], true);
+        assert_eq!(b.application_pid(), None);
+        run_documented(a, "understudy maintenance off db");
+        clients.wait_for_acks_from("b", 50, WORK_TIMEOUT);
+        finish(site, clients);
+    });
+}
+
+#[test]
+fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
+    run_scenario("c-maint-node", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, clients) = start_under_load(lab, "c-maint-node", with_witness());
+        let [a, b] = &site.nodes;
+        let preview = a.run_cli(["maintenance", "on", "--dry-run"]);
+        assert!(preview.contains("moves to the secondary"), "{preview}");
+        assert!(run_documented(a, "understudy maintenance on"));
+        assert!(b.application_pid().is_some() && a.engine_pid().is_none());
+        assert!(!run_documented(a, "understudy maintenance on"));
+        run_in_directory(a, DAMAGE);
+        wait_for_warning(b, "node_maintenance");
+        assert_refused(a, "maintenance on --node b", "confirmation_required");
+        assert_refused(a, "start ledger --node a", "node_maintenance");
+        assert_refused(a, "promote ledger --accept outdated", "node_maintenance");
+        assert_refused(a, "unguard ledger --node a", "maintenance");
+
+        // A new daemon reads the replica, not the layer, and a change of configuration starts nothing.
+        a.reexecute_daemon();
+        wait_for_warning(a, "node_maintenance");
+        assert_eq!(a.module_status()["data"], "outdated");
+        b.edit_module(|text| text.replace("max_restarts = 3", "max_restarts = 4"));
+        b.run_cli(["config", "apply", "--yes"]);
+        wait_until(a, "[ -e \"$1/junk\" ]");
+
+        // The primary restarts with the consent of the node in maintenance.
+        b.run_cli(["stop", "ledger", "--node", "b"]);
+        b.run_cli(["start", "ledger", "--node", "b"]);
+        clients.wait_for_acks_from("b", 50, WORK_TIMEOUT);
+
+        site.power_off(0);
+        site.power_on(0);
+        let [a, b] = &site.nodes;
+        wait_for_warning(a, "node_maintenance");
+        wait_until(a, HAS_SCRATCH);
+        run_in_directory(a, IS_UNDAMAGED);
+        run_in_directory(a, DAMAGE);
+        assert!(run_documented(a, "understudy maintenance off"));
+        let status = a.module_status();
+        assert!(
+            status["state"] == "SECOND" && status["readiness"] == "ready",
+            "{status}"
+        );
+        assert_eq!(status["kept"], serde_json::json!([]));
+        assert!(!run_documented(a, "understudy maintenance off"));
+        run_in_directory(a, IS_UNDAMAGED);
+        b.run_cli(["verify", "ledger"]);
+
+        // Both nodes, with a confirmed outage.
+        b.run_cli(["maintenance", "on", "--node", "a"]);
+        b.run_cli(["maintenance", "on", "--yes"]);
+        wait_for_warning(a, "node_maintenance");
+        run_in_directory(b, DAMAGE);
+        b.run_cli(["maintenance", "off"]);
+        b.run_cli(["maintenance", "off", "--node", "a"]);
+        finish(site, clients);
+    });
+}
+
+/// Starts a process that stands for dpkg, calls the hook for it, and returns its PID.
+fn begin_package_run(node: &Node) -> String {
+    let pid = node
+        .host
+        .run(["sh", "-c", "sleep 600 > /dev/null 2>&1 & echo $!"]);
+    node.run_cli(["package-hook", pid.trim()]);
+    pid.trim().to_owned()
+}
+
+#[test]
+fn secondary_stays_promotable_while_package_scripts_run() {
+    run_scenario("c-maint-hook", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, clients) = start_under_load(lab, "c-maint-hook", with_witness());
+        let [a, b] = &site.nodes;
+        let list_pids = || [a.engine_pid(), a.application_pid(), b.engine_pid()];
+        let pids = list_pids();
+        for node in [a, b] {
+            let pid = begin_package_run(node);
+            node.run_cli(["package-hook", &pid, "--finished"]);
+            run_in_directory(node, &format!("if {HAS_SCRATCH}; then exit 1; fi"));
+        }
+
+        // The layer of a killed package manager disappears.
+        let pid = begin_package_run(b);
+        run_in_directory(b, DAMAGE);
+        clients.wait_for_acks(100, WORK_TIMEOUT);
+        b.host.run(["sh", "-c", &format!("kill -KILL {pid}")]);
+        wait_until(b, &format!("! {HAS_SCRATCH}"));
+        run_in_directory(b, IS_UNDAMAGED);
+        a.run_cli(["verify", "ledger"]);
+        assert_eq!(list_pids(), pids);
+        assert!(!a.logged_reason_codes().contains(&"holding".to_owned()));
+        assert!(
+            !b.logged_reason_codes()
+                .contains(&"mount_put_back".to_owned())
+        );
+
+        // A promotion discards the layer.
+        begin_package_run(b);
+        run_in_directory(b, DAMAGE);
+        site.power_off(0);
+        clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
+        run_in_directory(&site.nodes[1], IS_UNDAMAGED);
+        site.power_on(0);
+        finish(site, clients);
+    });
+}
