@@ -14,6 +14,8 @@ mod apt;
 mod coming_from;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
+#[path = "systemd/upgrades.rs"]
+mod upgrades;
 
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -78,6 +80,24 @@ fn redis_started_on_the_secondary_never_serves_stale_data() {
             "redis",
             stale_redis::run_stale_redis_scenario,
         );
+    }
+}
+
+#[test]
+fn postgresql_is_upgraded_with_and_without_maintenance() {
+    if SLOW.should_run() {
+        run_with_image(
+            "systemd-upgrade-pg",
+            "upgrades",
+            upgrades::upgrade_postgresql,
+        );
+    }
+}
+
+#[test]
+fn redis_is_upgraded_with_and_without_maintenance() {
+    if SLOW.should_run() {
+        run_with_image("systemd-upgrade-redis", "upgrades", upgrades::upgrade_redis);
     }
 }
 

@@ -119,7 +119,7 @@ fn start_redis_without_drop_in(node: &Machine) {
     );
 }
 
-fn set_up_redis_module(pair: &Pair) {
+pub fn set_up_redis_module(pair: &Pair) {
     let [one, two] = &pair.nodes;
     for node in [one, two] {
         node.run_shell_command(INSTALL);
@@ -226,7 +226,7 @@ fn wait_until_unit_start_is_blocked(node: &Machine) {
     wait_until(node, &is_loaded);
 }
 
-fn wait_until(node: &Machine, condition: &str) {
+pub fn wait_until(node: &Machine, condition: &str) {
     let holds = || {
         node.try_run_shell_command(condition)
             .filter(|ran| ran.status.success())
