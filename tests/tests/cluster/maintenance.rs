@@ -224,6 +224,29 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
     });
 }
 
+#[test]
+fn resync_after_node_maintenance_examines_only_the_changes() {
+    run_scenario("c-maint-resync", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run_in_directory(a, "for n in $(seq 200); do echo $n > \"$1/file$n\"; done");
+        a.run_cli(["maintenance", "on"]);
+        run_in_directory(a, DAMAGE);
+        run_in_directory(b, "echo changed > \"$1/file1\"");
+        a.run_cli(["maintenance", "off"]);
+        site.wait_in_sync_with_primary(1);
+        run_in_directory(a, "grep changed \"$1/file1\"; grep 2 \"$1/file2\"");
+        let log_path = b.host.dir.join("run/ledger.engine.log");
+        let count_objects = || {
+            let log = std::fs::read_to_string(&log_path).ok()?;
+            let (_, fields) = log.rsplit_once("resync done objects=")?;
+            fields.split(' ').next()?.parse::<u32>().ok()
+        };
+        let objects = poll_until_some(REACTION_TIMEOUT, count_objects);
+        assert!(objects.is_some_and(|count| count < 20), "{objects:?}");
+    });
+}
+
 /// Starts a process that stands for dpkg, calls the hook for it, and returns its PID.
 fn begin_package_run(node: &Node) -> String {
     let pid = node

@@ -187,3 +187,25 @@ pub(super) fn share_mount_point(node: &Node, is_killed: bool) {
     drop(user);
     stop(engine, "TERM");
 }
+
+#[test]
+fn node_maintenance_covers_the_mount_point_of_a_volume() {
+    run_scenario("v-maintenance", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let a = &site.nodes[0];
+        move_directory_into_volume(&site, "--size 16MiB");
+        let dir = a.data[0].display();
+        run_shell(a, &format!("echo kept > {dir}/note"));
+        run(a, "maintenance on");
+        run_shell(a, &format!("chown 7 {dir}; echo x > {dir}/junk"));
+        a.reexecute_daemon();
+        run(a, "maintenance on");
+        run_shell(a, &format!("[ -e {dir}/junk ]"));
+        run(a, "maintenance off");
+        run_shell(a, &format!("[ ! -e {dir}/junk ] && ! touch {dir}/junk"));
+        site.wait_in_sync_with_primary(1);
+        swap(&site, 0);
+        run_shell(a, &format!("[ ! -e {dir}/junk ] && grep kept {dir}/note"));
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}
