@@ -103,7 +103,9 @@ impl std::fmt::Debug for LiveSettings {
 
 impl ReceiveSettings for LiveSettings {
     fn peer_timeout(&self) -> Duration {
-        self.current.lock().settings.spec.profile.degrade
+        // A secondary waits as long as a primary does. `Profile::peer_timeout` is much shorter.
+        let profile = self.current.lock().settings.spec.profile;
+        profile.degrade
     }
 
     fn primary_addresses(&self) -> Vec<IpAddr> {

@@ -145,7 +145,7 @@ fn tick_and_collect_heartbeats(member: &mut Membership, now: Duration) -> Vec<Fa
     for action in member.tick(now) {
         match action {
             Action::Load(plan) => member.record_loaded_filter_plan(plan, now),
-            Action::Send(beat) => beats.push(beat),
+            Action::Send(beat) => beats.push(*beat),
         }
     }
     beats

@@ -64,7 +64,7 @@ fn assert_nothing_pending(site: &Site) {
 /// Prints the longest pause that the clients have seen since the previous call.
 pub fn report_longest_gap(clients: &Clients, step: &str) {
     clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-    println!("{step}: longest gap {:?}", clients.stats().longest_gap);
+    eprintln!("{step}: longest gap {:?}", clients.stats().longest_gap);
     clients.reset_ack_timing_stats();
 }
 

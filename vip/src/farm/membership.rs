@@ -57,7 +57,7 @@ pub enum Action {
     /// [`Membership::record_loaded_filter_plan`].
     Load(Plan),
     /// Send this heartbeat to all other servers.
-    Send(FarmHeartbeat),
+    Send(Box<FarmHeartbeat>),
 }
 
 /// The last known state of another server.
@@ -306,7 +306,7 @@ impl Membership {
             actions.push(Action::Load(plan));
         }
         if now >= self.next_heartbeat {
-            actions.push(Action::Send(self.build_heartbeat(now)));
+            actions.push(Action::Send(Box::new(self.build_heartbeat(now))));
             self.next_heartbeat = now + limits::HEARTBEAT_INTERVAL;
         }
         actions

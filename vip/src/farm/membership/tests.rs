@@ -587,7 +587,7 @@ fn configuration_mismatch_is_rejected_and_reported() {
     node.decode_compatible_heartbeat("n01", &heartbeat.encode(), now)
         .unwrap_err();
     assert!(
-        node.on_heartbeat(heartbeat, now)
+        node.on_heartbeat(*heartbeat, now)
             .unwrap_err()
             .to_string()
             .contains("configuration")
