@@ -54,7 +54,7 @@ pub struct DesiredState {
     #[serde(default = "default_true")]
     pub guard: bool,
     /// Whether the module is in maintenance.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
 }
 
