@@ -5,8 +5,9 @@ use super::apply::apply_config;
 use crate::args::{ApplyOptions, Global, ModuleMoveArgs, ModuleRemoveArgs, NodeRemoveArgs};
 use crate::{node, output};
 use cluster::api::Request;
-use cluster::api::apply::{ApplyRequest, NodeReport, NodeStep, Source};
+use cluster::api::apply::{ApplyRequest, ModuleReport, NodeReport, NodeStep, Source};
 use cluster::apply::plan::{Plan, Purpose, Step};
+use cluster_config::ModuleKind;
 use cluster_config::topology::TopologyEdit;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -80,8 +81,11 @@ pub fn move_module(args: &ModuleMoveArgs, global: &Global) -> EngineResult {
         &args.options,
         global,
     )?;
-    let replaces_replica =
-        (applied.plan.steps.iter()).any(|step| matches!(step, Step::ConfirmAlone { .. }));
+    let starts_new_node =
+        |step: &Step| matches!(step, Step::Start { nodes, .. } if nodes.contains(to));
+    let replaces_replica = applied.plan.steps.iter().any(starts_new_node)
+        && (inspect_module_on_new_node(args, global))
+            .is_none_or(|one| one.kind == ModuleKind::Mirror);
     match applied.started_at {
         Some(since) if replaces_replica && !args.no_wait => {
             wait_until_protected(args, since, global)
@@ -90,20 +94,22 @@ pub fn move_module(args: &ModuleMoveArgs, global: &Global) -> EngineResult {
     }
 }
 
+fn inspect_module_on_new_node(args: &ModuleMoveArgs, global: &Global) -> Option<ModuleReport> {
+    let request = Request::Apply(ApplyRequest::without_lock(
+        Some(args.to.clone()),
+        NodeStep::Inspect,
+    ));
+    let mut report: NodeReport = node::call_daemon(global, &request, node::REQUEST_TIMEOUT).ok()?;
+    report.modules.remove(&args.module)
+}
+
 /// Waits for the first copy to the new node, and reports how long the mirror had no secondary.
 fn wait_until_protected(args: &ModuleMoveArgs, since: Instant, global: &Global) -> EngineResult {
     let ModuleMoveArgs {
         module, from, to, ..
     } = args;
-    let request = Request::Apply(ApplyRequest::without_lock(
-        Some(to.clone()),
-        NodeStep::Inspect,
-    ));
-    let is_in_sync = || {
-        node::call_daemon::<NodeReport>(global, &request, node::REQUEST_TIMEOUT).is_ok_and(
-            |report| (report.modules.get(module)).is_some_and(|one| one.is_standing_by()),
-        )
-    };
+    let is_in_sync =
+        || inspect_module_on_new_node(args, global).is_some_and(|one| one.is_standing_by());
     let deadline = Instant::now() + args.options.timeout;
     while !is_in_sync() {
         if Instant::now() >= deadline {

@@ -59,7 +59,8 @@ pub struct Plan {
 impl Plan {
     /// Returns true if the configuration is not yet in effect on every reachable node.
     pub fn has_changes(&self) -> bool {
-        !self.changes.is_empty() || !self.outdated.is_empty()
+        let is_start = |step: &Step| matches!(step, Step::Start { .. });
+        !self.changes.is_empty() || !self.outdated.is_empty() || self.steps.iter().any(is_start)
     }
 
     /// Returns true if the plan interrupts a service or discards a change.
@@ -795,6 +796,16 @@ impl Planner<'_> {
     /// Starts a module on its new nodes if it runs elsewhere. A new module stays stopped.
     fn start_where_added(&mut self, module: &str) {
         let mut nodes = self.survey.list_joining_nodes(module);
+        if *self.purpose == Purpose::Relocate(module.into()) {
+            // An interrupted move may have added the mirror to its new node without starting it.
+            let survey = self.survey;
+            let stopped = survey.hosts(module).filter(|(node, one)| {
+                one.kind == ModuleKind::Mirror
+                    && survey.wanted_nodes(module).contains(&(*node).into())
+                    && !survey.should_run(node, module)
+            });
+            nodes.extend(stopped.map(|(node, _)| node.to_owned()));
+        }
         nodes.retain(|node| !self.restarted.contains(&(module.into(), node.clone())));
         if !nodes.is_empty() && self.survey.is_running_anywhere(module) {
             let module = module.into();

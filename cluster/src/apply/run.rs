@@ -145,7 +145,10 @@ impl<'a> Run<'a> {
                     is_everywhere,
                 } => self.stop_module(module, nodes, *is_everywhere)?,
                 Step::Start { module, nodes } => self.start_module(module, nodes, expected)?,
-                Step::Swap { module, from, to } => self.swap(module, from, to, expected)?,
+                Step::Swap { module, from, to } => {
+                    let is_move = |step: &Step| matches!(step, Step::ConfirmAlone { module: other, .. } if other == module);
+                    self.swap(module, (from, to), plan.steps.iter().any(is_move), expected)?
+                }
                 Step::ConfirmAlone { module, node } => self.confirm_alone(module, node)?,
                 Step::Confirm => self.confirm(plan, target, expected)?,
             }
@@ -247,11 +250,12 @@ impl<'a> Run<'a> {
         .map(drop)
     }
 
+    /// Switches over. `is_leaving` is true if the module is then removed from the node `from`.
     fn swap(
         &self,
         module: &str,
-        from: &str,
-        to: &str,
+        (from, to): (&str, &str),
+        is_leaving: bool,
         expected: &Expectation,
     ) -> Result<(), Failure> {
         // The secondary has just restarted, and the primary refuses until it is ready.
@@ -273,9 +277,16 @@ impl<'a> Run<'a> {
         })?;
         self.wait_for_nodes(STABLE_TIME, |reports| {
             let has_moved = (select(reports, module).get(to)).is_some_and(|one| one.is_primary());
+            // A node that leaves during its resync would keep an unusable copy.
+            let leaves_too_early = is_leaving
+                && (select(reports, module).get(from))
+                    .is_some_and(|one| one.state != State::Second);
             match accept_resync(expected.assess(reports)) {
                 Progress::Done if !has_moved => {
                     Progress::Settling(format!("{module} has not moved to {to}"))
+                }
+                Progress::Done if leaves_too_early => {
+                    Progress::Working(format!("{from} is not in sync yet"))
                 }
                 progress => progress,
             }

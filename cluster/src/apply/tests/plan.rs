@@ -240,3 +240,19 @@ fn nothing_in_maintenance_is_restarted() {
     let steps = list_steps(&survey, &Purpose::Change);
     assert_eq!(steps, ["stop db on a", "start db on a"]);
 }
+
+/// Regression test: the repeated command reported success, and left the mirror unprotected.
+#[test]
+fn repeated_move_starts_the_new_secondary() {
+    let mut survey = survey_module_change(Switchover);
+    for (_, preview) in &mut survey.previews {
+        preview.changes.clear();
+        preview.is_installed = true;
+    }
+    db(&mut survey, 0).state = State::Stop.into();
+    db(&mut survey, 1).state = State::Alone.into();
+    let purpose = Purpose::Relocate("db".into());
+    assert_eq!(list_steps(&survey, &purpose), ["start db on b"]);
+    assert!(build_plan(&survey, &purpose).unwrap().has_changes());
+    assert!(!build_plan(&survey, &Purpose::Change).unwrap().has_changes());
+}
