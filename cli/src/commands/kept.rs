@@ -12,11 +12,16 @@ use cluster::api::{self, EngineRequest, EngineResponse};
 use cluster::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::conflict_copy::MoveStage;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
-use fsrepl::engine::options::EngineResult;
+use fsrepl::engine::control::conflict_commands::handle_offline_request;
+use fsrepl::engine::control::decode_response;
+use fsrepl::engine::mount::has_engine_mount;
+use fsrepl::engine::options::{DirectoryOptions, EngineResult};
+use fsrepl::engine::records::registry::Registry;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout for conflict copy requests. Removing or exporting a copy takes time in proportion to its
@@ -71,18 +76,22 @@ enum CopyHolder {
     Engine(String),
     /// A module name and a node name. The module does not have to be running on that node.
     Module(String, String),
+    /// A replica on this node that belongs to no module and has no engine, with its directories.
+    Unused(String, Vec<DirectoryOptions>),
 }
 
 impl CopyHolder {
     fn name(&self) -> &str {
         match self {
-            CopyHolder::Engine(name) | CopyHolder::Module(name, _) => name,
+            CopyHolder::Engine(name)
+            | CopyHolder::Module(name, _)
+            | CopyHolder::Unused(name, _) => name,
         }
     }
 
     fn node(&self) -> Option<&str> {
         match self {
-            CopyHolder::Engine(_) => None,
+            CopyHolder::Engine(_) | CopyHolder::Unused(..) => None,
             CopyHolder::Module(_, node) => Some(node),
         }
     }
@@ -95,6 +104,10 @@ impl CopyHolder {
         match self {
             CopyHolder::Engine(name) => {
                 engine::call_engine(&global.run, name, &request, REQUEST_TIMEOUT)
+            }
+            CopyHolder::Unused(name, directories) => {
+                let all: Vec<usize> = (0..directories.len()).collect();
+                decode_response(name, handle_offline_request(directories, &all, &request)?)
             }
             CopyHolder::Module(name, node) => {
                 let engine_request = EngineRequest {
@@ -160,8 +173,17 @@ fn select_replicas(
             }),
         );
     }
+    let is_unused = |other: &str| {
+        name.is_none_or(|name| name == other)
+            && cluster.module(other).is_none()
+            && !running.iter().any(|one| one == other)
+    };
+    // Without a daemon, a module's replica would be mistaken for an unused one.
+    if !cluster.node.is_empty() {
+        holders.extend(list_unused_replicas(global, is_unused)?);
+    }
     match name {
-        Some(name) if cluster.module(name).is_some() => {}
+        Some(name) if cluster.module(name).is_some() || !holders.is_empty() => {}
         Some(name) => holders.push(CopyHolder::Engine(replica::resolve_running_replica(
             name, &running,
         ))),
@@ -203,6 +225,34 @@ fn select_replicas(
         });
     }
     Ok(holders)
+}
+
+/// Returns the selected replicas that a removed or moved module has left on this node.
+fn list_unused_replicas(
+    global: &Global,
+    is_selected: impl Fn(&str) -> bool,
+) -> Result<Vec<CopyHolder>, Failure> {
+    let mut replicas: BTreeMap<String, Vec<DirectoryOptions>> = BTreeMap::new();
+    for record in Registry::new(&global.state).list()? {
+        let path = PathBuf::from(record.dir);
+        if is_selected(&record.name) && !has_engine_mount(&path) {
+            let name = path
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
+            let directory = DirectoryOptions {
+                name,
+                path,
+                exclude: Vec::new(),
+                volume: None,
+            };
+            replicas.entry(record.name).or_default().push(directory);
+        }
+    }
+    Ok((replicas.into_iter())
+        .map(|(name, directories)| CopyHolder::Unused(name, directories))
+        .collect())
 }
 
 /// Lists the conflict copies of each selected replica. A failed query is logged as a warning; an

@@ -12,9 +12,11 @@ use cluster::api::status::ModuleStatus;
 use cluster::module::unit_guard::DropIns;
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::control::estimate::Estimate;
+use fsrepl::engine::mount::has_engine_mount;
 use fsrepl::engine::offline::ReleasableDirectory;
 use fsrepl::engine::options::EngineResult;
 use fsrepl::engine::records::registry::{Registry, ReplicaRecord};
+use fsrepl::identity::Location;
 use fsrepl_types::report::{DataState, Failure, FailureKind, State};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -196,6 +198,12 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
             hint,
         ));
     }
+    // Opening a replica removes its write protection, so refuse before that if possible.
+    for record in &records {
+        if let Some(state) = read_data_state(record) {
+            refuse_unaccepted_losses(record, Some(state), args)?;
+        }
+    }
     if args.dry_run {
         records.iter().for_each(|record| {
             print_release_result(
@@ -284,7 +292,8 @@ fn ensure_selected_replicas_stopped(
                     let (name, node) = (&module.name, &cluster.node);
                     let hint = format!(
                         "run `understudy stop {name} --node {node}` (the other node takes over \
-                         if it can), or `understudy stop {name}` to stop it on all nodes"
+                         if it can), or `understudy stop {name}` to stop it on all nodes; then \
+                         stop the daemon"
                     );
                     return refuse(name, hint);
                 }
@@ -337,6 +346,23 @@ fn open_replica_for_release(
                 Failure { hint, ..failure }
             }
         })?;
+    refuse_unaccepted_losses(record, data_state(&offline), args).map(|()| offline)
+}
+
+/// Returns the data state of a replica without changing its mounts, or `None` if that fails.
+fn read_data_state(record: &ReplicaRecord) -> Option<DataState> {
+    let dir = Path::new(&record.dir);
+    let root = (!has_engine_mount(dir)).then(|| std::fs::File::open(dir).ok())??;
+    let location = Location::read("", dir.to_owned(), root.into()).ok()?;
+    Some(location.record?.identity.data_state())
+}
+
+fn refuse_unaccepted_losses(
+    record: &ReplicaRecord,
+    state: Option<DataState>,
+    args: &ReleaseArgs,
+) -> EngineResult {
+    let dir = Path::new(&record.dir);
     let refuse = |reason: &str, accept_value: &str| {
         // Repeat the names in the hint: without them, `--accept` would apply to all modules.
         let retry_command = match args.names.as_slice() {
@@ -351,9 +377,7 @@ fn open_replica_for_release(
             &hint,
         ))
     };
-    if data_state(&offline) == Some(DataState::Inconsistent)
-        && !args.accept.contains(&ReleaseLoss::Inconsistent)
-    {
+    if state == Some(DataState::Inconsistent) && !args.accept.contains(&ReleaseLoss::Inconsistent) {
         return refuse(
             "its resync never completed, so its files are from different points in time",
             "inconsistent",
@@ -365,7 +389,7 @@ fn open_replica_for_release(
             "kept",
         );
     }
-    Ok(offline)
+    Ok(())
 }
 
 fn data_state(offline: &ReleasableDirectory) -> Option<DataState> {

@@ -301,8 +301,8 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     // Close the invitation's listener, because the daemon needs the same port.
     drop(host);
     let daemon_start = node::ensure_daemon_running(global);
-    let has_other_nodes =
-        cluster_config::load_cluster(&global.config).is_ok_and(|cluster| cluster.nodes.len() > 1);
+    let node_count =
+        cluster_config::load_cluster(&global.config).map_or(0, |cluster| cluster.nodes.len());
     let addresses: Vec<String> = joined.addresses.iter().map(ToString::to_string).collect();
     print_as_json_or_text(
         global,
@@ -312,7 +312,7 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
                 "{} has joined ({})\n{}",
                 joined.name,
                 addresses.join(", "),
-                format_next_step_hint(args.witness, has_other_nodes, daemon_start.as_ref().ok())
+                format_next_step_hint(args.witness, node_count, daemon_start.as_ref().ok())
             )
         },
     );
@@ -331,7 +331,7 @@ fn print_as_json_or_text(global: &Global, event: &Value, text: impl Fn() -> Stri
 
 fn format_next_step_hint(
     witness: bool,
-    has_other_nodes: bool,
+    node_count: usize,
     daemon_start: Option<&node::DaemonStart>,
 ) -> String {
     let daemon = match daemon_start {
@@ -343,13 +343,17 @@ fn format_next_step_hint(
         }
         _ => "next: ",
     };
-    if witness && has_other_nodes {
+    if witness && node_count > 1 {
         format!(
             "{daemon}run `understudy invite` for each other node, which must join again with \
              --replace to receive the witness key"
         )
     } else if witness {
         format!("{daemon}run `understudy invite` to add the second node")
+    } else if node_count > 2 {
+        format!(
+            "{daemon}run `understudy config apply` here, so that the other nodes learn of the new one"
+        )
     } else {
         format!(
             "{daemon}create a module, for example `understudy module create pg --from postgresql \

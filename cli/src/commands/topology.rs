@@ -22,7 +22,8 @@ pub fn remove_node(args: &NodeRemoveArgs, global: &Global) -> EngineResult {
     let source = Source::Edited(TopologyEdit::RemoveNode { node });
     let plan = apply_config(source, Purpose::Change, &args.options, global)?.plan;
     let text = format!(
-        "{} is removed. Its server still has the cluster key, so run `understudy key rotate`",
+        "{} is removed. Disable the daemon on its server. That server still has the cluster key, so \
+         run `understudy key rotate`",
         args.node
     );
     print_next_step(&text, &plan, &args.options, global);

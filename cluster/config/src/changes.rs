@@ -55,7 +55,8 @@ impl Activation {
             }
             Unsupported => {
                 "undo the edit, because nodes cannot be renamed or reordered; to remove one, run \
-                 `understudy node remove`"
+                 `understudy node remove`; if you have edited nothing, run `understudy config \
+                 apply` on the node that invited the newest one"
             }
         }
     }

@@ -135,6 +135,7 @@ pub enum FindingCode {
     Maintenance,
     NodeMaintenance,
     Network,
+    NodeRetired,
     NoQuorum,
     NotifyFailed,
     #[strum(serialize = "node_silent")]

@@ -4,7 +4,7 @@
 //! that serves it, or by the first reachable node if none does.
 
 use super::super::node::{LocalConfig, ModuleHandle, Node};
-use crate::api::codes::FailoverReason;
+use crate::api::codes::{FailoverReason, FindingCode};
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
@@ -92,8 +92,17 @@ pub fn reset_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
 
 fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
     let config = &node.config;
+    let retired = node.peers.replaced.message().map(|text| api::Warning {
+        code: FindingCode::NodeRetired.into(),
+        text,
+        path: None,
+    });
     [
-        key_mismatch::collect_warnings(node),
+        // A retired server must not get the new key.
+        retired.map_or_else(
+            || key_mismatch::collect_warnings(node),
+            |warning| vec![warning],
+        ),
         packet_loss::collect_warnings(node),
         session_renewal::collect_warnings(node),
         warnings::collect_outdated_daemon_warnings(&config.paths.program),

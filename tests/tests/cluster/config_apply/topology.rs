@@ -71,6 +71,28 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
         bench.run_task("remove a node", &c, "understudy node remove node2");
         assert_status_ok(&c);
 
+        // Regression tests: a refused release made the copy writable, `kept` could not list its
+        // conflict copies, and the status did not mention the removal.
+        let copy = b.backing_dir().join(".understudy/kept/old");
+        fs::create_dir_all(&copy).expect("create a conflict copy");
+        fs::write(copy.join("manifest.json"), "{}").expect("write its manifest");
+        for command in ["release ledger --dry-run", "release ledger"] {
+            let (code, output) = b.try_run_cli(command.split(' '));
+            assert!(
+                code == Some(3) && output.contains("--accept kept"),
+                "{output}"
+            );
+        }
+        fs::write(b.mounted_dir().join("local"), "").expect_err("the copy stays read-only");
+        b.run_cli(["kept", "ledger"]);
+        fs::remove_dir_all(copy).expect("remove the conflict copy");
+        let is_reported = || {
+            b.run_cli(["status", "--json"])
+                .contains("node_retired")
+                .then_some(())
+        };
+        poll_until_some(REACTION_TIMEOUT, is_reported).expect("the status reports the removal");
+
         for old in [a, b] {
             let entries = fs::read_dir(old.backing_dir()).expect("list the old copy");
             assert!(entries.count() > 1, "{} keeps its data", old.name);
