@@ -51,7 +51,14 @@ pub fn evaluate_module_health(
         peer,
         now,
     };
-    let summary = renderer.render(case);
+    let mut summary = renderer.render(case);
+    if case != Case::Maintenance
+        && module
+            .primary_node()
+            .is_some_and(|primary| primary.maintenance)
+    {
+        summary.situation += " The module is in maintenance, so its application may be stopped.";
+    }
     if !module.is_mirror() && module.kind != ModuleKind::Farm {
         return summary;
     }

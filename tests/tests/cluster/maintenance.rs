@@ -224,6 +224,28 @@ fn node_in_maintenance_stays_stopped_and_discards_local_changes() {
     });
 }
 
+/// Regression test: a node that had missed the command started the application after a failover.
+#[test]
+fn returning_secondary_adopts_the_maintenance_of_its_primary() {
+    run_scenario("c-maint-missed", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, with_witness());
+        site.power_off(1);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        let (code, output) = site.nodes[0].try_run_cli(["maintenance", "on", "ledger"]);
+        assert!(
+            code == Some(1) && output.contains("repeat the command"),
+            "{output}"
+        );
+        let output = site.nodes[0].run_cli(["status"]);
+        assert!(output.contains("application may be stopped"), "{output}");
+        site.power_on(1);
+        site.wait_in_sync_with_primary(0);
+        site.power_off(0);
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+        assert_eq!(site.nodes[1].application_pid(), None);
+    });
+}
+
 #[test]
 fn resync_after_node_maintenance_examines_only_the_changes() {
     run_scenario("c-maint-resync", SCENARIO_TIMEOUT, |lab| {

@@ -457,9 +457,13 @@ pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> Eng
     let Some(NodeFailure { node, error, verb }) = &response.failed else {
         return Ok(());
     };
+    // The other commands have further arguments, and can be repeated on all nodes.
+    let next_step = match verb.as_str() {
+        "start" | "stop" => format!("run `understudy {verb} {module} --node {node}`"),
+        _ => "repeat the command".to_owned(),
+    };
     let hint = format!(
-        "it succeeded on {}; when {node} is back, run `understudy {verb} \
-            {module} --node {node}`",
+        "it succeeded on {}; when {node} is back, {next_step}",
         nodes_that_accepted_command(response).join(", ")
     );
     Err(Failure::new(

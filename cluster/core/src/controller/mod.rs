@@ -249,7 +249,6 @@ impl Refusal {
                     | ReasonCode::AlreadySecondary
                     | ReasonCode::Stopped
                     | ReasonCode::Replaced
-                    | ReasonCode::Maintenance
                     | ReasonCode::NodeMaintenance
             ),
         })

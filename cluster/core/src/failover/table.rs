@@ -94,8 +94,8 @@ const MAINTENANCE_ROWS: &[Row] = rows_of![
 /// Rows that refuse the commands which would have to start the application of a module in
 /// maintenance.
 const MAINTENANCE_COMMAND_ROWS: &[Row] = rows_of![
-    &[Alone, Prim], Swap, MAINTENANCE => None, [Refuse], "the module is in maintenance; end it with `understudy maintenance off MODULE`", Maintenance;
-    &[Alone, Prim], Restart, MAINTENANCE => None, [Refuse], "the module is in maintenance; end it with `understudy maintenance off MODULE`", Maintenance;
+    &[Alone, Prim], Swap, MAINTENANCE => None, [Refuse], "the module is in maintenance", Maintenance;
+    &[Alone, Prim], Restart, MAINTENANCE => None, [Refuse], "the module is in maintenance", Maintenance;
 ];
 
 /// Rows for a server that has been replaced by another one. It serves nothing, and its data is

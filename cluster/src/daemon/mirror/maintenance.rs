@@ -4,7 +4,7 @@
 use super::Mirror;
 use crate::daemon::mailbox::{ApplicationSearch, ModuleMessage};
 use crate::module::presence::ApplicationPresence;
-use cluster_core::failover::{Command, Event, Phase, View};
+use cluster_core::failover::{Command, Event, Phase, State, View};
 use crossbeam::channel::Sender;
 
 impl Mirror {
@@ -49,6 +49,33 @@ impl Mirror {
         self.maintenance.log_change(is_on);
         self.feed_event_to_controller(Event::Maintenance(is_on));
         self.update_check_enablement();
+    }
+
+    /// Makes a secondary adopt the maintenance setting of its primary. A node that has missed the
+    /// command must not start the application after a failover.
+    pub(super) fn follow_maintenance_of_primary(&mut self) {
+        if !matches!(self.decision_inputs().phase, Phase::Joining | Phase::Second) {
+            return;
+        }
+        let (name, remote) = (
+            &self.module.name,
+            self.status_store.remote_status(self.peer),
+        );
+        let primary = (remote.as_ref().and_then(|one| one.modules.get(name)))
+            .map(|one| &one.snapshot)
+            .filter(|one| one.state.known().is_some_and(State::is_primary));
+        let Some(primary) = primary else {
+            return;
+        };
+        let mut has_changed = false;
+        self.status_store.update_desired_state(name, |desired| {
+            let before = desired.clone();
+            desired.maintenance = primary.maintenance;
+            has_changed = *desired != before;
+        });
+        if has_changed {
+            self.update_module_maintenance();
+        }
     }
 
     /// Stops the module when the node enters maintenance, and starts it again afterwards.

@@ -370,6 +370,7 @@ impl Mirror {
         self.feed_input_to_controller(Input::Tick);
         self.poll_secondary_probe();
         self.update_node_maintenance();
+        self.follow_maintenance_of_primary();
         self.reconcile_write_protection();
         self.reconcile_scratch_layers();
         self.update_mount_problems();

@@ -14,7 +14,7 @@ use crate::health::preview::{describe_last_outage, describe_steps_for_command_pr
 use crate::health::snapshot::build_snapshot_warning_before_promotion;
 use cluster_config::ModuleKind;
 use cluster_core::NodeId;
-use cluster_core::failover::{Accept, Command, State};
+use cluster_core::failover::{Accept, Command, ReasonCode, State};
 use crossbeam::channel::bounded;
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::RestoreResponse;
@@ -377,6 +377,9 @@ pub fn run_local_command(
                 Some(accept) => accept_hint(accept),
                 // Some reasons end with their own, more specific hint.
                 None if includes_hint => String::new(),
+                None if reason_code == Some(ReasonCode::Maintenance) => {
+                    format!("end it with `understudy maintenance off {module}`")
+                }
                 None => "see `understudy status`".to_owned(),
             };
             let note = kept

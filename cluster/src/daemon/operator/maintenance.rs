@@ -65,9 +65,19 @@ pub(super) fn handle_node_request(
         }
         let outage = modules.iter().find(|one| one.impact == Impact::Outage);
         if let Some(one) = outage.filter(|_| is_on && !request.accepts_outage) {
-            let reason = format!("no other node is ready to serve {}", one.module);
-            let hint = "wait until `understudy status` is OK, or accept the outage with --yes";
-            let failure = build_refusal_failure(operation, reason, hint);
+            let name = &one.module;
+            let (reason, remedy) = match node.status_store.desired_state(name).maintenance {
+                true => (
+                    format!("{name} is in maintenance, so no other node would start it"),
+                    format!("run `understudy maintenance off {name}` first"),
+                ),
+                false => (
+                    format!("no other node is ready to serve {name}"),
+                    "wait until `understudy status` is OK".to_owned(),
+                ),
+            };
+            let hint = format!("{remedy}, or accept the outage with --yes");
+            let failure = build_refusal_failure(operation, reason, &hint);
             return Err(failure.with_code(FailureCode::ConfirmationRequired));
         }
         changed = (node.maintenance.set(is_on))
