@@ -1,6 +1,7 @@
 //! The definition of the command line. Values are validated here, so that commands receive only
 //! valid ones.
 
+mod backup;
 mod cluster;
 mod directory;
 mod help;
@@ -9,6 +10,7 @@ mod setup;
 mod surface_tests;
 mod volume;
 
+pub use backup::*;
 pub use cluster::*;
 pub use directory::*;
 pub use setup::*;
@@ -103,7 +105,7 @@ pub enum Command {
     /// Show the state of modules and replicas, and the reason for it
     Status(StatusArgs),
     /// Start a module on all its nodes
-    Start(ModuleNodeArgs),
+    Start(StartArgs),
     /// Stop a module on all nodes or on one node
     Stop(ModuleNodeArgs),
     /// Restart the application of a module on its current node
@@ -119,6 +121,10 @@ pub enum Command {
     Checks(SwitchArgs),
     /// Begin or end the maintenance of a node or a module
     Maintenance(MaintenanceArgs),
+    /// Run a backup command against a frozen view of the secondary
+    Backup(BackupArgs),
+    /// Replace the files of a module with those of a backup, or undo that
+    Restore(RestoreArgs),
     /// Reset the failure counters of a module
     Reset(ModuleNodeArgs),
     /// Make the directories of a stopped module read-only again

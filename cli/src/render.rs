@@ -8,9 +8,9 @@ use crate::engine::api::{
 };
 use crate::output::to_single_line;
 use ::cluster::health::snapshot::CRASH_CONSISTENT;
-use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::engine::control::estimate::Estimate;
 use fsrepl::engine::options::Ack;
+use fsrepl::snapshot::SnapshotStatus;
 use fsrepl::verify::{Difference, DifferenceKind};
 pub use fsrepl_types::report::format_bytes;
 use std::fmt::Display;

@@ -8,6 +8,7 @@
 pub mod activity_log;
 pub mod apply;
 pub mod arbiter;
+pub mod backup;
 mod block_device;
 pub mod conflict_copy;
 pub mod durable;
@@ -27,7 +28,9 @@ pub mod panics;
 mod parallel;
 mod probe_file;
 pub mod replica;
+pub mod restore;
 pub mod resync;
+pub mod snapshot;
 mod sync;
 pub mod sys;
 pub mod verify;

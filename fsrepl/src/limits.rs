@@ -469,3 +469,32 @@ pub const UNMOUNT_BACKOFF: (Duration, Duration) =
 /// After an unmount, how long to wait for the FUSE session to end before assuming that the mount
 /// still exists in another mount namespace. The last requests complete within this time.
 pub const FUSE_SESSION_END_TIMEOUT: Duration = Duration::from_millis(200);
+
+// The view of a backup.
+
+/// Maximum names, attributes and content chunks that a view saves before it is abandoned. The
+/// engine and the reader each need an index entry in memory for every one.
+pub const VIEW_MAX_RECORDS: usize = 4_000_000;
+/// Maximum time for which a view may delay one operation, such as the truncation of a large file.
+pub const VIEW_MAX_SAVE_TIME: Duration = Duration::from_secs(2);
+/// A view saves shorter ranges without looking for holes, which would cost more than the copy.
+pub const VIEW_MIN_SPARSE_RANGE: u64 = 256 * 1024;
+/// A view is abandoned when less than the file system's size divided by this number is free, or
+/// less than [`VIEW_MAX_RESERVE`] if that is smaller.
+pub const VIEW_RESERVE_DIVISOR: u64 = 20;
+/// See [`VIEW_RESERVE_DIVISOR`].
+pub const VIEW_MAX_RESERVE: u64 = 1 << 30;
+/// The interval at which the engine and the reader check that a view is still valid and needed.
+pub const VIEW_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the start of a view waits for a point between two operations.
+pub const VIEW_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an operation that lacks disk space waits for an abandoned view to be deleted.
+pub const VIEW_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Bytes of an abandoned view's log that are freed at a time. An exiting engine waits for one step.
+pub const VIEW_TRUNCATE_STEP: u64 = 64 << 20;
+/// How long the reader of a view waits for the engine to complete a record.
+pub const VIEW_RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum bytes written to the image of a volume in a view, mainly by the replay of its journal.
+pub const VIEW_SCRATCH_BYTES: u64 = 4 << 30;
+/// How long a backup command may take to exit after SIGTERM, before it is killed.
+pub const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(10);

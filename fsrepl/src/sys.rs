@@ -299,13 +299,16 @@ pub fn run_in_disposable_thread<T: Send>(
 
 /// Moves the calling thread into a copy of its mount namespace, from which no mount propagates.
 pub fn enter_new_mount_namespace() -> Sys<()> {
+    unshare_mount_namespace(rustix::mount::MountPropagationFlags::PRIVATE)
+}
+
+/// Moves the calling thread into a copy of its mount namespace, and gives all mounts the
+/// `propagation` type.
+pub fn unshare_mount_namespace(propagation: rustix::mount::MountPropagationFlags) -> Sys<()> {
     use rustix::mount::{MountPropagationFlags, mount_change};
     // SAFETY: `CLONE_NEWNS` affects neither memory nor descriptors.
     int_result_or_errno(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
-    mount_change(
-        "/",
-        MountPropagationFlags::PRIVATE | MountPropagationFlags::REC,
-    )
+    mount_change("/", propagation | MountPropagationFlags::REC)
 }
 
 /// Sets the umask of the calling thread (see [`unshare_fs_attributes`]).

@@ -57,6 +57,16 @@ pub struct ModuleNodeArgs {
     pub pace: OperationOptions,
 }
 
+/// The arguments of `start`.
+#[derive(Clone, Debug, Args)]
+pub struct StartArgs {
+    #[command(flatten)]
+    pub target: ModuleNodeArgs,
+    /// After `unguard`: use the files of this node, and give up the edits on the other one
+    #[arg(long, value_name = "NODE")]
+    pub source: Option<String>,
+}
+
 /// The arguments of `swap`.
 #[derive(Clone, Debug, Args)]
 pub struct SwapArgs {

@@ -27,6 +27,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "failover",
             "checks",
             "maintenance",
+            "backup",
             "sync",
             "drain",
             "undrain",
@@ -38,7 +39,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Recover",
         &[
-            "promote", "reset", "resync", "verify", "kept", "fence", "node", "support",
+            "restore", "promote", "reset", "resync", "verify", "kept", "fence", "node", "support",
         ],
     ),
     (

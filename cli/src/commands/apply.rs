@@ -58,7 +58,12 @@ pub fn apply_config(
             true => "it discards changes to the files of a node",
             false => "it interrupts a service",
         };
-        confirm("cannot apply the configuration", effect, options, global)?;
+        confirm(
+            "cannot apply the configuration",
+            effect,
+            options.yes,
+            global,
+        )?;
     }
     terminal.handle_signals();
     if plan.has_changes() && !global.json {
@@ -93,8 +98,13 @@ pub fn apply_config(
 
 /// Asks the operator to confirm an operation, unless `--yes` was given. `effect` is a clause that
 /// states why confirmation is needed.
-fn confirm(operation: &str, effect: &str, options: &ApplyOptions, global: &Global) -> EngineResult {
-    if options.yes {
+pub(super) fn confirm(
+    operation: &str,
+    effect: &str,
+    is_confirmed: bool,
+    global: &Global,
+) -> EngineResult {
+    if is_confirmed {
         return Ok(());
     }
     let refuse = |reason: String, hint: &str| {

@@ -1,6 +1,7 @@
 //! The implementations of the commands, grouped into files by topic.
 
 mod apply;
+mod backup;
 mod config;
 mod declines;
 mod fence;
@@ -14,6 +15,7 @@ mod maintenance;
 mod module;
 mod process;
 mod replica;
+mod restore;
 mod setup;
 mod status;
 mod support;
@@ -51,6 +53,8 @@ pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Checks(args) => switch::set_checks_enabled(args, global),
         Command::Maintenance(args) => maintenance::run_maintenance(args, global),
         Command::PackageHook(args) => maintenance::run_package_hook(args, global),
+        Command::Backup(args) => return backup::run_backup_command(args, global),
+        Command::Restore(args) => restore::run_restore(args, global),
         Command::Reset(args) => switch::reset_failure_count(args, global),
         Command::Guard(args) => switch::set_write_protection(args, true, global),
         Command::Unguard(args) => switch::set_write_protection(args, false, global),

@@ -303,6 +303,8 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     let daemon_start = node::ensure_daemon_running(global);
     let node_count =
         cluster_config::load_cluster(&global.config).map_or(0, |cluster| cluster.nodes.len());
+    let has_modules = cluster_config::load::list_module_names(&global.config)
+        .is_ok_and(|names| !names.is_empty());
     let addresses: Vec<String> = joined.addresses.iter().map(ToString::to_string).collect();
     print_as_json_or_text(
         global,
@@ -312,7 +314,12 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
                 "{} has joined ({})\n{}",
                 joined.name,
                 addresses.join(", "),
-                format_next_step_hint(args.witness, node_count, daemon_start.as_ref().ok())
+                format_next_step_hint(
+                    args.witness,
+                    node_count,
+                    has_modules,
+                    daemon_start.as_ref().ok()
+                )
             )
         },
     );
@@ -332,6 +339,7 @@ fn print_as_json_or_text(global: &Global, event: &Value, text: impl Fn() -> Stri
 fn format_next_step_hint(
     witness: bool,
     node_count: usize,
+    has_modules: bool,
     daemon_start: Option<&node::DaemonStart>,
 ) -> String {
     let daemon = match daemon_start {
@@ -354,6 +362,8 @@ fn format_next_step_hint(
         format!(
             "{daemon}run `understudy config apply` here, so that the other nodes learn of the new one"
         )
+    } else if has_modules {
+        format!("{daemon}see `understudy status` for the modules that wait for the new node")
     } else {
         format!(
             "{daemon}create a module, for example `understudy module create pg --from postgresql \

@@ -5,12 +5,13 @@ use super::{format_age, format_bytes, format_count, format_resync_progress};
 use crate::engine::api::{ConflictCopyInfo, group_conflict_copies};
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use crate::output::to_single_line;
+use cluster::api::backup::BackupStatus;
 use cluster::health::snapshot::CRASH_CONSISTENT;
 use cluster::health::{self, HealthSummary, Level, evaluate_module_health};
 use cluster::module::events::{Entry, EventKind};
 use cluster_config::QuorumBackend;
 use cluster_core::failover::{Readiness, ReasonCode, State};
-use fsrepl::conflict_copy::snapshot::SnapshotStatus;
+use fsrepl::snapshot::SnapshotStatus;
 use std::time::SystemTime;
 
 /// The column headers of a module's node table.
@@ -111,7 +112,7 @@ fn render_module_block(
     lines.push(String::new());
     lines.extend(render_node_table(module, now, colours));
     lines.extend(
-        render_detail_lines(module)
+        render_detail_lines(module, now)
             .iter()
             .map(|line| to_single_line(line)),
     );
@@ -206,7 +207,7 @@ fn format_age_since(since: &str, now: SystemTime) -> String {
 }
 
 /// Renders the detail lines below the node table.
-fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
+fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
     let mut lines = Vec::new();
     // All directories share one state, so only the one that is being resynchronised is named. The
     // progress covers the whole resync.
@@ -235,6 +236,13 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
     }
     lines.extend(format_replication_transports(module));
     lines.extend((module.directories.iter()).map(|path| format!("  directory {}", path.display())));
+    lines.extend(
+        module
+            .local
+            .backup
+            .as_ref()
+            .map(|backup| format_backup(backup, now)),
+    );
     for address in &module.virtual_ips {
         let interface = address
             .interface
@@ -316,6 +324,21 @@ fn format_health_check_result(check: &crate::model::CheckStatus) -> String {
             Some(output) => format!("{} has not passed yet{location} ({output})", check.name),
         },
         None => format!("{} has not run{location}", check.name),
+    }
+}
+
+fn format_backup(backup: &BackupStatus, now: SystemTime) -> String {
+    let last = (backup.history.last_success.as_ref())
+        .map_or("none has succeeded yet".to_owned(), |time| {
+            format!("last success {} ago", format_age_since(time, now))
+        });
+    match (&backup.running, &backup.next) {
+        (Some(running), _) => format!("  backup    {last}; running on {}", running.node),
+        (None, Some(next)) => format!(
+            "  backup    {last}; next due at {}",
+            next.replace(".000Z", "Z")
+        ),
+        (None, None) => format!("  backup    {last}"),
     }
 }
 

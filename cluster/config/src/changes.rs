@@ -194,6 +194,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         application,
         checks,
         drift_check,
+        backup,
         variables,
         farm,
     } = old;
@@ -218,6 +219,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         DaemonRestart,
     );
     found.compare_optional("alike", drift_check, &new.drift_check, DaemonRestart);
+    found.compare_optional("backup", backup, &new.backup, DaemonRestart);
     let check_key = |check: &super::Check| format!("check.{}", check.name);
     for (key, before, after) in pair_tables(checks, &new.checks, check_key) {
         found.compare_optional(&key, &before, &after, DaemonRestart);

@@ -9,6 +9,7 @@
 
 pub mod access;
 pub mod add_volume;
+mod backup;
 pub mod changes;
 pub mod check;
 mod cluster;
@@ -32,6 +33,7 @@ mod tests;
 pub mod topology;
 pub mod writers;
 
+pub use backup::{Backup, Schedule};
 pub use cluster::{
     Cluster, ConsoleCertificate, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum,
     QuorumBackend, Smtp, Tls,

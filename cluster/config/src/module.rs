@@ -57,6 +57,8 @@ pub struct Module {
     /// A script that prints state that is not replicated but must be identical on both nodes. The
     /// outputs are compared to detect configuration drift.
     pub drift_check: Option<PathBuf>,
+    /// The scheduled backups (mirrors only).
+    pub backup: Option<crate::Backup>,
     /// User-defined environment variables for the module's scripts.
     pub variables: BTreeMap<String, String>,
     /// The farm settings (farms only).

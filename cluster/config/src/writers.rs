@@ -85,6 +85,12 @@ impl WriterPolicy {
             files.extend(application.probe.clone());
         }
         files.extend(module.drift_check.clone());
+        files.extend(
+            module
+                .backup
+                .iter()
+                .flat_map(|backup| list_programs(&backup.command, &module.dir)),
+        );
         let address_scripts = module.virtual_ips.iter().flat_map(|ip| &ip.script);
         files.extend(address_scripts.map(|script| script.file.clone()));
         files.extend(module.checks.iter().filter_map(|check| match &check.kind {

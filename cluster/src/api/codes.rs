@@ -106,6 +106,8 @@ pub enum FindingCode {
     AddressUnassigned,
     AddressDuplicate,
     AddressStray,
+    BackupFailed,
+    BackupOverdue,
     CertificateUnusable,
     CheckFails,
     FailbackDelayed,
@@ -138,6 +140,9 @@ pub enum FindingCode {
     NodeRetired,
     NoQuorum,
     NotifyFailed,
+    OfflineEdits,
+    RestorePreserved,
+    RestoreUnfinished,
     #[strum(serialize = "node_silent")]
     NodeUnreachable,
     #[strum(serialize = "not_alike")]
@@ -196,6 +201,7 @@ pub enum FailureCode {
     AlreadyExists,
     Busy,
     ConfirmationRequired,
+    NoSecondary,
     RolledBack,
     StatusNotOk,
     UnknownModule,

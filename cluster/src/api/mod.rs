@@ -7,6 +7,7 @@
 //! Changes must only add fields. A field that an older version omits takes its default value.
 
 pub mod apply;
+pub mod backup;
 pub mod codes;
 pub mod keys;
 pub mod maintenance;
@@ -60,6 +61,17 @@ pub enum Request {
         pid: u32,
         is_finished: bool,
     },
+    /// Performs one step of a backup. The step determines the response.
+    Backup(backup::BackupRequest),
+    /// Records the progress of a restore on one node.
+    Restore(backup::RestoreRequest),
+    /// Fails if `understudy restore` is running on a node.
+    RestoreProbe {
+        module: String,
+        node: Option<String>,
+    },
+    /// Looks for offline edits on the receiving node, or ends them. Sent between daemons.
+    OfflineEdits(OfflineEditsRequest),
     /// Returns the [`status::ClusterStatus`] of one module or of all modules.
     Status {
         #[serde(default)]
@@ -198,6 +210,25 @@ pub struct ModuleCommand {
     /// done.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
+    /// For a start after `unguard`, the node whose files are used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+}
+
+/// The arguments of [`Request::OfflineEdits`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfflineEditsRequest {
+    pub module: String,
+    pub step: OfflineEditsStep,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OfflineEditsStep {
+    /// Searches the directories for edits.
+    Inspect,
+    /// Prepares the replica for a start. The source wins the next election.
+    Finish { is_source: bool },
 }
 
 impl Request {
@@ -226,6 +257,9 @@ impl Request {
             Request::ReadLog(LogRequest { node, .. })
             | Request::RestoreSnapshot { node, .. }
             | Request::NodeMaintenance(maintenance::NodeMaintenanceRequest { node, .. })
+            | Request::Backup(backup::BackupRequest { node, .. })
+            | Request::Restore(backup::RestoreRequest { node, .. })
+            | Request::RestoreProbe { node, .. }
             | Request::Support { node } => node.as_deref(),
             _ => None,
         }

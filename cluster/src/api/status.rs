@@ -3,14 +3,15 @@
 //! Unknown keys are ignored and missing keys take their default values, because the daemon may be
 //! of a different version.
 
+use crate::api::backup::{BackupStatus, RestoreState};
 use crate::api::codes::{FailoverReason, FindingCode, HealthCode};
 use cluster_config::changes::{Activation, ChangeKind};
 use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{LastFailure, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
 use cluster_core::node_health::Condition;
-use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync, ResyncFailure};
+use fsrepl::snapshot::SnapshotStatus;
 use fsrepl_types::report::{DataState, OpenEnum};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -323,6 +324,15 @@ pub struct ModuleState {
     /// True if the node is in maintenance.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub node_maintenance: bool,
+    /// True if the stopped module's directories are writable, after `unguard`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unguarded: bool,
+    /// The scheduled backups of both nodes, if the module has a `[backup]` table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
+    /// The progress of `understudy restore`.
+    #[serde(skip_serializing_if = "RestoreState::is_none")]
+    pub restore: RestoreState,
     /// The program version of the running engine. It is empty if there is none or the version is
     /// unknown.
     pub engine_version: String,
@@ -519,6 +529,25 @@ impl ModuleStatus {
     /// Returns the node that is serving or is about to serve.
     pub fn primary_node(&self) -> Option<&ModuleOnNode> {
         self.nodes.iter().find(|entry| entry.is_primary())
+    }
+
+    /// Returns the restore state of the primary or, without one, the most restrictive state.
+    pub fn restore_state(&self) -> RestoreState {
+        let states = self
+            .nodes
+            .iter()
+            .filter(|one| one.reachable)
+            .map(|one| one.restore);
+        let rank = |state: &RestoreState| {
+            (
+                *state == RestoreState::Replacing,
+                state.is_in_progress(),
+                !state.is_none(),
+            )
+        };
+        (self.primary_node().map(|primary| primary.restore))
+            .or_else(|| states.max_by_key(rank))
+            .unwrap_or_default()
     }
 
     /// Returns the other node of a mirror.

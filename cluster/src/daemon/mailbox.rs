@@ -136,6 +136,11 @@ pub enum ModuleMessage {
     /// Enable or disable the read-only mount that protects the directory while the module is not
     /// running.
     Guard(bool),
+    /// End the period in which the files may be edited, and prepare the replica for a start.
+    FinishEdits {
+        is_source: bool,
+        reply: Sender<Result<(), Failure>>,
+    },
     /// Files in the module's configuration directory, such as scripts, have changed. Only the
     /// directory's digest differs, and for a farm the settings that it can apply while running.
     ConfigFilesChanged(std::sync::Arc<cluster_config::Module>),
@@ -256,7 +261,7 @@ pub fn format_rfc3339(time: SystemTime) -> String {
 impl ModuleSnapshot {
     /// Returns true if the health URL returns 200.
     pub fn accepts_clients(&self) -> bool {
-        self.serves && !self.is_cut_off && !self.has_no_share
+        self.serves && !self.is_cut_off && !self.has_no_share && !self.restore.is_in_progress()
     }
 
     /// Creates the status of a module that has no replica.

@@ -36,9 +36,10 @@ impl Maintenance {
         }
     }
 
-    /// Returns true if the operator has put the module into maintenance.
+    /// Returns true if the operator has put the module into maintenance, or is restoring it.
     pub fn is_desired(&self) -> bool {
-        (self.node.status_store.desired_state(&self.module.name)).maintenance
+        let desired = self.node.status_store.desired_state(&self.module.name);
+        desired.maintenance || desired.restore.is_in_progress()
     }
 
     /// Logs that the module's maintenance has begun or ended.

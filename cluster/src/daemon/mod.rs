@@ -18,6 +18,7 @@
 //! - `mirror`: one thread for each mirror module
 //! - `standalone`: one thread for each service and farm
 //! - `maintenance`: the parts of maintenance that all kinds of module share
+//! - `backup`: scheduled backups, and those whose output a client receives
 //! - `parts`: a module's application and checks
 //! - `node`: the shared state, divided into configuration, peers, quorum and modules
 //! - `warnings`: warnings about free space and outdated programs
@@ -30,6 +31,7 @@
 mod admission;
 mod audit;
 pub mod auxiliary;
+pub mod backup;
 mod boot_setting;
 mod client_network;
 mod config_monitor;
@@ -233,6 +235,7 @@ pub fn run(
     {
         report_start_failure(Feature::Notifications, err);
     }
+    backup::spawn_scheduler(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, console.as_ref())
         .map_err(|err| report_start_failure(Feature::Http, err));
     tracing::info!(
@@ -246,6 +249,7 @@ pub fn run(
     tracing::info!("daemon stopping; engines and applications keep running");
     drop((control, server, http, network_monitor));
     registry::stop_module_threads(&node.modules);
+    node.backups.cancel_all();
     RUNNING_COMMANDS.terminate_all();
     node.status_store.flush_event_logs();
     Ok(after_exit)
@@ -412,6 +416,7 @@ fn build_node(
         running,
         changes,
         maintenance,
+        backups: backup::BackupSessions::default(),
         addresses,
         status_store,
         notify,

@@ -299,6 +299,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     // A later module of the same name must not start by itself.
     (node.status_store).update_desired_state(name, |desired| {
         (desired.started, desired.maintenance) = (false, false);
+        desired.restore = crate::api::backup::RestoreState::None;
     });
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);

@@ -2,6 +2,7 @@
 //! endpoint and the state advertised to peers.
 
 use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
+use crate::api::backup::{BackupStatus, RestoreState};
 use crate::api::codes::FindingCode;
 use crate::api::status::{ConfigStatus, Service};
 use crate::io_queue::IoQueue;
@@ -56,6 +57,9 @@ pub struct DesiredState {
     /// Whether the module is in maintenance.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
+    /// The progress of a restore, during which the module is treated as in maintenance.
+    #[serde(default, skip_serializing_if = "RestoreState::is_none")]
+    pub restore: RestoreState,
 }
 
 fn default_true() -> bool {
@@ -73,6 +77,7 @@ impl Default for DesiredState {
             drained: false,
             guard: true,
             maintenance: false,
+            restore: RestoreState::None,
         }
     }
 }
@@ -387,6 +392,7 @@ impl StatusStore {
             .trouble
             .as_ref()
             .and_then(|_| entry.last_output.iter().flatten().last().cloned());
+        snapshot.backup.clone_from(&old.backup);
         let moved = old.state != snapshot.state || old.reason_code != snapshot.reason_code;
         snapshot.since = if moved {
             Some(format_rfc3339(SystemTime::now()))
@@ -404,6 +410,20 @@ impl StatusStore {
         }
         entry.record_time_if_module_stopped_serving(&shown.snapshot);
         entry.status = shown;
+        inner.version += 1;
+        self.changed.notify_all();
+        Some(inner.version)
+    }
+
+    /// Stores the state of a module's scheduled backups. Returns the new version number of this node's
+    /// advertised state if it has changed.
+    pub fn set_backup_status(&self, module: &str, status: Option<BackupStatus>) -> Option<u64> {
+        let mut inner = self.inner.lock();
+        let stored = &mut inner.local.get_mut(module)?.status.snapshot.backup;
+        if *stored == status {
+            return None;
+        }
+        *stored = status;
         inner.version += 1;
         self.changed.notify_all();
         Some(inner.version)

@@ -28,6 +28,11 @@ pub enum Incident {
     /// The module is healthy again.
     #[strum(serialize = "solved")]
     Resolved,
+    /// A scheduled backup has failed or is overdue.
+    BackupFailed,
+    /// A backup has succeeded after a reported failure.
+    #[strum(serialize = "backup_solved")]
+    BackupResolved,
     /// A test notification.
     Test,
 }
@@ -63,6 +68,8 @@ impl Incident {
             }
             Incident::Down => format!("{module} is down"),
             Incident::Resolved => format!("{module} has recovered"),
+            Incident::BackupFailed => format!("{module} has no current backup"),
+            Incident::BackupResolved => format!("the backup of {module} works again"),
             Incident::Test => "test notification from understudy".into(),
         }
     }

@@ -46,7 +46,7 @@ pub(super) fn warn_about_maintenance(status: &ClusterStatus, found: &mut Finding
         absent.extend(list_nodes(|one| one.node_maintenance));
         let (name, nodes) = (
             &module.name,
-            list_nodes(|one| one.maintenance).join(" and "),
+            list_nodes(|one| one.maintenance && !one.restore.is_in_progress()).join(" and "),
         );
         if !nodes.is_empty() {
             found.module.clone_from(name);

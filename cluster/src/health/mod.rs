@@ -4,6 +4,7 @@
 //! It is a pure function of the status that all nodes report. It is informational only and never
 //! affects failover decisions. The message templates are in `messages.rs`.
 
+pub mod backup;
 mod evidence;
 mod farm_evidence;
 mod farm_network;
@@ -37,6 +38,9 @@ pub fn evaluate_module_health(
     quorum: &QuorumStatus,
     now: SystemTime,
 ) -> HealthSummary {
+    if let Some(summary) = backup::summarize_unfinished_restore(module) {
+        return summary;
+    }
     let (case, node, peer) = if module.is_mirror() {
         classify_mirror_health(module)
     } else {
@@ -727,6 +731,7 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
     warn_about_engines_running_previous_version(module, found);
     warn_about_differing_unreplicated_settings(module, found);
     found.found.extend(mounts::list_mount_problems(module));
+    found.found.extend(backup::list_findings(module));
     if !module.kept.is_empty() {
         let mut nodes: Vec<&str> = module
             .kept

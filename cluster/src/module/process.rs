@@ -223,7 +223,8 @@ impl CommandSpec {
         })
     }
 
-    fn build_command(&self) -> io::Result<Command> {
+    /// Returns the command, with no standard input.
+    pub(crate) fn build_command(&self) -> io::Result<Command> {
         let (program, arguments) = self
             .command
             .split_first()

@@ -5,6 +5,7 @@ use super::volume::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::DIRECTORY_BUFFER;
 use crate::objects::{DirCursor, DirEntry, OpenObject};
+use crate::restore::RESTORE_DIR;
 use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{RawDir, Stat};
@@ -150,7 +151,8 @@ impl ReplicatedDir {
                 &entry.name,
             ));
         }
-        if dir == ObjectId::ROOT && entry.name == META_DIR {
+        // The work area of restores is replicated and can be looked up, but is not listed.
+        if dir == ObjectId::ROOT && (entry.name == META_DIR || entry.name == RESTORE_DIR) {
             return Ok(true);
         }
         match self.resolve_entry_id_and_stat(dir, open_dir, &entry.name, &to_cstring(&entry.name)?)

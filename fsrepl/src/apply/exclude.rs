@@ -153,6 +153,13 @@ impl Exclude {
         self.is_empty() || state_for(from).is_some_and(|from| Some(from) == state_for(to))
     }
 
+    /// Returns false if nothing below the relative directory `path` can be excluded.
+    pub fn may_exclude_below(&self, path: &Path) -> bool {
+        (self.segments.as_ref()).is_none_or(|segments| {
+            match_subtree(segments, path) != SubtreeMatch::Partial(BTreeSet::new())
+        })
+    }
+
     /// Returns true if the relative `path` itself matches a pattern. Its ancestors are not checked.
     pub fn matches_path(&self, path: &Path) -> bool {
         self.set.is_match(path)

@@ -307,7 +307,7 @@ pub(crate) fn link_into_dir(
     path: &CString,
 ) -> Result<(), ApplyError> {
     let object = with_context("link", objects.open_for_metadata(id))?;
-    with_context("link", objects.check_ctime(&*object))?;
+    with_context("link", objects.snapshot_before_link(&*object))?;
     with_context(
         "pre-resync snapshot",
         objects.snapshot_before_name_change(dir, path),

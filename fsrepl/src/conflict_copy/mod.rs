@@ -3,8 +3,7 @@
 //! removes it.
 //!
 //! The data of a replica that diverged while degraded is copied ([`diverged`]). Data that is
-//! unrelated to the peer's is moved there unchanged ([`unrelated`]). The [`snapshot`] module holds
-//! the pre-resync snapshot, which shares the copying code.
+//! unrelated to the peer's is moved there unchanged ([`unrelated`]).
 
 pub mod copy;
 mod differing;
@@ -13,7 +12,6 @@ mod hard_links;
 mod image;
 mod newest;
 mod selected;
-pub mod snapshot;
 mod unrelated;
 
 pub use copy::CopyError;

@@ -28,6 +28,7 @@
 //!            session        one per connection: apply operations or respond to queries
 //!            disk-N         flush; a full queue blocks the session, and so the primary
 //!            times          write deferred mtimes and the object table
+//!            view           check the free space during a backup, and delete its view afterwards
 //! both       pulse          send keepalives and detect timeouts
 //!            disk-probe     write and flush a small file; may block for as long as a disk hangs
 //!            mounts          watch the mount table
@@ -44,6 +45,7 @@ mod disk_probe;
 mod helper_command;
 pub mod mount;
 pub mod offline;
+pub mod offline_edits;
 pub mod options;
 pub mod out_of_band;
 pub mod primary;

@@ -3,13 +3,11 @@
 
 use super::offline::OfflineReplica;
 use super::records::consistency::{self, FlushRecord, SnapshotPlan};
-use crate::conflict_copy::snapshot::{
-    self, Consistency, PreResyncSnapshot, RollbackReport, Stage, UndoHeader,
-};
 use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
 use crate::identity::{boot_id, create_meta_dir};
 use crate::objects::{Objects, SnapshotWriter};
+use crate::snapshot::{self, Consistency, RollbackReport, Snapshot, Stage, UndoHeader};
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use rustix::fd::OwnedFd;
@@ -120,8 +118,7 @@ pub(super) fn activate_snapshot(
         objects.write_pending_mtimes(0);
         crate::sys::syncfs(objects.root())
     };
-    let writer = match PreResyncSnapshot::open(meta_dir, &boot_id().unwrap_or_default(), flush_tree)
-    {
+    let writer = match Snapshot::open(meta_dir, &boot_id().unwrap_or_default(), flush_tree) {
         Ok(writer) => writer,
         Err(err)
             if err.kind() == ErrorKind::InvalidData

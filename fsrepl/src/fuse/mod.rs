@@ -5,7 +5,7 @@
 //! complete on a different thread from the one that received it.
 
 pub(crate) mod activity;
-mod attr;
+pub(crate) mod attr;
 mod device;
 mod invalidate;
 mod session;

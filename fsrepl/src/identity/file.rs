@@ -80,6 +80,11 @@ pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failur
     }))
 }
 
+/// Parses the content of an identity file. Returns `None` if it is damaged.
+pub(crate) fn parse_identity(bytes: &[u8]) -> Option<Identity> {
+    decode(bytes).ok().map(|(identity, _)| identity)
+}
+
 /// Writes the identity file atomically and durably. After a crash, either the old or the new file
 /// is present and complete.
 pub(super) fn write_record(

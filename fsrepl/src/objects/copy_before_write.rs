@@ -1,5 +1,5 @@
 //! Copy-before-write hooks that run before the secondary's tree is modified. Applied operations
-//! update the pre-resync snapshot only through these hooks. They also run the checks for
+//! update a [snapshot](crate::snapshot) only through these hooks. They also run the checks for
 //! out-of-band modifications ([`super::ctime_check`]).
 //!
 //! Most of the time there is no snapshot and the checks are off, and each hook only reads atomic
@@ -16,15 +16,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
 
-/// Preserves the previous state of objects in the pre-resync snapshot.
+/// Preserves the previous state of objects in a snapshot.
 ///
 /// Each method is called before the change. When it returns successfully, the previous state is
-/// durable or the snapshot has been abandoned, and the change may proceed.
+/// saved or the snapshot has been abandoned, and the change may proceed.
 pub trait SnapshotWriter: Send + Sync {
     /// Records that the object has just been created, so it has no previous state to save.
     fn record_created(&self, inode: u64);
     /// Saves the attributes of an object before they change.
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()>;
+    /// Saves the link count of an object before it gets another name.
+    fn save_link_count(&self, object: BorrowedFd<'_>) -> Sys<()>;
     /// Saves the bytes `from..to` of a file before they change.
     fn save_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()>;
     /// Saves the given entries of `dir` before they change, with one flush for all of them.
@@ -37,8 +39,14 @@ pub trait SnapshotWriter: Send + Sync {
     /// that `stat` describes, the object gets another link in the snapshot.
     fn save_before_last_unlink(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()>;
     /// Moves the directory `name` in `dir` into the snapshot instead of removing it, if it is
-    /// empty. Returns false if the caller must remove it.
-    fn move_empty_dir_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool>;
+    /// empty. Returns false if the caller must remove it. With `has_exclusions`, the directory may
+    /// hold entries that are not replicated.
+    fn move_empty_dir_into_snapshot(
+        &self,
+        dir: BorrowedFd<'_>,
+        name: &CStr,
+        has_exclusions: bool,
+    ) -> Sys<bool>;
     /// Moves `name` in `dir`, with its whole subtree, into the snapshot instead of removing it.
     /// Returns a name to pass to [`SnapshotWriter::count_trees_against_space_limit`], or `None` if
     /// the caller must remove the tree.
@@ -62,7 +70,14 @@ impl Objects {
         *slot = writer;
     }
 
-    /// Returns the writer of the active pre-resync snapshot, if there is one.
+    /// Stops saving changes to `writer`, unless another snapshot has replaced it.
+    pub fn remove_snapshot_writer(&self, writer: &Arc<dyn SnapshotWriter>) {
+        let mut slot = self.snapshot.write();
+        slot.take_if(|current| Arc::ptr_eq(current, writer));
+        self.has_snapshot.store(slot.is_some(), Release);
+    }
+
+    /// Returns the writer of the active snapshot, if there is one.
     pub fn snapshot_writer(&self) -> Option<Arc<dyn SnapshotWriter>> {
         if !self.has_snapshot.load(Acquire) {
             return None;
@@ -89,6 +104,12 @@ impl Objects {
     pub fn snapshot_before_attribute_change(&self, object: impl AsFd) -> Sys<()> {
         self.check_ctime(&object)?;
         self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))
+    }
+
+    /// Must be called before an object gets another name.
+    pub fn snapshot_before_link(&self, object: impl AsFd) -> Sys<()> {
+        self.check_ctime(&object)?;
+        self.with_snapshot(|writer| writer.save_link_count(object.as_fd()))
     }
 
     /// Must be called before `data` is written to a file at `offset`.
@@ -169,7 +190,10 @@ impl Objects {
     pub fn move_directory_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<bool> {
         self.check_ctime(&dir)?;
         self.check_entry_ctime(dir.as_fd(), name)?;
-        self.with_snapshot(|writer| writer.move_empty_dir_into_snapshot(dir.as_fd(), name))
+        let has_exclusions = self.has_leftovers.load(Acquire);
+        self.with_snapshot(|writer| {
+            writer.move_empty_dir_into_snapshot(dir.as_fd(), name, has_exclusions)
+        })
     }
 
     /// Moves a whole tree into the snapshot instead of removing it. Returns a name for

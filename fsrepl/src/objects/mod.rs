@@ -61,7 +61,7 @@ pub struct Objects {
     pub has_leftovers: AtomicBool,
     descriptors: fd_cache::DescriptorCache,
     unnamed: unnamed::Unnamed,
-    /// The pre-resync snapshot, while this node is the target of a resync.
+    /// The pre-resync snapshot or the view of a backup, while this node has one.
     snapshot: RwLock<Option<Arc<dyn SnapshotWriter>>>,
     has_snapshot: AtomicBool,
     ctime_checks: ctime_check::CtimeChecks,

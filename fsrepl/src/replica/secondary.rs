@@ -17,6 +17,7 @@ use crate::faults::inject_fault_at;
 use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
 use crate::limits::{
     APPLY_FLUSHERS, FLUSH_QUEUE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, RESYNC_WRITEBACK_BYTES,
+    VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
 };
 use crate::objects::{Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
@@ -278,6 +279,8 @@ pub struct Session {
     /// True while a probe is queued or running. Further probes are ignored, so that a hung disk
     /// blocks only one flush thread with them.
     is_probing: AtomicBool,
+    /// Locked while frames are applied. It is false if the last operation is incomplete.
+    is_between_operations: Mutex<bool>,
 }
 
 impl Session {
@@ -309,6 +312,7 @@ impl Session {
             start: Instant::now(),
             flush_us: AtomicU64::new(u64::MAX),
             is_probing: AtomicBool::new(false),
+            is_between_operations: Mutex::new(true),
         })
     }
 
@@ -417,6 +421,57 @@ impl Session {
     /// Returns true if the pair was in sync at some point in this session.
     pub fn has_been_in_sync(&self) -> bool {
         self.synced.load(SeqCst)
+    }
+
+    /// Runs `action` between two operations, and applies no operation until it returns. Returns
+    /// `None` if the session has ended, or no such point is reached before `deadline`.
+    pub fn run_between_operations<T>(
+        &self,
+        deadline: Instant,
+        action: impl FnOnce() -> T,
+    ) -> Option<T> {
+        while !self.has_ended() && Instant::now() < deadline {
+            let guard = self.is_between_operations.try_lock_for(VIEW_CHECK_INTERVAL);
+            if guard.as_deref() == Some(&true) {
+                return Some(action());
+            }
+            drop(guard);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        None
+    }
+
+    /// Applies an operation while the pair is in sync. If the disk is full, the view of a backup is
+    /// given up to make space, because replication is more important.
+    fn apply_in_sync(&self, objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+        let lacks_space = |result: &Result<FlushSet, ApplyError>| {
+            matches!(
+                result,
+                Err(ApplyError::System {
+                    err: Errno::NOSPC | Errno::DQUOT,
+                    ..
+                })
+            )
+        };
+        let mut result = apply_incoming_op(objects, op);
+        let mut deadline = None;
+        while lacks_space(&result) {
+            // A view remains the snapshot of its directory until its space has been freed.
+            let views: Vec<_> = (self.directories.iter())
+                .filter_map(|directory| directory.objects.snapshot_writer())
+                .collect();
+            let is_first_failure = deadline.is_none();
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + VIEW_RELEASE_TIMEOUT);
+            if views.is_empty() && is_first_failure || Instant::now() >= deadline {
+                break;
+            }
+            for view in views {
+                with_context("abandoning the view", view.abandon_to_free_space())?;
+            }
+            std::thread::sleep(Duration::from_millis(10));
+            result = apply_incoming_op(objects, op);
+        }
+        result
     }
 
     /// Acknowledges everything applied so far.
@@ -849,10 +904,14 @@ impl Applier<'_> {
         let before = self.session.applied.load(SeqCst);
         self.no_waiter_ops = 0;
         let mut got_ping = false;
+        let mut is_between_operations = self.session.is_between_operations.lock();
+        *is_between_operations = false;
         while let Some(frame) = reader.next_frame()? {
             got_ping |= frame.header.kind == kind::PING;
             self.process_frame(&frame)?;
         }
+        *is_between_operations = self.open.is_none();
+        drop(is_between_operations);
         let applied = self.session.applied.load(SeqCst) - before;
         // If the primary waits only for the flushes in this batch, their acknowledgements cover the
         // whole batch, and omitting a separate one saves the primary a wakeup. A keepalive on an
@@ -1028,6 +1087,9 @@ impl Applier<'_> {
             }
             _ => match target {
                 Some(target) => target.apply_application_op(objects, op)?,
+                None if self.session.has_been_in_sync() => {
+                    self.session.apply_in_sync(objects, op)?
+                }
                 None => apply_incoming_op(objects, op)?,
             },
         };

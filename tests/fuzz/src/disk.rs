@@ -19,8 +19,8 @@ use cluster_core::failover::{ReasonCode, State};
 use cluster_core::heartbeat::Profile;
 use cluster_core::quorum::witness::WitnessRequest;
 use fsrepl::activity_log::{ActivityLog, Limits};
-use fsrepl::conflict_copy::snapshot::{PreResyncSnapshot, UndoHeader};
 use fsrepl::id::ObjectId;
+use fsrepl::snapshot::{Snapshot, UndoHeader};
 
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::identity::{IdentityStore, Location, boot_id};
@@ -165,7 +165,7 @@ fn fuzz_rollback_log(input: &[u8]) -> bool {
     }
     let scratch = Scratch::new();
     let path = scratch.write("consistent/log", &log);
-    let open = || PreResyncSnapshot::open(&open_dir(scratch.path()), "boot", || Ok(()));
+    let open = || Snapshot::open(&open_dir(scratch.path()), "boot", || Ok(()));
     if !matches!(open(), Ok(Some(_))) {
         return false;
     }

@@ -11,6 +11,7 @@ mod application_killed;
 mod automation;
 mod auxiliary;
 mod backoff;
+mod backup;
 mod boot_setting;
 mod both_power_cut;
 mod cache_loss;

@@ -3,7 +3,9 @@
 
 pub mod goal;
 
-use crate::args::{Accept, Global, ModuleNodeArgs, OperationOptions, PromoteArgs, SwapArgs};
+use crate::args::{
+    Accept, Global, ModuleNodeArgs, OperationOptions, PromoteArgs, StartArgs, SwapArgs,
+};
 use crate::engine::{self, api::ConflictCopies};
 use crate::model::ModuleStatus;
 use crate::{node, output, render};
@@ -29,13 +31,12 @@ const LOSS_ACCEPTED: &str = "accepted as lost";
 /// not known.
 const LOSS_PENDING: &str = "lost if the promotion succeeds";
 
-pub fn start_module(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
-    Invocation::new(
-        CommandKind::Start,
-        &args.module,
-        args.node.as_deref(),
-        &args.pace,
-    )
+pub fn start_module(args: &StartArgs, global: &Global) -> EngineResult {
+    let ModuleNodeArgs { module, node, pace } = &args.target;
+    Invocation {
+        source: args.source.as_deref(),
+        ..Invocation::new(CommandKind::Start, module, node.as_deref(), pace)
+    }
     .execute(global)
 }
 
@@ -105,6 +106,8 @@ struct Invocation<'a> {
     replace: Option<&'a str>,
     /// The value of `--to`: the node that must be primary after a switchover.
     to: Option<&'a str>,
+    /// The value of `--source`: the node whose files are used after offline edits.
+    source: Option<&'a str>,
     wait_options: &'a OperationOptions,
 }
 
@@ -122,6 +125,7 @@ impl<'a> Invocation<'a> {
             accept: None,
             replace: None,
             to: None,
+            source: None,
             wait_options,
         }
     }
@@ -135,6 +139,7 @@ impl<'a> Invocation<'a> {
             dry_run: self.wait_options.dry_run,
             on: None,
             to: self.to.map(str::to_owned),
+            source: self.source.map(str::to_owned),
         };
         node::call_daemon(
             global,

@@ -3,14 +3,18 @@
 use super::{MODULE_FILE, ModuleContext, address, application, read_directory_path, volume};
 use crate::read::{Section, Value};
 use crate::{
-    Boot, CheckKind, Cluster, Module, ModuleKind, Problem, ReplicateConfig, limits, load, parse,
+    Backup, Boot, CheckKind, Cluster, Module, ModuleKind, Problem, ReplicateConfig, Schedule,
+    limits, load, parse,
 };
 use cluster_core::NodeId;
 use fsrepl::apply::Exclude;
 use fsrepl::engine::options::{Ack, Transport};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use vip::farm::Settings;
+
+const DEFAULT_BACKUP_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
 
 const COMMON_KEYS: [&str; 10] = [
     "schema",
@@ -26,7 +30,8 @@ const COMMON_KEYS: [&str; 10] = [
 ];
 
 /// The keys that are valid only for a mirror.
-const MIRROR_KEYS: [&str; 11] = [
+const MIRROR_KEYS: [&str; 12] = [
+    "backup",
     "preferred_node",
     "failback",
     "ack",
@@ -94,6 +99,10 @@ pub(super) fn read_module(
     let alike = root
         .get("alike")
         .map(|value| application::read_script_path(&value, &context));
+    let backup = (kind == ModuleKind::Mirror)
+        .then(|| root.read_section("backup"))
+        .flatten()
+        .map(|section| read_backup(&section, module_dir));
     let variables = read_variables(root);
     let farm = match kind {
         ModuleKind::Farm => address::read_farm(root, &context, virtual_ips.len()),
@@ -128,6 +137,7 @@ pub(super) fn read_module(
         application: load::none_if_setting_is_invalid(application)?,
         checks,
         drift_check: load::none_if_setting_is_invalid(alike)?,
+        backup: load::none_if_setting_is_invalid(backup)?,
         variables,
         farm: if kind == ModuleKind::Farm {
             Some(farm?)
@@ -143,6 +153,28 @@ pub(super) fn read_module(
         root.report_problem(err.reason, "");
     }
     Some(module)
+}
+
+fn read_backup(section: &Section<'_>, module_dir: &Path) -> Option<Backup> {
+    let schedule = (section.require("schedule", Schedule::EXPECTED))
+        .and_then(|value| value.parse_with(Schedule::EXPECTED, Schedule::parse));
+    let command = (section.require("command", "a list of a program and its arguments"))
+        .and_then(|value| load::read_command(&value, module_dir));
+    let timeout = section
+        .get("timeout")
+        .map_or(Some(DEFAULT_BACKUP_TIMEOUT), |value| {
+            value.parse_duration(false)
+        });
+    let max_bytes = section
+        .get("max_size")
+        .map(|value| value.parse_with("a size with a unit, such as \"10GiB\"", parse::parse_size));
+    section.report_unknown_keys();
+    Some(Backup {
+        schedule: schedule?,
+        command: command?,
+        timeout: timeout?,
+        max_bytes: load::none_if_setting_is_invalid(max_bytes)?,
+    })
 }
 
 fn read_nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option<Vec<NodeId>> {

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 
 /// The keys whose values are never secret, by table. The keys of `cluster.toml` and `module.toml`
 /// do not conflict.
-const PUBLIC_KEYS: [(&str, &str); 16] = [
+const PUBLIC_KEYS: [(&str, &str); 17] = [
     (
         "",
         "schema name key_file profile kind nodes boot alike depends_on preferred_node failback \
@@ -47,6 +47,7 @@ const PUBLIC_KEYS: [(&str, &str); 16] = [
         "kind name interval timeout rise fall grace on_failure address port interface process \
          count status unit script module",
     ),
+    ("backup", "schedule timeout max_size"),
     ("load_balancing", "protocol port affinity name"),
     ("farm", "drain_timeout lost_after"),
 ];
@@ -96,7 +97,7 @@ impl Values {
     fn redact_value(&mut self, table: &str, key: &str, value: &mut Value) {
         let is_command = matches!(
             (table, key),
-            ("fence" | "notify", "command") | ("application", "run")
+            ("fence" | "notify" | "backup", "command") | ("application", "run")
         );
         match value {
             Value::Table(inner) => {

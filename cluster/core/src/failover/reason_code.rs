@@ -156,4 +156,7 @@ pub enum ReasonCode {
     StaleCheckFailed,
     UnitGuardFailed,
     ScratchFailed,
+    BackupDone,
+    BackupFailed,
+    OfflineEdits,
 }

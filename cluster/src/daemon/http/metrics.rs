@@ -1,5 +1,6 @@
 //! Encodes metrics in the text format that Prometheus reads. `docs/http.md` lists every metric.
 
+use crate::api::backup::BackupStatus;
 use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleSnapshot;
 use cluster_core::failover::{Readiness, State};
@@ -12,7 +13,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use strum::VariantNames;
 
 /// The OpenMetrics content type that the encoder produces.
@@ -45,6 +46,7 @@ impl Collector for MetricsCollector {
         write_resync_metrics(&mut out, modules)?;
         write_engine_metrics(&mut out, modules)?;
         write_conflict_copy_metrics(&mut out, modules)?;
+        write_backup_metrics(&mut out, modules)?;
         write_farm_metrics(&mut out, modules)?;
         write_peer_metrics(&mut out, &self.0)
     }
@@ -169,6 +171,46 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
         "http_connections_refused",
         "Connections refused because the connection limit was reached",
         refused,
+    )
+}
+
+fn write_backup_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let all = |value: fn(&BackupStatus) -> f64| {
+        (modules.iter()).filter_map(move |module| {
+            Some((
+                build_module_labels(module),
+                value(module.snapshot.backup.as_ref()?),
+            ))
+        })
+    };
+    out.write_gauge(
+        "backup_last_success_timestamp_seconds",
+        "Start of the last successful scheduled backup on either node; 0 if there is none",
+        all(|backup| {
+            let time = backup
+                .history
+                .last_success
+                .as_ref()
+                .and_then(|text| humantime::parse_rfc3339(text).ok());
+            time.and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+                .unwrap_or_default()
+                .as_secs_f64()
+        }),
+    )?;
+    out.write_gauge(
+        "backup_failures",
+        "Scheduled backups that have failed since the last success",
+        all(|backup| backup.history.failures.into()),
+    )?;
+    out.write_gauge(
+        "backup_overdue",
+        "1 while a scheduled backup should have started long ago",
+        all(|backup| bool_to_gauge(backup.overdue)),
+    )?;
+    out.write_gauge(
+        "backup_running",
+        "1 while a scheduled backup is running on either node",
+        all(|backup| bool_to_gauge(backup.running.is_some())),
     )
 }
 

@@ -304,7 +304,13 @@ impl Mirror {
                 directory: replicate.directory.clone(),
             })
         });
-        if let Some(missing) = missing {
+        // A restore is about to replace the files, and no application starts before that.
+        let is_restoring = self
+            .status_store
+            .desired_state(&self.module.name)
+            .restore
+            .is_in_progress();
+        if let Some(missing) = missing.filter(|_| !is_restoring) {
             return Err(missing);
         }
         if self.disk.is_replica() {

@@ -51,8 +51,8 @@ impl Mirror {
         self.update_check_enablement();
     }
 
-    /// Makes a secondary adopt the maintenance setting of its primary. A node that has missed the
-    /// command must not start the application after a failover.
+    /// Makes a secondary adopt the maintenance and restore state of its primary. A node that has
+    /// missed the command must not start the application after a failover.
     pub(super) fn follow_maintenance_of_primary(&mut self) {
         if !matches!(self.decision_inputs().phase, Phase::Joining | Phase::Second) {
             return;
@@ -70,7 +70,11 @@ impl Mirror {
         let mut has_changed = false;
         self.status_store.update_desired_state(name, |desired| {
             let before = desired.clone();
-            desired.maintenance = primary.maintenance;
+            desired.restore = primary.restore;
+            // A restore is reported as maintenance too.
+            if !primary.restore.is_in_progress() {
+                desired.maintenance = primary.maintenance;
+            }
             has_changed = *desired != before;
         });
         if has_changed {

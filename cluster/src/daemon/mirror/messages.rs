@@ -100,6 +100,9 @@ impl Mirror {
                     self.disk.make_directories_writable();
                 }
             }
+            ModuleMessage::FinishEdits { is_source, reply } => {
+                drop(reply.send(self.finish_offline_edits(is_source)))
+            }
             ModuleMessage::Drain(_) | ModuleMessage::FarmHeartbeat(..) => {}
             ModuleMessage::Checks(on) => {
                 self.checks_on = on;
@@ -287,6 +290,9 @@ impl Mirror {
         // The file system may have been repaired, remounted or replaced while the module was
         // stopped.
         let is_stopped = self.controller.failover_state_machine().phase() == Phase::Stopped;
+        if is_stopped && command == Command::Start {
+            self.refuse_start_during_edits()?;
+        }
         let may_have_changed = match command {
             Command::Start => is_stopped,
             Command::Promote(_) => self.disk.unavailable.is_some(),

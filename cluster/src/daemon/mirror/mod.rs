@@ -43,6 +43,7 @@ mod maintenance;
 mod messages;
 mod mount_check;
 mod mount_problems;
+mod offline_edits;
 mod pause;
 mod protection;
 mod scratch;
@@ -63,6 +64,7 @@ use super::next_attempt::NextAttempt;
 use super::node::{LocalConfig, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
+use crate::api::backup::RestoreState;
 use crate::api::codes::FailoverReason;
 use crate::api::status::{CanFailOver, ModuleState, Service};
 use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
@@ -160,6 +162,8 @@ pub struct Mirror {
     stale: StaleGuard,
     maintenance: Maintenance,
     scratch: ScratchLayers,
+    /// The published restore state. A restore ends only when the application is managed again.
+    restore: RestoreState,
     /// The earliest time at which a stray virtual IP may be removed.
     next_stray_removal: Instant,
     withdrawal: Withdrawal,
@@ -231,6 +235,7 @@ impl Mirror {
             status_store: node.status_store.clone(),
             maintenance: Maintenance::new(node, module, mailbox.clone()),
             scratch: ScratchLayers::default(),
+            restore: RestoreState::None,
             mailbox,
             controller: Controller::new(
                 machine,
@@ -502,6 +507,11 @@ impl Mirror {
         self.mount_problems.add_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
         snapshot.maintenance = machine.decision_inputs().is_in_maintenance;
+        if snapshot.maintenance == self.maintenance.is_desired() {
+            self.restore = self.status_store.desired_state(&self.module.name).restore;
+        }
+        snapshot.restore = self.restore;
+        snapshot.unguarded = !self.guarded && machine.phase() == Phase::Stopped;
         snapshot.node_maintenance = machine.decision_inputs().is_node_in_maintenance;
         snapshot.scratch_error.clone_from(&self.scratch.error);
         snapshot.is_arbiter_suspended = self.is_arbiter_suspended();

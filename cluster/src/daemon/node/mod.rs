@@ -46,6 +46,8 @@ pub struct Node {
     pub changes: ConfigChangeState,
     /// The maintenance of this node, and the running package manager.
     pub maintenance: MaintenanceState,
+    /// The backups whose output a client is receiving.
+    pub backups: super::backup::BackupSessions,
     /// The virtual address manager.
     pub addresses: Manager,
     /// The published status of modules and nodes.

@@ -18,6 +18,7 @@ use cluster_core::failover::{Accept, Command, ReasonCode, State};
 use crossbeam::channel::bounded;
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::RestoreResponse;
+use fsrepl::engine::offline_edits::EditRecord;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -91,6 +92,9 @@ pub fn route_command(
         }
         _ => Target::All,
     };
+    if matches!(request, Request::Start(_)) && handle.module.kind == ModuleKind::Mirror {
+        super::offline_edits::prepare_start(node, &handle.module, args)?;
+    }
     let mut response = match target {
         Target::One(id) if args.accept == Some(Accept::First) => {
             first_start::validate_first_start_source(node, &handle, id, args.replace.as_deref())?;
@@ -238,6 +242,11 @@ pub fn run_local_command(
     let handle = operator::find_module(node, &args.module)?;
     let module = &handle.module.name;
     let on = args.on.unwrap_or(true);
+    let is_restoring = node
+        .status_store
+        .desired_state(module)
+        .restore
+        .is_in_progress();
     let effect = |effect: String| NodeOutcome {
         node: node.name().to_owned(),
         effect,
@@ -260,7 +269,7 @@ pub fn run_local_command(
             return switch(ModuleMessage::Checks(on), &|desired| desired.checks = on);
         }
         Request::Maintenance(_) => {
-            return Ok(maintenance::switch_module(node, &handle, on, args.dry_run));
+            return maintenance::switch_module(node, &handle, on, args.dry_run);
         }
         Request::Drain(_) => {
             return switch(ModuleMessage::Drain(on), &|desired| desired.drained = on);
@@ -277,6 +286,13 @@ pub fn run_local_command(
                     "run `understudy maintenance off` on it first",
                 ));
             }
+            if !on && is_restoring {
+                return Err(build_refusal_failure(
+                    format!("cannot remove the write protection from the directories of {module}"),
+                    "a restore is unfinished",
+                    "see `understudy status`",
+                ));
+            }
             if !on && !stopped {
                 let operation =
                     format!("cannot remove the write protection from the directories of {module}");
@@ -285,6 +301,17 @@ pub fn run_local_command(
                     "the module is not stopped",
                     "stop it on this node first",
                 ));
+            }
+            if !on && !args.dry_run {
+                EditRecord::create(
+                    &node.config.paths.state,
+                    module,
+                    &handle.module.directory_options(),
+                )
+                .map_err(|err| {
+                    let operation = format!("cannot record the state of {module} before the edits");
+                    Failure::from_io(operation, &err, "check the state directory")
+                })?;
             }
             return switch(ModuleMessage::Guard(on), &|desired| desired.guard = on);
         }
@@ -377,7 +404,7 @@ pub fn run_local_command(
                 Some(accept) => accept_hint(accept),
                 // Some reasons end with their own, more specific hint.
                 None if includes_hint => String::new(),
-                None if reason_code == Some(ReasonCode::Maintenance) => {
+                None if reason_code == Some(ReasonCode::Maintenance) && !is_restoring => {
                     format!("end it with `understudy maintenance off {module}`")
                 }
                 None => "see `understudy status`".to_owned(),

@@ -52,6 +52,7 @@ pub fn forward_to_engine(
         | Request::ProbeSecondary { .. }
         | Request::Quiesce {}
         | Request::ConnectNow {}
+        | Request::Freeze { .. }
         | Request::KeptRestore { .. } => {
             return Err(build_usage_failure(
                 "cannot send this request to the replication engine",

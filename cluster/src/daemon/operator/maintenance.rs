@@ -2,6 +2,7 @@
 
 use super::build_refusal_failure;
 use super::status::is_reachable;
+use crate::api::backup::{RestoreRequest, RestoreState, build_restore_lock_path};
 use crate::api::codes::{FailoverReason, FailureCode};
 use crate::api::maintenance::{ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest};
 use crate::api::{NodeOutcome, SCHEMA};
@@ -24,11 +25,27 @@ pub(super) fn switch_module(
     handle: &ModuleHandle,
     is_on: bool,
     dry_run: bool,
-) -> NodeOutcome {
+) -> Result<NodeOutcome, Failure> {
     let name = &handle.module.name;
-    let unchanged = node.status_store.desired_state(name).maintenance == is_on;
+    let before = node.status_store.desired_state(name);
+    if !is_on && before.restore == RestoreState::Replacing {
+        let hint = format!("run `understudy restore {name}` with --resume or --undo");
+        return Err(build_refusal_failure(
+            format!("cannot end the maintenance of {name}"),
+            "a restore has replaced only some of its files",
+            &hint,
+        ));
+    }
+    let cancels_restore = !is_on && before.restore == RestoreState::Preparing;
+    let unchanged = before.maintenance == is_on && !cancels_restore;
     if !dry_run {
-        (node.status_store).update_desired_state(name, |desired| desired.maintenance = is_on);
+        (node.status_store).update_desired_state(name, |desired| {
+            desired.maintenance = is_on;
+            if !is_on && desired.restore == RestoreState::Preparing {
+                // The incomplete copy still uses space.
+                desired.restore = RestoreState::Undoable;
+            }
+        });
         let _ = handle.inputs.send(ModuleMessage::MaintenanceChanged);
     }
     let effect = match (unchanged, is_on) {
@@ -36,12 +53,46 @@ pub(super) fn switch_module(
         (false, true) => "the application is no longer started, checked or restarted",
         (false, false) => "the application is managed again",
     };
-    NodeOutcome {
+    Ok(NodeOutcome {
         node: node.name().to_owned(),
         effect: effect.to_owned(),
         unchanged,
         ..NodeOutcome::default()
+    })
+}
+
+pub(super) fn refuse_if_restore_is_running(node: &Node, module: &str) -> Result<(), Failure> {
+    let lock = std::fs::File::open(build_restore_lock_path(&node.config.paths.run, module));
+    if lock.is_ok_and(|lock| lock.try_lock_shared().is_err()) {
+        let reason = format!("another restore is running on {}", node.name());
+        return Err(build_refusal_failure(
+            format!("cannot restore {module}"),
+            reason,
+            "wait until it has finished",
+        ));
     }
+    Ok(())
+}
+
+/// Records the progress of a restore on this node.
+pub(super) fn set_restore_state(node: &Node, request: &RestoreRequest) -> Result<(), Failure> {
+    let (handle, mut is_cancelled) = (super::find_module(node, &request.module)?, false);
+    node.status_store
+        .update_desired_state(&request.module, |desired| {
+            is_cancelled = request.requires_restore && !desired.restore.is_in_progress();
+            if !is_cancelled {
+                desired.restore = request.state;
+            }
+        });
+    if is_cancelled {
+        return Err(build_refusal_failure(
+            format!("cannot restore {}", request.module),
+            "another command has cancelled the restore",
+            "",
+        ));
+    }
+    let _ = handle.inputs.send(ModuleMessage::MaintenanceChanged);
+    Ok(())
 }
 
 /// Begins, ends or inspects the maintenance of this node.

@@ -11,6 +11,7 @@ mod first_start;
 mod key_rotation;
 mod keys;
 mod maintenance;
+mod offline_edits;
 mod push_failure;
 mod push_notes;
 pub mod status;
@@ -148,6 +149,16 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
         Request::Apply(request) => apply::perform_step(node, &request),
+        Request::Backup(request) => super::backup::perform_step(node, &request),
+        Request::Restore(request) => {
+            maintenance::set_restore_state(node, &request)?;
+            to_json(Confirmed { schema: SCHEMA })
+        }
+        Request::RestoreProbe { module, .. } => {
+            maintenance::refuse_if_restore_is_running(node, &module)?;
+            to_json(Confirmed { schema: SCHEMA })
+        }
+        Request::OfflineEdits(request) => offline_edits::perform_step(node, &request),
         Request::NodeMaintenance(request) => {
             to_json(maintenance::handle_node_request(node, &request)?)
         }

@@ -9,6 +9,7 @@ use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, status as api};
 use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::daemon::{config_monitor, key_mismatch, packet_loss, session_renewal, warnings};
+use crate::health::backup::BackupIncidents;
 use crate::health::incidents::IncidentDebouncer;
 use crate::health::notify::Notification;
 use crate::health::{HealthSummary, evaluate_module_health};
@@ -18,11 +19,11 @@ use cluster_core::NodeId;
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::heartbeat::{LinkState, Presence};
 use crossbeam::channel::{Receiver, bounded};
-use fsrepl::conflict_copy::snapshot;
 use fsrepl::engine::control::api::{ConflictCopies, ConflictCopyInfo, Lag, Request, Status};
 use fsrepl::engine::control::call_engine;
 use fsrepl::engine::options::Ack;
 use fsrepl::panics::catch_panic;
+use fsrepl::snapshot;
 use fsrepl_types::report::DataState;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -735,7 +736,10 @@ pub fn spawn_health_notifier(node: &Arc<Node>) -> io::Result<()> {
         .map(drop)
 }
 
-fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, IncidentDebouncer>) {
+fn notify_health_changes(
+    node: &Node,
+    debouncers: &mut BTreeMap<String, (IncidentDebouncer, BackupIncidents)>,
+) {
     let names: Vec<String> = node.modules.names();
     debouncers.retain(|name, _| names.contains(name));
     for name in names {
@@ -755,13 +759,12 @@ fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, Incident
         } else {
             String::new()
         };
-        let Some(incident) = debouncers
-            .entry(name.clone())
-            .or_default()
-            .update_and_detect_incident(&summary, &location, Instant::now())
-        else {
-            continue;
-        };
+        let (service, backups) = debouncers.entry(name.clone()).or_default();
+        let incident = service.update_and_detect_incident(&summary, &location, Instant::now());
+        let incidents = [
+            incident.map(|incident| (incident, summary)),
+            backups.update(&module),
+        ];
         let sender = serving.first().copied().or_else(|| {
             module
                 .nodes
@@ -769,13 +772,17 @@ fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, Incident
                 .find(|on| on.reachable)
                 .map(|on| on.node.as_str())
         });
-        if sender == Some(node.name()) {
+        for (incident, health) in incidents
+            .into_iter()
+            .flatten()
+            .filter(|_| sender == Some(node.name()))
+        {
             node.notify.queue_notification(&Notification {
                 cluster: node.config.cluster.name.clone(),
                 node: node.name().to_owned(),
-                module: name,
+                module: name.clone(),
                 incident,
-                health: summary,
+                health,
             });
         }
     }

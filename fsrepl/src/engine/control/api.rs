@@ -5,10 +5,10 @@
 //! command line across an upgrade, so changes must only add fields, and omitted fields take their
 //! default values. `docs/formats.md` describes the encoding.
 
-use crate::conflict_copy::snapshot::{RollbackReport, SnapshotStatus};
 use crate::conflict_copy::{MoveStage, NewestFile};
-use crate::engine::options::Ack;
+use crate::engine::options::{Ack, DirectoryOptions};
 use crate::op::{PreserveFailure, Preserved};
+use crate::snapshot::{RollbackReport, SnapshotStatus};
 use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
 use fsrepl_types::identity::{Identity, IdentityChange, Role};
@@ -121,6 +121,27 @@ pub enum Request {
     Grow(GrowRequest),
     /// Returns the [`FreeSpace`] on the disk of the selected directory.
     FreeSpace {},
+    /// Makes an in-sync secondary preserve its current state for a backup, and returns a
+    /// [`FreezeResponse`]. The caller must hold the [`BackupLock`](crate::backup::BackupLock), and
+    /// the view ends when that is released.
+    Freeze {
+        /// The space that the view may use on each file system. The default is half of the free
+        /// space.
+        #[serde(default)]
+        max_bytes: Option<u64>,
+    },
+}
+
+/// The response to [`Request::Freeze`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct FreezeResponse {
+    pub schema: u32,
+    /// The name of the view in each directory's `.understudy/views`.
+    pub id: Uuid,
+    /// The time whose state the view shows (RFC 3339).
+    pub time: String,
+    /// The directories, with their canonical paths and the primary's exclude patterns.
+    pub directories: Vec<DirectoryOptions>,
 }
 
 /// The arguments of [`Request::Grow`].

@@ -113,6 +113,11 @@ impl DetachedView {
         Ok(DetachedView { mount })
     }
 
+    /// Opens the directory for reading.
+    pub fn open_root(&self) -> io::Result<OwnedFd> {
+        Ok(crate::objects::trees::open_directory(&self.mount, c".")?)
+    }
+
     /// Returns a path to the directory, which is valid in this process while the view exists.
     pub fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.mount.as_raw_fd()))

@@ -160,12 +160,14 @@ pub(crate) fn handle_primary_request(
             schema: SCHEMA,
             stopped: shared.verify.request_stop(),
         }),
-        Request::Quiesce {} | Request::KeptRestore { .. } => Err(Failure::new(
-            FailureKind::Refused,
-            "this operation applies only to a secondary",
-            "this node is the primary",
-            "run the command on the secondary",
-        )),
+        Request::Quiesce {} | Request::KeptRestore { .. } | Request::Freeze { .. } => {
+            Err(Failure::new(
+                FailureKind::Refused,
+                "this operation applies only to a secondary",
+                "this node is the primary",
+                "run the command on the secondary",
+            ))
+        }
     }
 }
 

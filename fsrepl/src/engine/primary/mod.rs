@@ -307,6 +307,7 @@ fn open_directory(
     if objects.provisioning().is_some() {
         activity_log.configure_for_volume();
     }
+    crate::snapshot::view::delete_leftovers_in_background(&meta_dir);
     objects
         .init_unlinked_files_dir(&meta_dir)
         .map_err(|err| replication_failure(&directory.path, err))?;

@@ -5,8 +5,8 @@
 //! cleanly therefore flushes the tree and writes a [`FlushRecord`]. Without a matching record, data
 //! from an earlier boot is assumed to be crash-consistent.
 
-use crate::conflict_copy::snapshot::{self, Consistency, SnapshotState, SnapshotStatus, Stage};
 use crate::identity::{self, boot_id};
+use crate::snapshot::{self, Consistency, SnapshotState, SnapshotStatus, Stage};
 use fsrepl_types::identity::{Identity, MemberState};
 use fsrepl_types::report::DataState;
 use rustix::fd::OwnedFd;

@@ -273,6 +273,7 @@ fn handle_request(
         Request::FreeSpace {} => encode_response(responses::measure_free_space(
             &secondary.directories[selected[0]].meta_dir,
         )?),
+        Request::Freeze { max_bytes } => encode_response(secondary.start_view(max_bytes)?),
         Request::Grow(_) => {
             primary_only("cannot grow the volume", "run the command on the primary")
         }

@@ -9,6 +9,7 @@ mod keepalive;
 mod preserve;
 mod scan;
 mod untracked;
+mod view;
 
 pub(crate) use directory::SecondaryDirectory;
 
@@ -19,7 +20,6 @@ use fsrepl_types::identity::{Cache, Identity, IdentityChange, Role, Side};
 
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
-use crate::conflict_copy::snapshot;
 use crate::engine::admission::UnusedSession;
 use crate::engine::options::ReceiveOptions;
 use crate::engine::records::consistency;
@@ -34,6 +34,7 @@ use crate::parallel::map_in_parallel;
 use crate::replica::secondary::{RecordError, Session, SessionDirectory, SessionObserver};
 use crate::replica::{Compare, Hello, Refusal};
 use crate::resync::digest;
+use crate::snapshot;
 use crate::verify;
 use fsrepl_net::connection_limiter::{LogRateLimiter, PortSlot};
 use fsrepl_net::transport::{self, Link, ReaderThread, Receiver, TransportStatus};
@@ -117,6 +118,8 @@ pub(crate) struct Secondary {
     /// True once [`Secondary::quiesce_replication`] has flushed the tree, which cannot have changed
     /// since.
     flushed_on_close: AtomicBool,
+    /// The latest view for a backup. The lock is held while a view becomes active.
+    view: Mutex<Option<Arc<view::View>>>,
 }
 
 impl Secondary {
@@ -160,6 +163,7 @@ impl Secondary {
             restoring: AtomicBool::new(false),
             quiesced: AtomicBool::new(false),
             flushed_on_close: AtomicBool::new(false),
+            view: Mutex::default(),
         })
     }
 
@@ -174,6 +178,7 @@ impl Secondary {
     /// session still sends is dropped.
     fn close_session_permanently(&self) -> Result<(), QuiesceError> {
         self.quiesced.store(true, SeqCst);
+        self.cancel_view("this node stopped being the secondary");
         // Wait for any admission in progress, so that its primary is visible in `current` below.
         drop(self.admission_lock.lock());
         let deadline = Instant::now() + SESSION_CLOSE_TIMEOUT;
@@ -474,6 +479,7 @@ impl Secondary {
                 session.decline_session(reader, &reason)
             }
         };
+        self.end_view("replication from the primary was interrupted");
         let _ = keepalive_thread.join();
         let _ = mtime_thread.join();
         for directory in session.directories() {

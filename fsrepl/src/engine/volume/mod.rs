@@ -12,6 +12,7 @@ pub mod helper;
 mod image;
 mod loop_device;
 mod protocol;
+pub(crate) mod view;
 
 pub use image::{ensure_space, has_user_files};
 

@@ -133,7 +133,7 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     (
         "disk-rollback-header",
-        reencode_compact_msgpack::<fsrepl::conflict_copy::snapshot::UndoHeader>,
+        reencode_compact_msgpack::<fsrepl::snapshot::UndoHeader>,
     ),
     (
         "disk-registry",

@@ -209,3 +209,24 @@ fn node_maintenance_covers_the_mount_point_of_a_volume() {
         stop_and_check_images(&site, "data", "ext4");
     });
 }
+
+#[test]
+fn volume_is_backed_up_and_restored() {
+    run_scenario("v-backup", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let a = &site.nodes[0];
+        move_directory_into_volume(&site, "--size 32MiB");
+        crate::backup::run(a, "echo old > $DATA/note; mkdir backup
+            understudy backup ledger -- rsync -aHR $DATA backup; grep old backup$DATA/note
+            fails 1 Read-only understudy backup ledger -- touch $DATA/note
+            understudy backup ledger -- blkid -p /dev/understudy/ledger/data | grep ext4
+            echo new > $DATA/note; understudy restore ledger --from backup --yes; grep old $DATA/note
+            [ -z \"$(understudy backup ledger -- ls $DATA/.understudy-restore)\" ]");
+        crate::backup::run(
+            &site.nodes[1],
+            "understudy restore ledger --undo --yes; grep new $DATA/note",
+        );
+        swap(&site, 0);
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}

@@ -93,6 +93,7 @@ impl SecondaryDirectory {
         }
         conflict_copy::remove_unfinished_copies(&meta_dir)?;
         rollback::remove_stale_snapshot(&meta_dir, identity);
+        crate::snapshot::view::delete_leftovers_in_background(&meta_dir);
         Ok(SecondaryDirectory {
             index,
             options: all[index].clone(),

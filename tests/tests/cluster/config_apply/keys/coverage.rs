@@ -82,7 +82,7 @@ fn list_parsed_keys() -> BTreeSet<String> {
         quorum.? = 1\ntimes.? = 1\nports.? = 1\nhttp.? = 1\nconsole.? = 1\nfence.? = 1\nnotify.? = 1";
     const MODULE_TABLES: [&str; 2] = [
         "? = 1\nkind = 'mirror'\nreplicate = [{ ? = 1 }]\nvolume = [{ ? = 1, mount = '/mnt' }]\n\
-         virtual_ip = [{ ? = 1 }]\napplication.? = 1\ncheck = [{ ? = 1 }]",
+         virtual_ip = [{ ? = 1 }]\napplication.? = 1\nbackup.? = 1\ncheck = [{ ? = 1 }]",
         "? = 1\nkind = 'farm'\nload_balancing = [{ ? = 1 }]\nfarm.? = 1",
     ];
     const UNKNOWN: &str = "zzzzzzzz";

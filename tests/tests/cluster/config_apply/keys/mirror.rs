@@ -137,6 +137,31 @@ pub(super) const SUITE: Suite = Suite {
             },
         },
         Case {
+            keys: "backup.schedule backup.command backup.timeout",
+            class: Live,
+            change: |rig| {
+                rig.write_module_script("backup", "sleep 600");
+                rig.set_module(
+                    "[backup]\nschedule = '* * * * * *'\ncommand = ['backup']\ntimeout = '1s'",
+                );
+            },
+            observe: |rig| wait_for_text("did not finish within 1s", || rig.status(0).to_string()),
+        },
+        Case {
+            keys: "backup.max_size",
+            class: Live,
+            change: |rig| rig.set_module("backup.max_size = '1MiB'\nbackup.timeout = '20s'"),
+            observe: |rig| {
+                let overwrite = "dd if=/dev/zero of=$LAB/data/large bs=1M count=2 conv=notrunc";
+                wait_for_text("view was lost", || {
+                    rig.run_on(rig.primary(), overwrite);
+                    rig.status(0).to_string()
+                });
+                rig.unset("modules/ledger/module.toml", "backup");
+                rig.apply_preparation();
+            },
+        },
+        Case {
             keys: "module.alike",
             class: Live,
             change: |rig| {

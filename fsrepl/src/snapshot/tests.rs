@@ -2,7 +2,7 @@
 //! comparison shares no code with the rollback.
 
 use super::{
-    Consistency, PreResyncSnapshot, Stage, UndoHeader, delete_discarded_snapshot, discard_snapshot,
+    Consistency, Snapshot, Stage, UndoHeader, delete_discarded_snapshot, discard_snapshot,
     prepare_snapshot, read_header, roll_back,
 };
 use crate::apply::META_DIR;
@@ -40,11 +40,11 @@ fn build_undo_header(budget: u64) -> UndoHeader {
 }
 
 /// Takes a pre-resync snapshot on the secondary.
-fn take_snapshot(pair: &Pair, budget: u64) -> Arc<PreResyncSnapshot> {
+fn take_snapshot(pair: &Pair, budget: u64) -> Arc<Snapshot> {
     let meta_dir = open_directory(&pair.secondary_root.join(META_DIR));
     pair.secondary.objects.write_pending_mtimes(0);
     prepare_snapshot(&meta_dir, build_undo_header(budget)).unwrap();
-    let snapshot = PreResyncSnapshot::open(&meta_dir, BOOT, || Ok(()))
+    let snapshot = Snapshot::open(&meta_dir, BOOT, || Ok(()))
         .unwrap()
         .expect("the snapshot was just prepared");
     pair.secondary
@@ -68,7 +68,7 @@ fn copy_tree_to_temp_dir(root: &Path) -> tempfile::TempDir {
     temp
 }
 
-fn select_seeds(default_count: u64) -> Vec<u64> {
+pub(super) fn select_seeds(default_count: u64) -> Vec<u64> {
     let number = |name: &str| {
         std::env::var(name)
             .ok()
@@ -138,7 +138,7 @@ fn run_random_changes_and_roll_back(seed: u64, skipped_save: u64) -> Outcome {
         plan = pair.build_resync_plan();
         if rng.one_in(2) && skipped_save == 0 {
             // Simulate a killed engine, which keeps only its on-disk state.
-            let reopened = PreResyncSnapshot::open(
+            let reopened = Snapshot::open(
                 &open_directory(&pair.secondary_root.join(META_DIR)),
                 BOOT,
                 || Ok(()),
@@ -309,7 +309,7 @@ fn resync_completes_after_snapshot_exceeds_size_limit() {
         Stage::Abandoned(_)
     ));
     assert!(
-        PreResyncSnapshot::open(&meta_dir, BOOT, || Ok(()))
+        Snapshot::open(&meta_dir, BOOT, || Ok(()))
             .unwrap()
             .is_none()
     );

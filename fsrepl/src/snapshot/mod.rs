@@ -1,33 +1,40 @@
-//! The pre-resync snapshot: the last consistent state of a secondary. While a resync changes the
-//! tree, the old data is first saved in `.understudy/consistent`, so that it can be restored if the
-//! resync never completes.
+//! Copy-before-write snapshots of a secondary's tree.
 //!
 //! Before an operation from the primary changes the tree, it calls a hook of
 //! [`crate::objects::SnapshotWriter`] (implemented in [`save`]). When the hook returns, the old
-//! data is durable in the undo log ([`log`]). Objects that would be deleted are moved into the
-//! snapshot instead. [`rollback`] restores everything in the log. The records describe the target
-//! state rather than the steps to reach it, so an interrupted rollback can be restarted.
+//! data is in the undo log ([`log`]). Objects that would be deleted are moved into the snapshot
+//! instead. A snapshot has one of two purposes, which never overlap in time:
 //!
-//! The size of the snapshot is limited. When the limit is reached or something cannot be saved, the
-//! snapshot is durably abandoned before the change is made. The resync does not wait or fail for
-//! the sake of the snapshot.
+//! - The *pre-resync snapshot* in `.understudy/consistent` preserves the last consistent state
+//!   while a resync changes the tree. Its log is flushed before each change. [`rollback`] restores
+//!   everything in the log. The records describe the target state rather than the steps to reach
+//!   it, so an interrupted rollback can be restarted.
+//! - A *view* ([`view`]) preserves one state of an in-sync secondary for a backup. Its log is never
+//!   flushed. Another process combines it with the live tree ([`frozen`]).
+//!
+//! The size of a snapshot is limited. When the limit is reached or something cannot be saved, the
+//! snapshot is abandoned before the change is made. Replication does not wait or fail for the sake
+//! of a snapshot.
 
+pub mod frozen;
 mod log;
 mod rollback;
 mod save;
 #[cfg(test)]
 mod tests;
+pub mod view;
+#[cfg(test)]
+mod view_tests;
 
 pub use log::{Consistency, Stage, UndoHeader};
 pub use rollback::{RollbackReport, roll_back};
 
-use super::copy;
 use crate::faults::inject_disk_fault_at;
 use crate::free_space::measure_free_bytes;
 use crate::id::IdSet;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_SAVE_AHEAD};
 use crate::objects::Kind;
-use crate::objects::trees::remove_tree;
+use crate::objects::trees::{list_names, open_directory, remove_tree};
 use crate::sys::Sys;
 use log::{UndoLog, UndoRecord};
 use parking_lot::Mutex;
@@ -35,14 +42,14 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{Mode, mkdirat};
 use rustix::io::Errno;
-use save::RangeSet;
+pub(crate) use save::RangeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use uuid::Uuid;
 
 const SNAPSHOT_DIR: &CStr = c"consistent";
@@ -105,11 +112,23 @@ struct Inner {
     abandoning: Option<String>,
 }
 
-/// An open pre-resync snapshot, which saves old data before the tree is changed.
-pub struct PreResyncSnapshot {
+/// The use of a snapshot, which determines what is saved and whether it is flushed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Rollback,
+    View,
+}
+
+/// An open snapshot, which saves old data before the tree is changed.
+pub struct Snapshot {
+    purpose: Purpose,
+    /// The reason why the snapshot is to be abandoned. It interrupts a save that is in progress.
+    cancellation: OnceLock<String>,
     snapshot_dir: OwnedFd,
     removed_dir: OwnedFd,
-    clones_dir: OwnedFd,
+    /// `None` for a view, which uses no reflinks: cloning a file writes its dirty pages, and that
+    /// can be neither bounded nor interrupted.
+    clones_dir: Option<OwnedFd>,
     inner: Mutex<Inner>,
     active: AtomicBool,
     /// The ordinal number of a save operation to skip, so that tests can prove that they detect
@@ -175,13 +194,13 @@ impl SnapshotStatus {
 
 fn create_or_open_dir(parent: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
     match mkdirat(&parent, name, Mode::RWXU) {
-        Ok(()) | Err(Errno::EXIST) => copy::open_directory(parent.as_fd(), name),
+        Ok(()) | Err(Errno::EXIST) => open_directory(parent.as_fd(), name),
         Err(err) => Err(err),
     }
 }
 
 fn open_snapshot_dir(meta_dir: impl AsFd) -> Sys<Option<OwnedFd>> {
-    match copy::open_directory(meta_dir.as_fd(), SNAPSHOT_DIR) {
+    match open_directory(meta_dir.as_fd(), SNAPSHOT_DIR) {
         Ok(snapshot_dir) => Ok(Some(snapshot_dir)),
         Err(Errno::NOENT) => Ok(None),
         Err(err) => Err(err),
@@ -195,7 +214,7 @@ pub fn default_size_limit(root: impl AsFd) -> Sys<u64> {
 }
 
 /// Creates an empty undo log for the current, consistent state, replacing any previous snapshot.
-/// The snapshot becomes active with [`PreResyncSnapshot::open`].
+/// The snapshot becomes active with [`Snapshot::open`].
 pub fn prepare_snapshot(meta_dir: &OwnedFd, header: UndoHeader) -> io::Result<()> {
     discard_snapshot(meta_dir)?;
     let snapshot_dir = create_or_open_dir(meta_dir, SNAPSHOT_DIR)?;
@@ -255,6 +274,11 @@ impl Inner {
             abandoning: None,
         }
     }
+
+    fn clear_index(&mut self) {
+        (self.names, self.files) = Default::default();
+        (self.objects, self.created) = Default::default();
+    }
 }
 
 /// The in-memory state that is rebuilt from an existing undo log.
@@ -303,7 +327,7 @@ impl ReplayedState {
     }
 }
 
-impl PreResyncSnapshot {
+impl Snapshot {
     /// Activates a prepared snapshot, or resumes that of an earlier session. Returns `None` if
     /// there is no snapshot or it was abandoned.
     ///
@@ -313,7 +337,7 @@ impl PreResyncSnapshot {
         meta_dir: &OwnedFd,
         boot_id: &str,
         flush_base: impl FnOnce() -> Sys<()>,
-    ) -> io::Result<Option<Arc<PreResyncSnapshot>>> {
+    ) -> io::Result<Option<Arc<Snapshot>>> {
         let Some(snapshot_dir) = open_snapshot_dir(meta_dir)? else {
             return Ok(None);
         };
@@ -356,7 +380,7 @@ impl PreResyncSnapshot {
             log.set_stage_after_data_is_flushed(Stage::Recording, boot_id)?;
         }
         let parse_number = |name: &CString| name.to_str().ok()?.parse::<u64>().ok();
-        let last_removed_number = copy::list_names(removed_dir.as_fd())?
+        let last_removed_number = list_names(removed_dir.as_fd())?
             .iter()
             .filter_map(parse_number)
             .max()
@@ -374,7 +398,21 @@ impl PreResyncSnapshot {
         for dir in [&snapshot_dir, &removed_dir, &clones_dir] {
             inner.external_dirs.insert(rustix::fs::fstat(dir)?.st_ino);
         }
-        Ok(Some(Arc::new(PreResyncSnapshot {
+        Ok(Some(Snapshot::new(
+            Purpose::Rollback,
+            (snapshot_dir, removed_dir, Some(clones_dir)),
+            inner,
+        )))
+    }
+
+    fn new(
+        purpose: Purpose,
+        (snapshot_dir, removed_dir, clones_dir): (OwnedFd, OwnedFd, Option<OwnedFd>),
+        inner: Inner,
+    ) -> Arc<Snapshot> {
+        Arc::new(Snapshot {
+            purpose,
+            cancellation: OnceLock::new(),
             snapshot_dir,
             removed_dir,
             clones_dir,
@@ -383,7 +421,7 @@ impl PreResyncSnapshot {
             #[cfg(test)]
             skip_save: AtomicU64::new(0),
             saves: AtomicU64::new(0),
-        })))
+        })
     }
 
     /// Returns true while changes are being saved.
@@ -398,6 +436,9 @@ impl PreResyncSnapshot {
     fn abandon(&self, inner: &mut Inner, reason: &str) -> Sys<()> {
         if !self.is_active() {
             return Ok(());
+        }
+        if self.purpose == Purpose::View {
+            return self.abandon_view(inner, reason);
         }
         inner.abandoning = Some(reason.to_owned());
         let recorded = inject_disk_fault_at("snapshot-abandon")
@@ -420,8 +461,7 @@ impl PreResyncSnapshot {
             "abandoned the pre-resync snapshot; the resync continues"
         );
         let _ = inner.log.discard_records();
-        (inner.names, inner.files) = Default::default();
-        (inner.objects, inner.created) = Default::default();
+        inner.clear_index();
         spawn_abandoned_snapshot_cleanup(&self.snapshot_dir);
         Ok(())
     }
@@ -432,7 +472,7 @@ fn spawn_abandoned_snapshot_cleanup(snapshot_dir: &OwnedFd) {
     let Ok(snapshot_dir) = rustix::io::dup(snapshot_dir) else {
         return;
     };
-    let exists = |name: &CStr| copy::open_directory(snapshot_dir.as_fd(), name).is_ok();
+    let exists = |name: &CStr| open_directory(snapshot_dir.as_fd(), name).is_ok();
     if ![REMOVED_DIR, CLONES_DIR].into_iter().any(exists) {
         return;
     }

@@ -1,17 +1,20 @@
-//! The copy-before-write hooks of the pre-resync snapshot.
+//! The copy-before-write hooks of a snapshot.
 //!
-//! When a hook returns, either the previous state is durable or the snapshot has been abandoned.
+//! When a hook returns, either the previous state is in the log or the snapshot has been abandoned.
 //! The hooks rarely fail: if something cannot be saved, the snapshot is abandoned and the change
 //! proceeds.
 
-use super::log::{Attributes, ObjectRef, UndoRecord};
-use super::{Inner, PreResyncSnapshot, hash_directory_entry};
+use super::log::{Attributes, InodeStatus, ObjectRef, UndoRecord};
+use super::{Inner, Purpose, Snapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
 use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
-use crate::limits::{SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS};
+use crate::limits::{
+    SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS, VIEW_MAX_RECORDS,
+    VIEW_MAX_SAVE_TIME, VIEW_MIN_SPARSE_RANGE,
+};
 use crate::objects::flags::retry_with_immutable_and_append_cleared;
-use crate::objects::trees::{list_names, open_file_or_dir};
+use crate::objects::trees::{list_names, open_directory, open_file_or_dir};
 use crate::objects::{Kind, SnapshotWriter, flags};
 use crate::op::Bytes;
 use crate::sys::{self, Sys};
@@ -24,15 +27,23 @@ use std::io;
 use std::rc::Rc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Instant;
 
 /// The reason why the previous state could not be saved.
 #[derive(Debug, thiserror::Error)]
 enum SaveError {
     #[error("the snapshot would exceed its size limit of {0} bytes")]
     Budget(u64),
-    #[error("the snapshot would need more than {SNAPSHOT_MAX_RECORDS} undo records")]
-    Records,
-    #[error("failed to save data that the resync is about to overwrite: {0}")]
+    #[error("the snapshot would need more than {0} undo records")]
+    Records(usize),
+    #[error(
+        "saving the data that one operation removes would have delayed the application for more \
+         than {VIEW_MAX_SAVE_TIME:?}"
+    )]
+    TooSlow,
+    #[error("{0}")]
+    Cancelled(String),
+    #[error("failed to save data that is about to be overwritten: {0}")]
     Io(#[from] io::Error),
 }
 
@@ -57,8 +68,12 @@ impl Inner {
 
     fn append_undo_record(&mut self, record: &UndoRecord, payload: &[u8]) -> SaveResult {
         self.records += 1;
-        if self.records > SNAPSHOT_MAX_RECORDS {
-            return Err(SaveError::Records);
+        let max_records = match self.log.purpose() {
+            Purpose::Rollback => SNAPSHOT_MAX_RECORDS,
+            Purpose::View => VIEW_MAX_RECORDS,
+        };
+        if self.records > max_records {
+            return Err(SaveError::Records(max_records));
         }
         // Check the snapshot's size limit before writing, so that an oversized record does not use
         // up space that the resync needs.
@@ -72,7 +87,7 @@ impl Inner {
     }
 }
 
-impl PreResyncSnapshot {
+impl Snapshot {
     /// Runs `save` and flushes the log. Abandons the snapshot if either fails.
     fn save_or_abandon_snapshot(&self, save: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
         if !self.is_active() {
@@ -135,7 +150,10 @@ impl PreResyncSnapshot {
             size,
             mtime: (stat.st_mtime, stat.st_mtime_nsec as u32),
             xattrs: read_xattrs(object)?,
-            flags: read_inode_flags(object, &stat),
+            flags: (self.purpose == Purpose::Rollback)
+                .then(|| read_inode_flags(object, &stat))
+                .flatten(),
+            status: (self.purpose == Purpose::View).then(|| InodeStatus::from_stat(&stat)),
         };
         inner.append_undo_record(&UndoRecord::Attributes(attributes), &[])?;
         Ok(Some(stat.st_ino))
@@ -169,6 +187,11 @@ impl PreResyncSnapshot {
             }
         };
         inner.names.insert(key);
+        if self.purpose == Purpose::View && was.is_some() {
+            // The object's link count and ctime change too.
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            self.save_attributes(inner, openat(dir, name, flags, Mode::empty())?.as_fd())?;
+        }
         if self.should_skip_save_for_fault_injection() {
             return Ok(());
         }
@@ -206,7 +229,9 @@ impl PreResyncSnapshot {
             return Ok(());
         }
         let cloned = original.cloned;
-        let to = if cloned { to } else { ahead };
+        // Saving ahead only reduces the number of flushes.
+        let saves_ahead = !cloned && self.purpose == Purpose::Rollback;
+        let to = if saves_ahead { ahead } else { to };
         let missing = original.saved.find_missing_ranges(from, to);
         original.saved.add(from, to);
         if self.should_skip_save_for_fault_injection() {
@@ -219,9 +244,31 @@ impl PreResyncSnapshot {
             // unshare against the snapshot's size limit.
             return inner.consume_space_budget(missing.iter().map(|(from, to)| to - from).sum());
         }
-        let mut unflushed = 0;
+        let (mut unflushed, began) = (0, Instant::now());
         for (from, to) in missing {
-            save_range(inner, file, inode, (from, to), &mut unflushed)?;
+            let finds_holes =
+                self.purpose == Purpose::Rollback || to - from >= VIEW_MIN_SPARSE_RANGE;
+            let mut at = from;
+            while at < to {
+                self.ensure_save_may_continue(began)?;
+                let (end, bytes) = save_chunk(inner, (file, inode), (at, to), finds_holes)?;
+                (at, unflushed) = (end, unflushed + bytes);
+                if unflushed >= SNAPSHOT_BATCH_BYTES {
+                    inner.log.flush()?;
+                    unflushed = 0;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the snapshot was cancelled, or if a view has delayed an operation for too long.
+    fn ensure_save_may_continue(&self, began: Instant) -> SaveResult {
+        if let Some(reason) = self.cancellation.get() {
+            return Err(SaveError::Cancelled(reason.clone()));
+        }
+        if self.purpose == Purpose::View && began.elapsed() > VIEW_MAX_SAVE_TIME {
+            return Err(SaveError::TooSlow);
         }
         Ok(())
     }
@@ -233,15 +280,18 @@ impl PreResyncSnapshot {
         file: BorrowedFd<'_>,
         inode: u64,
     ) -> SaveResult<bool> {
+        let Some(clones_dir) = &self.clones_dir else {
+            return Ok(false);
+        };
         let name = CString::new(inode.to_string()).map_err(|_| Errno::INVAL)?;
         let flags =
             OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         inject_disk_fault_at("snapshot-clone")?;
-        let clone = openat(&self.clones_dir, &*name, flags, Mode::RUSR | Mode::WUSR)?;
+        let clone = openat(clones_dir, &*name, flags, Mode::RUSR | Mode::WUSR)?;
         match rustix::fs::ioctl_ficlone(&clone, file) {
             Ok(()) => {}
             Err(Errno::OPNOTSUPP | Errno::INVAL | Errno::XDEV | Errno::NOTTY | Errno::NOSYS) => {
-                rustix::fs::unlinkat(&self.clones_dir, &*name, AtFlags::empty())?;
+                rustix::fs::unlinkat(clones_dir, &*name, AtFlags::empty())?;
                 inner.supports_reflink = Some(false);
                 return Ok(false);
             }
@@ -249,14 +299,14 @@ impl PreResyncSnapshot {
         }
         inner.supports_reflink = Some(true);
         rustix::fs::fsync(&clone)?;
-        rustix::fs::fsync(&self.clones_dir)?;
+        rustix::fs::fsync(clones_dir)?;
         inner.files.entry(inode).or_default().cloned = true;
         inner.append_undo_record(&UndoRecord::Clone { inode }, &[])?;
         Ok(true)
     }
 }
 
-impl SnapshotWriter for PreResyncSnapshot {
+impl SnapshotWriter for Snapshot {
     fn record_created(&self, inode: u64) {
         if self.is_active() {
             self.inner.lock().created.insert(ObjectId(inode));
@@ -265,6 +315,14 @@ impl SnapshotWriter for PreResyncSnapshot {
 
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()> {
         self.save_or_abandon_snapshot(|inner| self.save_attributes(inner, object).map(drop))
+    }
+
+    fn save_link_count(&self, object: BorrowedFd<'_>) -> Sys<()> {
+        match self.purpose {
+            // A rollback restores the link count by restoring the names.
+            Purpose::Rollback => Ok(()),
+            Purpose::View => SnapshotWriter::save_attributes(self, object),
+        }
     }
 
     fn save_before_last_unlink(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()> {
@@ -289,7 +347,12 @@ impl SnapshotWriter for PreResyncSnapshot {
         })
     }
 
-    fn move_empty_dir_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool> {
+    fn move_empty_dir_into_snapshot(
+        &self,
+        dir: BorrowedFd<'_>,
+        name: &CStr,
+        has_exclusions: bool,
+    ) -> Sys<bool> {
         let mut moved = Ok(false);
         self.save_or_abandon_snapshot(|inner| {
             self.save_directory_entry(inner, dir, name)?;
@@ -302,8 +365,11 @@ impl SnapshotWriter for PreResyncSnapshot {
             {
                 return Ok(());
             }
-            let inside = super::copy::open_directory(dir, name)?;
-            if !list_names(&inside)?.is_empty() {
+            let inside = open_directory(dir, name)?;
+            // An in-sync secondary can have only excluded entries in a directory that the primary
+            // removes. During a resync, the entries may still be needed.
+            let ignores_entries = has_exclusions && self.purpose == Purpose::View;
+            if !ignores_entries && !list_names(&inside)?.is_empty() {
                 moved = Err(Errno::NOTEMPTY);
                 return Ok(());
             }
@@ -424,57 +490,40 @@ fn read_inode_flags(object: BorrowedFd<'_>, stat: &Stat) -> Option<u32> {
         .or_else(|| flags::get_flags_by_fd(sys::reopen(object, open).ok()?.as_fd()))
 }
 
-fn save_range(
+/// Saves the hole or the chunk of data at the start of `from..to`. Returns its end and the number of
+/// bytes copied. Without `finds_holes`, a hole is saved as zeros.
+fn save_chunk(
     inner: &mut Inner,
-    file: BorrowedFd<'_>,
-    inode: u64,
+    (file, inode): (BorrowedFd<'_>, u64),
     (from, to): (u64, u64),
-    unflushed: &mut u64,
-) -> SaveResult {
-    let mut buffer = vec![0; COPY_CHUNK_BYTES];
-    let mut at = from;
-    while at < to {
-        let data = match sys::seek_data_or_hole(file, at as i64, libc::SEEK_DATA) {
-            Ok(data) => (data as u64).min(to),
-            Err(Errno::NXIO) => to,
-            Err(Errno::INVAL) => at,
-            Err(err) => return Err(err.into()),
-        };
-        if data > at {
-            inner.append_undo_record(
-                &UndoRecord::Hole {
-                    inode,
-                    offset: at,
-                    length: data - at,
-                },
-                &[],
-            )?;
-            at = data;
-            continue;
+    finds_holes: bool,
+) -> SaveResult<(u64, u64)> {
+    let mut end = to.min(from + COPY_CHUNK_BYTES as u64);
+    if finds_holes {
+        let data = sys::find_next_data(file, from)?.map_or(to, |data| data.min(to));
+        if data > from {
+            let hole = UndoRecord::Hole {
+                inode,
+                offset: from,
+                length: data - from,
+            };
+            inner.append_undo_record(&hole, &[])?;
+            return Ok((data, 0));
         }
-        let end = sys::seek_data_or_hole(file, at as i64, libc::SEEK_HOLE)
-            .map_or(to, |hole| hole as u64)
-            .min(to)
-            .min(at + buffer.len() as u64);
-        let chunk = &mut buffer[..(end - at) as usize];
-        let mut done = 0;
-        while done < chunk.len() {
-            match rustix::io::pread(file, &mut chunk[done..], at + done as u64) {
-                Ok(0) => return Err(Errno::IO.into()),
-                Ok(read) => done += read,
-                Err(Errno::INTR) => {}
-                Err(err) => return Err(err.into()),
-            }
-        }
-        inner.append_undo_record(&UndoRecord::Data { inode, offset: at }, chunk)?;
-        *unflushed += chunk.len() as u64;
-        if *unflushed >= SNAPSHOT_BATCH_BYTES {
-            inner.log.flush()?;
-            *unflushed = 0;
-        }
-        at = end;
+        end = end.min(sys::find_next_hole(file, from)?);
     }
-    Ok(())
+    let mut chunk = vec![0; (end - from) as usize];
+    if sys::read_fully(file, from, &mut chunk)? < chunk.len() {
+        return Err(Errno::IO.into());
+    }
+    inner.append_undo_record(
+        &UndoRecord::Data {
+            inode,
+            offset: from,
+        },
+        &chunk,
+    )?;
+    Ok((end, end - from))
 }
 
 /// Bytes read and saved at a time.
@@ -493,7 +542,7 @@ fn measure_reclaimable_bytes(dir: &OwnedFd, name: &CStr) -> Sys<u64> {
     let mut bytes = stat.st_blocks as u64 * 512;
     let mut pending = vec![(Rc::new(rustix::io::dup(dir)?), name.to_owned())];
     while let Some((parent, name)) = pending.pop() {
-        let dir = Rc::new(super::copy::open_directory((*parent).as_fd(), &name)?);
+        let dir = Rc::new(open_directory((*parent).as_fd(), &name)?);
         for name in list_names(&dir)? {
             let stat = match statat(&*dir, &*name, AtFlags::SYMLINK_NOFOLLOW) {
                 Err(Errno::NOENT) => continue,

@@ -1,17 +1,18 @@
-//! The undo log, which records the previous state of everything that a resync changes.
+//! The undo log, which records the previous state of everything that changes after a snapshot.
 //!
-//! The log is append-only, and each record is flushed before the change that it covers.
-//! `docs/formats.md` describes the format.
+//! The log is append-only, and each record is written before the change that it covers. The log of
+//! a pre-resync snapshot is also flushed first. `docs/formats.md` describes the format.
 //!
 //! Records before the last flush marker are validated by their head digests. Later records may be
 //! torn, so their payloads must be valid too. All payloads are verified before a rollback.
 
+use super::Purpose;
 use crate::faults::inject_disk_fault_at;
 use crate::limits::{SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECORD_BYTES};
 use crate::op::{self, Bytes};
 use crate::sys::Handle;
 use rustix::fd::OwnedFd;
-use rustix::fs::{Mode, OFlags, openat};
+use rustix::fs::{FlockOperation, Mode, OFlags, Stat, flock, openat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::ffi::CStr;
@@ -176,6 +177,31 @@ pub struct Attributes {
     pub xattrs: Vec<(Bytes, Bytes)>,
     /// The inode flags, if any.
     pub flags: Option<u32>,
+    /// Present only in the log of a view.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<InodeStatus>,
+}
+
+/// The attributes that a view must show, but that a rollback cannot set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodeStatus {
+    /// The size in bytes, for objects of any type.
+    pub size: i64,
+    /// The allocated space in units of 512 bytes.
+    pub blocks: i64,
+    pub links: u32,
+    pub ctime: (i64, u32),
+}
+
+impl InodeStatus {
+    pub fn from_stat(stat: &Stat) -> InodeStatus {
+        InodeStatus {
+            size: stat.st_size,
+            blocks: stat.st_blocks,
+            links: stat.st_nlink as u32,
+            ctime: (stat.st_ctime, stat.st_ctime_nsec as u32),
+        }
+    }
 }
 
 fn compute_digest(parts: &[&[u8]]) -> [u8; DIGEST] {
@@ -195,9 +221,10 @@ fn corrupt_log_error(detail: impl std::fmt::Display) -> io::Error {
     )
 }
 
-/// The undo log of one resync.
+/// The undo log of one snapshot.
 pub struct UndoLog {
     file: File,
+    purpose: Purpose,
     header: UndoHeader,
     end: u64,
     /// Whether records have been appended since the last flush.
@@ -207,19 +234,40 @@ pub struct UndoLog {
 }
 
 impl UndoLog {
-    /// Creates an empty log in `snapshot_dir`. Its name is durable once the caller has flushed that
-    /// directory.
-    pub fn create(snapshot_dir: &OwnedFd, header: UndoHeader) -> io::Result<UndoLog> {
-        let flags =
-            OFlags::CREATE | OFlags::RDWR | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = File::from(openat(snapshot_dir, FILE, flags, Mode::RUSR | Mode::WUSR)?);
-        let mut log = UndoLog {
+    fn new(file: File, purpose: Purpose, header: UndoHeader) -> UndoLog {
+        UndoLog {
             file,
+            purpose,
             header,
             end: BLOCK as u64,
             has_unflushed: false,
             needs_flush_marker: false,
-        };
+        }
+    }
+
+    /// Creates an empty log in `snapshot_dir`. Its name is durable once the caller has flushed that
+    /// directory.
+    pub fn create(snapshot_dir: &OwnedFd, header: UndoHeader) -> io::Result<UndoLog> {
+        UndoLog::create_for(Purpose::Rollback, snapshot_dir, header)
+    }
+
+    /// Creates the log of a view, and locks it. The view is valid for as long as the lock is held,
+    /// so it also ends if this process dies.
+    pub fn create_for_view(snapshot_dir: &OwnedFd, header: UndoHeader) -> io::Result<UndoLog> {
+        let log = UndoLog::create_for(Purpose::View, snapshot_dir, header)?;
+        flock(&log.file, FlockOperation::NonBlockingLockExclusive)?;
+        Ok(log)
+    }
+
+    fn create_for(
+        purpose: Purpose,
+        snapshot_dir: &OwnedFd,
+        header: UndoHeader,
+    ) -> io::Result<UndoLog> {
+        let flags =
+            OFlags::CREATE | OFlags::RDWR | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(openat(snapshot_dir, FILE, flags, Mode::RUSR | Mode::WUSR)?);
+        let mut log = UndoLog::new(file, purpose, header);
         log.write_header()?;
         Ok(log)
     }
@@ -241,13 +289,7 @@ impl UndoLog {
             other => File::from(other?),
         };
         let header = read_header(&file)?;
-        let mut log = UndoLog {
-            file,
-            header,
-            end: BLOCK as u64,
-            has_unflushed: false,
-            needs_flush_marker: false,
-        };
+        let mut log = UndoLog::new(file, Purpose::Rollback, header);
         log.end = log.recover(&mut visit)?;
         // Discard a torn tail.
         log.file.set_len(log.end)?;
@@ -260,6 +302,15 @@ impl UndoLog {
 
     pub fn header(&self) -> &UndoHeader {
         &self.header
+    }
+
+    pub(super) fn purpose(&self) -> Purpose {
+        self.purpose
+    }
+
+    /// Releases the lock of a view's log, which invalidates the view for its reader.
+    pub fn unlock(&self) -> Result<(), Errno> {
+        flock(&self.file, FlockOperation::Unlock)
     }
 
     /// Returns the length of the log in bytes.
@@ -299,7 +350,10 @@ impl UndoLog {
         block[at..at + DIGEST].copy_from_slice(&compute_digest(&[MAGIC, &body]));
         block[at + DIGEST..at + DIGEST + body.len()].copy_from_slice(&body);
         self.file.write_all_at(&block, 0)?;
-        self.file.sync_all()
+        match self.purpose {
+            Purpose::Rollback => self.file.sync_all(),
+            Purpose::View => Ok(()),
+        }
     }
 
     /// Appends a record and returns the number of bytes written. The record is durable after the
@@ -351,9 +405,9 @@ impl UndoLog {
         ])
     }
 
-    /// Makes all appended records durable.
+    /// Makes all appended records durable, unless the log belongs to a view.
     pub fn flush(&mut self) -> io::Result<()> {
-        if self.has_unflushed {
+        if self.has_unflushed && self.purpose == Purpose::Rollback {
             inject_disk_fault_at("snapshot-flush")?;
             self.file.sync_data()?;
             (self.has_unflushed, self.needs_flush_marker) = (false, true);
@@ -489,6 +543,76 @@ impl UndoLog {
     pub fn read_payload(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(into, at)
     }
+}
+
+/// Read access to the log of a view, while the engine appends to it.
+pub struct LogReader(UndoLog);
+
+impl LogReader {
+    /// The offset of the first record.
+    pub const START: u64 = BLOCK as u64;
+
+    pub fn open(snapshot_dir: &OwnedFd) -> io::Result<LogReader> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(openat(snapshot_dir, FILE, flags, Mode::empty())?);
+        let header = read_header(&file)?;
+        Ok(LogReader(UndoLog::new(file, Purpose::View, header)))
+    }
+
+    /// Returns the current length in bytes. The last record may be incomplete.
+    pub fn length(&self) -> io::Result<u64> {
+        Ok(self.0.file.metadata()?.len())
+    }
+
+    /// Returns true if the engine still saves every change.
+    pub fn is_recording(&self) -> io::Result<bool> {
+        match flock(&self.0.file, FlockOperation::NonBlockingLockShared) {
+            Ok(()) => Ok(false),
+            Err(Errno::WOULDBLOCK) => Ok(true),
+            Err(err) => Err(err.into()),
+        }
+    }
+
+    /// Returns the reason why the engine has abandoned the view, if it has recorded one.
+    pub fn read_abandon_reason(&self) -> Option<String> {
+        match read_header(&self.0.file).ok()?.stage {
+            Stage::Abandoned(reason) => Some(reason),
+            Stage::Prepared | Stage::Recording => None,
+        }
+    }
+
+    /// Returns the record at offset `at`, the length of its payload, and the offset of the next
+    /// record. Returns `None` unless the record lies within the first `length` bytes.
+    pub fn read_record(&self, at: u64, length: u64) -> io::Result<Option<(UndoRecord, u64, u64)>> {
+        let found = self.0.read_record_at(at, length)?;
+        Ok(found.map(|(record, (_, payload), next)| (record, payload, next)))
+    }
+
+    /// Returns the complete record at offset `at`, and its verified payload.
+    pub fn read_record_and_payload(&self, at: u64) -> io::Result<(UndoRecord, Vec<u8>)> {
+        let (record, (from, length), _) = (self.0.read_record_at(at, self.length()?)?)
+            .ok_or_else(|| corrupt_log_error("a record is invalid"))?;
+        let (mut payload, mut expected) = (vec![0; length as usize], [0; DIGEST]);
+        self.0.file.read_exact_at(&mut payload, from)?;
+        (self.0.file).read_exact_at(&mut expected, at + (HEAD - DIGEST) as u64)?;
+        if self.0.compute_payload_digest(at, &payload) != expected {
+            return Err(corrupt_log_error("checksum mismatch in saved content"));
+        }
+        Ok((record, payload))
+    }
+}
+
+/// Frees the records of an abandoned view's log, in steps of `step` bytes. It begins with the newest
+/// ones, whose dirty pages would otherwise delay the next flush of the file system.
+pub fn truncate_in_steps(snapshot_dir: &OwnedFd, step: u64) -> io::Result<()> {
+    let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = File::from(openat(snapshot_dir, FILE, flags, Mode::empty())?);
+    let mut length = file.metadata()?.len();
+    while length > BLOCK as u64 {
+        length = length.saturating_sub(step).max(BLOCK as u64);
+        file.set_len(length)?;
+    }
+    Ok(())
 }
 
 /// Reads only the header of the log in `snapshot_dir`. Returns `None` if there is no log.

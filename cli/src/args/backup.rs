@@ -1,0 +1,85 @@
+//! The arguments of `backup` and `restore`.
+
+use super::{parse_duration, parse_size_limit};
+use clap::{ArgGroup, Args};
+use std::path::PathBuf;
+use std::time::Duration;
+
+const BACKUP_EXAMPLES: &str = "\
+Examples:
+  Back up with restic:           understudy backup db -- restic backup /var/lib/postgresql
+  Write an archive:              understudy backup db -- tar -c /var/lib/postgresql > db.tar
+  Run the command of [backup]:   understudy backup db
+
+The command runs on the secondary, with your environment and working directory. It sees the module's
+directories and volumes at their usual paths, read-only and frozen at one instant. Its output and exit
+status are passed on. If the view is lost, the command is terminated and the backup fails.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = BACKUP_EXAMPLES)]
+pub struct BackupArgs {
+    /// Name of the module, as shown by `understudy status`
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    /// Terminate the command after this time
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub timeout: Option<Duration>,
+    /// Space for the data that is overwritten during the backup [default: half of the free space]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
+    pub max_size: Option<u64>,
+    /// Fail unless this node is the secondary (used by the daemon)
+    #[arg(long, hide = true, requires = "command")]
+    pub here: bool,
+    /// Record the result for `understudy status` (used by the daemon)
+    #[arg(long, hide = true, requires = "here")]
+    pub record: bool,
+    /// Program and arguments [default: the command of [backup] in module.toml]
+    #[arg(value_name = "COMMAND", last = true)]
+    pub command: Vec<String>,
+}
+
+const RESTORE_EXAMPLES: &str = "\
+Examples:
+  Restore everything:       restic restore latest --target /var/tmp/restore
+                            understudy restore db --from /var/tmp/restore
+  Restore one directory:    understudy restore share --from /var/tmp/restore --path /srv/share/sales
+  Undo the last restore:    understudy restore db --undo
+
+The application is stopped during the restore, and this node becomes primary. The replaced files are
+preserved on both nodes until you run the command with --discard.";
+
+#[derive(Clone, Debug, Args)]
+#[command(after_help = RESTORE_EXAMPLES)]
+#[command(group(ArgGroup::new("action").required(true).args(["from", "resume", "undo", "redo", "discard"])))]
+pub struct RestoreArgs {
+    /// Name of the module, as shown by `understudy status`
+    #[arg(value_name = "MODULE")]
+    pub module: String,
+    /// Directory that contains the module's directories under their full paths
+    #[arg(long, value_name = "DIR")]
+    pub from: Option<PathBuf>,
+    /// Restore only this file or directory, given by its full path (repeatable)
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["resume", "undo", "redo", "discard"])]
+    pub path: Vec<PathBuf>,
+    /// Complete an interrupted restore or undo
+    #[arg(long)]
+    pub resume: bool,
+    /// Return to the files from before the last restore, even an interrupted one
+    #[arg(long)]
+    pub undo: bool,
+    /// Return to the files from before the last undo
+    #[arg(long)]
+    pub redo: bool,
+    /// Delete the preserved files, after which no restore can be undone
+    #[arg(long)]
+    pub discard: bool,
+    /// Show the plan, but change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Fail if the module takes longer than this to stop or start
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
+    pub timeout: Duration,
+}

@@ -1,0 +1,220 @@
+//! `understudy backup`: runs a command against a frozen view of the secondary.
+
+use crate::args::{BackupArgs, Global};
+use crate::{node, stream};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use cluster::api::Request;
+use cluster::api::backup::{BackupJob, BackupLocation, BackupOutput, BackupRequest, BackupStep};
+use cluster::daemon::backup::AttemptRecord;
+use fsrepl::backup::{BackupLock, BackupOptions, run_backup};
+use fsrepl_types::report::{Failure, FailureKind};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+/// The interval between polls while the standard output is blocked.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time for which the command waits until `status` shows its result.
+const STATUS_DELAY: Duration = Duration::from_secs(3);
+
+pub fn run_backup_command(args: &BackupArgs, global: &Global) -> Result<ExitCode, Failure> {
+    let client = Client { args, global };
+    let location = match client.send::<BackupLocation>(None, BackupStep::Locate) {
+        // A secondary's engine needs no daemon.
+        Err(failure)
+            if node::is_daemon_down(&failure) && !args.command.is_empty() && !args.record =>
+        {
+            return run_locally(args, global, "").map_err(|local| {
+                if local.kind == FailureKind::Unreachable {
+                    failure
+                } else {
+                    local
+                }
+            });
+        }
+        location => location?,
+    };
+    if args.here || location.is_local && !args.command.is_empty() {
+        run_locally(args, global, &location.secondary)
+    } else {
+        if !location.is_local && !global.json {
+            stream::write_log_line(&format!(
+                "understudy: the command runs on {}, the secondary",
+                location.secondary
+            ));
+            stream::flush_log();
+        }
+        let read_last_attempt = || {
+            node::fetch_module_status(global, &args.module)
+                .ok()?
+                .local
+                .backup?
+                .history
+                .last_attempt
+        };
+        let before = read_last_attempt();
+        let code = client.run_through_daemon(&location.secondary)?;
+        // The daemons notice the result of the configured command only at their next poll.
+        let deadline = Instant::now() + STATUS_DELAY;
+        while args.command.is_empty() && read_last_attempt() == before && Instant::now() < deadline
+        {
+            std::thread::sleep(STATUS_DELAY / 30);
+        }
+        Ok(code)
+    }
+}
+
+fn run_locally(args: &BackupArgs, global: &Global, node: &str) -> Result<ExitCode, Failure> {
+    let name = &args.module;
+    let fail = |err| {
+        Failure::from_io(
+            format!("cannot record the backup of {name}"),
+            &err,
+            "check the state directory",
+        )
+    };
+    let lock = BackupLock::acquire(&global.run, name)?;
+    let record = args
+        .record
+        .then(|| AttemptRecord::begin(&global.state, name, node))
+        .transpose()
+        .map_err(fail)?;
+    let options = BackupOptions {
+        name: name.clone(),
+        dirs: global.runtime_dirs(),
+        command: args.command.iter().map(Into::into).collect(),
+        max_bytes: args.max_size,
+        timeout: args.timeout,
+    };
+    let result = run_backup(&options, &lock);
+    let error = match &result {
+        Ok(0) => None,
+        Ok(code) => Some(format!("the command exited with status {code}")),
+        Err(failure) => Some(failure.reason.clone()),
+    };
+    record
+        .map_or(Ok(()), |record| record.finish(error))
+        .map_err(fail)?;
+    result.map(ExitCode::from)
+}
+
+struct Client<'a> {
+    args: &'a BackupArgs,
+    global: &'a Global,
+}
+
+impl Client<'_> {
+    fn send<A: DeserializeOwned>(
+        &self,
+        node: Option<&str>,
+        step: BackupStep,
+    ) -> Result<A, Failure> {
+        let request = BackupRequest {
+            module: self.args.module.clone(),
+            node: node.map(str::to_owned),
+            step,
+        };
+        node::call_daemon(
+            self.global,
+            &Request::Backup(request),
+            node::REQUEST_TIMEOUT,
+        )
+    }
+
+    /// Lets the daemon of `node` run the command, and passes its output on.
+    fn run_through_daemon(&self, node: &str) -> Result<ExitCode, Failure> {
+        let to_text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+            name.into_string().ok().zip(value.into_string().ok())
+        };
+        let mut job = BackupJob {
+            max_bytes: self.args.max_size,
+            timeout: self.args.timeout,
+            ..BackupJob::default()
+        };
+        if !self.args.command.is_empty() {
+            job.command.clone_from(&self.args.command);
+            job.environment = std::env::vars_os().filter_map(to_text).collect();
+            job.working_dir = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        }
+        let is_cancelled = Arc::new(AtomicBool::new(false));
+        for signal in [SIGINT, SIGTERM, SIGHUP] {
+            // Without a handler, the daemon cancels the backup after a timeout.
+            let _ = signal_hook::flag::register_conditional_default(signal, is_cancelled.clone());
+            let _ = signal_hook::flag::register(signal, is_cancelled.clone());
+        }
+        let id = Uuid::new_v4();
+        self.send::<Value>(Some(node), BackupStep::Start { id, job })?;
+        self.relay_output(node, id, &is_cancelled)
+            .map_err(|failure| {
+                let _ = self.send::<Value>(Some(node), BackupStep::Cancel { id });
+                let operation = format!("the backup of {} is incomplete", self.args.module);
+                Failure::new(
+                    FailureKind::Failed,
+                    operation,
+                    failure.without_hint(),
+                    "discard what the command has written, and run the backup again",
+                )
+            })
+    }
+
+    fn relay_output(
+        &self,
+        node: &str,
+        id: Uuid,
+        is_cancelled: &AtomicBool,
+    ) -> Result<ExitCode, Failure> {
+        let fail = |err| Failure::from_io("cannot write the output", &err, "");
+        // Another thread writes, because the daemon must be polled even while the reader is stalled.
+        let (chunks, queued) = mpsc::channel::<BackupOutput>();
+        let (results, written) = mpsc::channel();
+        let write_all = move || {
+            queued
+                .iter()
+                .try_for_each(|output| results.send(write_output(&output)))
+        };
+        std::thread::Builder::new().spawn(write_all).map_err(fail)?;
+        let (mut is_writing, mut is_cancel_sent) = (false, false);
+        for sequence in 0.. {
+            if is_cancelled.load(SeqCst) && !std::mem::replace(&mut is_cancel_sent, true) {
+                self.send::<Value>(Some(node), BackupStep::Cancel { id })?;
+            }
+            if is_writing && let Ok(result) = written.recv_timeout(KEEPALIVE_INTERVAL) {
+                result.map_err(fail)?;
+                is_writing = false;
+            }
+            let output: BackupOutput = self.send(
+                Some(node),
+                BackupStep::Poll {
+                    id,
+                    sequence,
+                    wants_output: !is_writing,
+                },
+            )?;
+            if let Some(code) = output.exit_code {
+                return Ok(code.into());
+            }
+            if !is_writing {
+                chunks
+                    .send(output)
+                    .map_err(|err| fail(io::Error::other(err)))?;
+                is_writing = true;
+            }
+        }
+        unreachable!("the sequence is endless")
+    }
+}
+
+fn write_output(output: &BackupOutput) -> io::Result<()> {
+    let decode = |text| BASE64.decode(text).map_err(io::Error::other);
+    io::stderr().write_all(&decode(&output.stderr)?)?;
+    io::stdout().write_all(&decode(&output.stdout)?)?;
+    io::stdout().flush()
+}

@@ -1,0 +1,149 @@
+//! The requests and status of backups and restores.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use uuid::Uuid;
+
+/// One step of `understudy backup`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BackupRequest {
+    pub module: String,
+    /// The node that performs the step, by default the local one.
+    pub node: Option<String>,
+    pub step: BackupStep,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupStep {
+    /// Finds the in-sync secondary. Returns [`BackupLocation`].
+    Locate,
+    /// Starts a backup under the ID `id`, which the client chooses.
+    Start { id: Uuid, job: BackupJob },
+    /// Returns the next [`BackupOutput`]. `sequence` counts the earlier polls, so that a lost
+    /// response is noticed. A backup that is not polled is cancelled.
+    Poll {
+        id: Uuid,
+        sequence: u64,
+        wants_output: bool,
+    },
+    /// Terminates the command.
+    Cancel { id: Uuid },
+}
+
+/// The settings of a backup that a daemon runs for a client.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupJob {
+    /// The program and its arguments. If empty, the command of `[backup]` runs in its usual
+    /// environment and directory.
+    pub command: Vec<String>,
+    pub environment: Vec<(String, String)>,
+    pub working_dir: PathBuf,
+    pub max_bytes: Option<u64>,
+    pub timeout: Option<Duration>,
+}
+
+/// The response to [`BackupStep::Locate`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BackupLocation {
+    pub secondary: String,
+    /// True if the secondary is the responding node.
+    pub is_local: bool,
+}
+
+/// The response to [`BackupStep::Poll`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupOutput {
+    /// The next bytes of the standard output, in Base64.
+    pub stdout: String,
+    /// The next bytes of the standard error, in Base64.
+    pub stderr: String,
+    /// The exit status, once all output has been returned.
+    pub exit_code: Option<u8>,
+}
+
+/// One run of the command of `[backup]`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BackupAttempt {
+    /// The node on which it ran.
+    pub node: String,
+    /// When it began (RFC 3339).
+    pub started: String,
+    /// When it ended (RFC 3339), or null while it is running.
+    pub finished: Option<String>,
+    /// The reason why it failed.
+    pub error: Option<String>,
+}
+
+/// The results of a module's scheduled backups on both nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BackupHistory {
+    /// When the schedule was first seen (RFC 3339).
+    pub since: String,
+    /// The start of the last successful backup (RFC 3339).
+    pub last_success: Option<String>,
+    /// The last backup that has ended.
+    pub last_attempt: Option<BackupAttempt>,
+    /// The number of backups that have failed since the last success.
+    pub failures: u32,
+}
+
+/// The state of a module's scheduled backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BackupStatus {
+    #[serde(flatten)]
+    pub history: BackupHistory,
+    /// The backup that is running.
+    pub running: Option<BackupAttempt>,
+    /// When the next backup is or was due (RFC 3339).
+    pub next: Option<String>,
+    /// True if the next backup should have started long ago.
+    pub overdue: bool,
+}
+
+/// The progress of `understudy restore`. Both nodes store it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreState {
+    /// The application is kept stopped, but its files are complete.
+    Preparing,
+    /// The application is kept stopped, and its files may be incomplete.
+    Replacing,
+    /// Replaced files are preserved.
+    Undoable,
+    #[default]
+    #[serde(other)]
+    None,
+}
+
+impl RestoreState {
+    pub fn is_none(&self) -> bool {
+        *self == RestoreState::None
+    }
+
+    /// Returns true if the application must not start.
+    pub fn is_in_progress(self) -> bool {
+        matches!(self, RestoreState::Preparing | RestoreState::Replacing)
+    }
+}
+
+/// Changes the [`RestoreState`] of a module on one node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RestoreRequest {
+    pub module: String,
+    pub node: Option<String>,
+    pub state: RestoreState,
+    /// Refuses the change unless a restore is in progress on that node.
+    pub requires_restore: bool,
+}
+
+/// Returns the file in the run directory that `understudy restore` locks while it runs.
+pub fn build_restore_lock_path(run: &Path, module: &str) -> PathBuf {
+    run.join(format!("{module}.restore"))
+}

@@ -1,0 +1,107 @@
+//! The files of a module's scheduled backups in the state directory. `docs/formats.md` describes them.
+
+use crate::api::backup::{BackupAttempt, BackupHistory};
+use crate::daemon::mailbox::format_rfc3339;
+use fsrepl::durable;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+const SCHEMA: u32 = 1;
+const MAX_FILE_BYTES: u64 = 64 * 1024;
+const ATTEMPT_FILE: &str = "attempt.json";
+const HISTORY_FILE: &str = "history.json";
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    schema: u32,
+    #[serde(flatten)]
+    content: T,
+}
+
+/// The directory with the files of one module.
+#[derive(Debug)]
+pub(super) struct BackupFiles(PathBuf);
+
+impl BackupFiles {
+    pub fn new(state: &Path, module: &str) -> BackupFiles {
+        BackupFiles(state.join("backup").join(module))
+    }
+
+    /// Returns the path of the output of the last scheduled backup.
+    pub fn log_path(&self) -> PathBuf {
+        self.0.join("output.log")
+    }
+
+    pub fn read_attempt(&self) -> Option<BackupAttempt> {
+        self.read(ATTEMPT_FILE)
+    }
+
+    pub fn read_history(&self) -> Option<BackupHistory> {
+        self.read(HISTORY_FILE)
+    }
+
+    pub fn write_history(&self, history: &BackupHistory) -> io::Result<()> {
+        self.write(HISTORY_FILE, history)
+    }
+
+    /// Forgets all backups, so that a later schedule does not begin overdue.
+    pub fn remove(&self) {
+        // Usually there is nothing to remove.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+
+    fn read<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        let file: Versioned<T> =
+            durable::read_json_at(File::open(&self.0).ok()?, name, MAX_FILE_BYTES).ok()?;
+        (file.schema == SCHEMA).then_some(file.content)
+    }
+
+    fn write(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
+        fs::create_dir_all(&self.0)?;
+        let bytes = serde_json::to_vec(&Versioned {
+            schema: SCHEMA,
+            content,
+        })?;
+        durable::replace_file_using_spare_file(&self.0.join(name), &bytes)
+    }
+}
+
+/// The record that a run of the configured command leaves for the daemon. The backup's lock must be
+/// held for as long as this exists; an unfinished record without the lock means a crash.
+#[derive(Debug)]
+pub struct AttemptRecord {
+    files: BackupFiles,
+    attempt: BackupAttempt,
+}
+
+impl AttemptRecord {
+    /// Records that a backup of `module` begins on `node`, whose state directory is `state`.
+    pub fn begin(state: &Path, module: &str, node: &str) -> io::Result<AttemptRecord> {
+        let attempt = BackupAttempt {
+            node: node.to_owned(),
+            started: format_rfc3339(SystemTime::now()),
+            finished: None,
+            error: None,
+        };
+        let files = BackupFiles::new(state, module);
+        files.write(ATTEMPT_FILE, &attempt)?;
+        Ok(AttemptRecord { files, attempt })
+    }
+
+    /// Records the result.
+    pub fn finish(self, error: Option<String>) -> io::Result<()> {
+        let finished = Some(format_rfc3339(SystemTime::now()));
+        self.files.write(
+            ATTEMPT_FILE,
+            &BackupAttempt {
+                finished,
+                error,
+                ..self.attempt
+            },
+        )
+    }
+}

@@ -1,0 +1,172 @@
+//! The backups whose output a client polls. The pipes are read only during a poll, so a slow client
+//! slows the command down instead of filling a buffer.
+
+use crate::api::backup::BackupOutput;
+use crate::module::process::CommandSpec;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeMap;
+use std::io::{self, PipeReader, Read};
+use std::process::Child;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+const MAX_SESSIONS: usize = 32;
+/// The time without a poll after which a backup is cancelled.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time for which a poll waits for output.
+const POLL_WAIT: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 200_000_000,
+};
+/// The maximum bytes of standard output and error in a response. Encoded, they fit into one line on
+/// the control socket.
+const MAX_CHUNK_BYTES: [u64; 2] = [512 * 1024, 64 * 1024];
+
+struct Session {
+    child: Child,
+    /// The standard output and error.
+    pipes: [PipeReader; 2],
+    sequence: u64,
+    polled_at: Instant,
+}
+
+impl Session {
+    fn has_exited(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// Signals the process, which terminates the command and then exits.
+    fn terminate(&mut self) {
+        if !self.has_exited() {
+            // The process has not been reaped, so its ID is still valid.
+            let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+        }
+    }
+
+    fn read_output(&mut self) -> io::Result<BackupOutput> {
+        let mut fds = self
+            .pipes
+            .each_ref()
+            .map(|pipe| PollFd::new(pipe, PollFlags::IN));
+        let _ = poll(&mut fds, Some(&POLL_WAIT));
+        // All output of a process that has exited is already in the pipes.
+        let status = self.child.try_wait()?;
+        let mut chunks = [Vec::new(), Vec::new()];
+        for ((pipe, limit), chunk) in self.pipes.iter().zip(MAX_CHUNK_BYTES).zip(&mut chunks) {
+            match pipe.take(limit).read_to_end(chunk) {
+                Err(err) if err.kind() != io::ErrorKind::WouldBlock => return Err(err),
+                _ => {}
+            }
+        }
+        let status = status.filter(|_| chunks.iter().all(Vec::is_empty));
+        let [stdout, stderr] = chunks.map(|chunk| BASE64.encode(chunk));
+        Ok(BackupOutput {
+            stdout,
+            stderr,
+            exit_code: status.map(|status| status.code().unwrap_or(1) as u8),
+        })
+    }
+}
+
+/// The sessions of a daemon.
+#[derive(Default)]
+pub struct BackupSessions(Mutex<BTreeMap<Uuid, Arc<Mutex<Session>>>>);
+
+impl BackupSessions {
+    /// Starts `command`, unless session `id` exists.
+    pub(super) fn start(&self, id: Uuid, command: &CommandSpec) -> io::Result<()> {
+        let mut sessions = self.0.lock();
+        if sessions.contains_key(&id) {
+            return Ok(());
+        }
+        if sessions.len() >= MAX_SESSIONS {
+            return Err(io::Error::other(format!(
+                "{MAX_SESSIONS} backups are already running"
+            )));
+        }
+        let ((stdout, stdout_writer), (stderr, stderr_writer)) = (io::pipe()?, io::pipe()?);
+        // The default size only limits the throughput.
+        let _ = rustix::pipe::fcntl_setpipe_size(&stdout, 1 << 20);
+        let pipes = [stdout, stderr];
+        pipes
+            .iter()
+            .try_for_each(|pipe| rustix::io::ioctl_fionbio(pipe, true))?;
+        let child = command
+            .build_command()?
+            .stdout(stdout_writer)
+            .stderr(stderr_writer)
+            .spawn()?;
+        let session = Session {
+            child,
+            pipes,
+            sequence: 0,
+            polled_at: Instant::now(),
+        };
+        sessions.insert(id, Arc::new(Mutex::new(session)));
+        Ok(())
+    }
+
+    pub(super) fn poll(
+        &self,
+        id: Uuid,
+        sequence: u64,
+        wants_output: bool,
+    ) -> io::Result<BackupOutput> {
+        let shared = self.0.lock().get(&id).cloned();
+        let shared = shared.ok_or_else(|| {
+            io::Error::other("the daemon has restarted or has cancelled the backup")
+        })?;
+        let mut session = shared.lock();
+        if sequence != session.sequence {
+            session.terminate();
+            return Err(io::Error::other(
+                "a part of the output was lost on the network",
+            ));
+        }
+        (session.sequence, session.polled_at) = (sequence + 1, Instant::now());
+        let output = if wants_output {
+            session.read_output()?
+        } else {
+            BackupOutput::default()
+        };
+        drop(session);
+        if output.exit_code.is_some() {
+            self.0.lock().remove(&id);
+        }
+        Ok(output)
+    }
+
+    pub(super) fn cancel(&self, id: Uuid) {
+        let session = self.0.lock().get(&id).cloned();
+        if let Some(session) = session {
+            session.lock().terminate();
+        }
+    }
+
+    /// Cancels the backups whose clients have disappeared, and forgets them once they have exited.
+    pub(super) fn cancel_abandoned(&self) {
+        self.0.lock().retain(|_, session| {
+            let Some(mut session) = session
+                .try_lock()
+                .filter(|one| one.polled_at.elapsed() > IDLE_TIMEOUT)
+            else {
+                return true;
+            };
+            session.terminate();
+            !session.has_exited()
+        });
+    }
+
+    /// Cancels all backups, because the next daemon could not deliver their output.
+    pub fn cancel_all(&self) {
+        let sessions = std::mem::take(&mut *self.0.lock());
+        sessions
+            .values()
+            .for_each(|session| session.lock().terminate());
+    }
+}

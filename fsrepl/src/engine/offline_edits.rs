@@ -1,0 +1,342 @@
+//! Detects the edits that an operator has made to a stopped, writable replica, and prepares the
+//! replica for the next start (ADR 101).
+//!
+//! Such edits can include the replica's own metadata, for example if an archive of the secondary is
+//! unpacked. The record that is needed to detect and repair this is therefore in the state directory.
+
+use super::admission::contains_application_data;
+use super::offline::OfflineReplica;
+use super::options::DirectoryOptions;
+use super::out_of_band::ctime_scan::{ctime, period_from_unix_epoch_to_now};
+use super::out_of_band::markers::{Marker, Span};
+use super::records::registry::Registry;
+use crate::durable;
+use crate::id::Timestamp;
+use crate::identity::{self, META_DIR, create_meta_dir};
+use crate::objects::trees::{list_names, remove_tree, walk_tree};
+use fsrepl_types::identity::{ConflictScope, Identity, LeaseHolder};
+use fsrepl_types::report::Failure;
+use rustix::fd::AsFd;
+use rustix::fs::{AtFlags, fstat, fstatvfs, statat};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use uuid::Uuid;
+
+const SCHEMA: u32 = 1;
+/// The longest tick of the clock from which the kernel takes file times.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+/// The directory of the conflict copies, which a repair of the metadata preserves.
+const CONFLICT_COPIES: &str = "kept";
+
+/// The result of a search for edits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Edits {
+    #[default]
+    None,
+    /// At least this path was modified.
+    Found { path: String },
+    /// An operator must decide, for the given reason.
+    Unknown { reason: String },
+}
+
+/// The state of one directory when it became writable.
+#[derive(Debug, Serialize, Deserialize)]
+struct DirectoryRecord {
+    path: PathBuf,
+    /// The ID of the file system.
+    filesystem: u64,
+    /// The content of the identity file.
+    identity: String,
+}
+
+/// The state of a replica when its directories became writable. `docs/formats.md` describes the file.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EditRecord {
+    schema: u32,
+    /// The time in seconds and nanoseconds since the epoch.
+    since: (i64, u32),
+    directories: Vec<DirectoryRecord>,
+}
+
+fn build_record_path(state: &Path, name: &str) -> PathBuf {
+    state.join("unguarded").join(format!("{name}.json"))
+}
+
+impl EditRecord {
+    /// Durably records the state of replica `name`, unless it has a record or is not a replica yet.
+    /// Call this before its directories become writable.
+    pub fn create(state: &Path, name: &str, directories: &[DirectoryOptions]) -> io::Result<()> {
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        let read = |DirectoryOptions { path, .. }: &DirectoryOptions| {
+            Some(DirectoryRecord {
+                identity: read_identity_text(path)?,
+                filesystem: rustix::fs::statvfs(path).ok()?.f_fsid,
+                path: path.clone(),
+            })
+        };
+        let record = EditRecord {
+            schema: SCHEMA,
+            since: (now.as_secs() as i64, now.subsec_nanos()),
+            directories: directories.iter().filter_map(read).collect(),
+        };
+        if record.directories.is_empty() || EditRecord::load(state, name, directories)?.is_some() {
+            return Ok(());
+        }
+        let path = build_record_path(state, name);
+        fs::create_dir_all(path.parent().unwrap_or(state))?;
+        durable::replace_file(&path, &serde_json::to_vec(&record)?)?;
+        // An edit must get a later time than `since`.
+        std::thread::sleep(CLOCK_TICK * 2);
+        Ok(())
+    }
+
+    /// Returns the record of replica `name`, without the directories that are no longer part of it.
+    pub fn load(
+        state: &Path,
+        name: &str,
+        directories: &[DirectoryOptions],
+    ) -> io::Result<Option<EditRecord>> {
+        let path = build_record_path(state, name);
+        let bytes = match fs::read(&path) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read?,
+        };
+        let mut record = (serde_json::from_slice::<EditRecord>(&bytes).ok())
+            .filter(|record| record.schema == SCHEMA)
+            .ok_or_else(|| {
+                io::Error::other(format!(
+                    "{} is damaged; remove it if no files were edited",
+                    path.display()
+                ))
+            })?;
+        let registry = Registry::new(state);
+        record.directories.retain(|DirectoryRecord { path, .. }| {
+            let canonical = path.canonicalize().unwrap_or_else(|_| path.clone());
+            directories.iter().any(|one| one.path == *path)
+                && !matches!(registry.lookup(&canonical), Ok(None))
+        });
+        Ok(Some(record).filter(|record| !record.directories.is_empty()))
+    }
+
+    /// Removes the record of replica `name`, if there is one.
+    pub fn remove(state: &Path, name: &str) -> io::Result<()> {
+        let path = build_record_path(state, name);
+        match fs::remove_file(&path) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => {
+                removed.and_then(|()| File::open(path.parent().unwrap_or(state))?.sync_all())
+            }
+        }
+    }
+
+    fn since(&self) -> Timestamp {
+        Timestamp {
+            sec: self.since.0,
+            nsec: self.since.1,
+        }
+    }
+
+    /// Searches the directories for an edit, until `deadline`.
+    pub fn find_edits(&self, deadline: Instant) -> Edits {
+        let search = |directory: &DirectoryRecord| {
+            self.search_directory(directory, deadline)
+                .unwrap_or_else(|err| {
+                    let path = directory.path.display();
+                    let reason = match err.kind() {
+                        io::ErrorKind::TimedOut => format!("{path} has too many files to check"),
+                        _ => format!("{path} cannot be read: {err}"),
+                    };
+                    Edits::Unknown { reason }
+                })
+        };
+        let mut results = self.directories.iter().map(search);
+        results
+            .find(|edits| *edits != Edits::None)
+            .unwrap_or_default()
+    }
+
+    fn search_directory(
+        &self,
+        directory: &DirectoryRecord,
+        deadline: Instant,
+    ) -> io::Result<Edits> {
+        let root = File::open(&directory.path)?;
+        let found = |below: &Path| Edits::Found {
+            path: directory.path.join(below).display().to_string(),
+        };
+        if read_identity_text(&directory.path).is_none()
+            && (is_empty(&root)? || fstatvfs(&root)?.f_fsid != directory.filesystem)
+        {
+            let reason = format!(
+                "{} is empty or on another disk, which may mean that its disk is not mounted",
+                directory.path.display()
+            );
+            return Ok(Edits::Unknown { reason });
+        }
+        let mut edits = Edits::None;
+        let walked = walk_tree(root.as_fd(), |dir, name, below| {
+            if below == Path::new(META_DIR) {
+                return Ok(false);
+            }
+            let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            if ctime(&stat) > self.since() {
+                edits = found(below);
+                return Err(Errno::CANCELED);
+            }
+            if Instant::now() > deadline {
+                return Err(Errno::TIMEDOUT);
+            }
+            Ok(stat.st_mode & libc::S_IFMT == libc::S_IFDIR)
+        });
+        if edits != Edits::None {
+            return Ok(edits);
+        }
+        walked?;
+        let is_edited = ctime(&fstat(&root)?) > self.since() || !self.is_metadata_intact(directory);
+        Ok(if is_edited {
+            found("".as_ref())
+        } else {
+            Edits::None
+        })
+    }
+
+    /// Returns true if only the daemon has written to the metadata, which it does to record consent.
+    fn is_metadata_intact(&self, directory: &DirectoryRecord) -> bool {
+        let position = |text: &str| {
+            identity::parse_identity(text.as_bytes())
+                .map(|one| (one.node, one.current, one.session, one.checkpoint))
+        };
+        let check = || -> io::Result<bool> {
+            let meta_dir = File::open(directory.path.join(META_DIR))?;
+            for name in list_names(&meta_dir)? {
+                let is_exempt = name.to_bytes().starts_with(identity::FILE.as_bytes())
+                    || name.to_bytes() == CONFLICT_COPIES.as_bytes();
+                if !is_exempt
+                    && ctime(&statat(&meta_dir, &*name, AtFlags::SYMLINK_NOFOLLOW)?) > self.since()
+                {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        };
+        read_identity_text(&directory.path).and_then(|text| position(&text))
+            == position(&directory.identity)
+            && check().unwrap_or(false)
+    }
+
+    /// Returns the recorded identity if the one on disk has been replaced or removed.
+    pub fn find_lost_identity(&self) -> Option<Identity> {
+        let damaged = self
+            .directories
+            .iter()
+            .find(|one| !self.is_metadata_intact(one))?;
+        identity::parse_identity(damaged.identity.as_bytes())
+    }
+
+    /// Makes the next engine treat the edits as out-of-band modifications, and recreates metadata
+    /// that was edited too. Returns true if it has recreated any.
+    fn repair_metadata(&self, is_source: bool) -> io::Result<bool> {
+        let mut is_recreated = false;
+        for directory in &self.directories {
+            // An empty mount point must not become a replica.
+            let Some(root) = File::open(&directory.path).ok().filter(|root| {
+                is_empty(root).is_ok_and(|is_empty| !is_empty)
+                    || directory.path.join(META_DIR).exists()
+            }) else {
+                continue;
+            };
+            let is_intact = self.is_metadata_intact(directory);
+            let meta_dir = create_meta_dir(&root)?;
+            if !is_intact {
+                for name in list_names(&meta_dir)?
+                    .iter()
+                    .filter(|name| name.to_bytes() != CONFLICT_COPIES.as_bytes())
+                {
+                    remove_tree(&meta_dir, name, &AtomicBool::new(false))?;
+                }
+                // Without the object table, no file can be shown to be unmodified.
+                let everything = period_from_unix_epoch_to_now(&meta_dir)?;
+                if is_source {
+                    Marker::Modified.create_for_periods(&meta_dir, &[everything])?;
+                }
+                durable::replace_file_at(
+                    &meta_dir,
+                    identity::FILE,
+                    directory.identity.as_bytes(),
+                    0o600,
+                )?;
+                is_recreated = true;
+            } else if statat(&meta_dir, "stopped", AtFlags::SYMLINK_NOFOLLOW).is_err() {
+                // After a crash, the engine would not scan for modifications.
+                let span = Span {
+                    after: self.since(),
+                    ..period_from_unix_epoch_to_now(&meta_dir)?
+                };
+                Marker::Unscanned.create_for_periods(&meta_dir, &[span])?;
+            }
+            rustix::fs::syncfs(&root)?;
+        }
+        Ok(is_recreated)
+    }
+}
+
+fn read_identity_text(directory: &Path) -> Option<String> {
+    let file = File::open(directory.join(META_DIR).join(identity::FILE)).ok()?;
+    io::read_to_string(io::Read::take(file, crate::limits::IDENTITY_FILE)).ok()
+}
+
+fn is_empty(root: &File) -> io::Result<bool> {
+    Ok(!contains_application_data(
+        list_names(root)?.iter().map(|name| name.as_bytes()),
+    ))
+}
+
+/// Ends the period of edits of the stopped replica `name`. This removes its write protection, and can
+/// be repeated after a crash.
+///
+/// A replica that `is_source` begins a new generation, so that it wins the next election. The caller
+/// must have checked that it lacks none of the peer's writes, and that the peer is stopped.
+pub fn finish_edits(
+    state: &Path,
+    name: &str,
+    directories: &[DirectoryOptions],
+    is_source: bool,
+) -> Result<(), Failure> {
+    let fail = |err| {
+        Failure::from_io(
+            format!("cannot prepare the edited files of {name}"),
+            &err,
+            "",
+        )
+    };
+    for directory in directories {
+        super::mount::remove_stale_mounts(&directory.path)?;
+    }
+    let record = EditRecord::load(state, name, directories).map_err(fail)?;
+    let is_recreated = record
+        .map_or(Ok(false), |record| record.repair_metadata(is_source))
+        .map_err(fail)?;
+    if is_source || is_recreated {
+        OfflineReplica::open(directories, state)?.update_identity(|identity| {
+            if is_source {
+                identity.begin_generation(Uuid::new_v4(), &[], super::offline::current_boot_id());
+            } else {
+                identity.require_conflict_copy(ConflictScope::Everything);
+            }
+            if is_recreated {
+                identity.require_full_resync();
+            }
+            // The peer has not consented to a new generation, so this node must not start alone.
+            identity.lease_holder = LeaseHolder::Peer;
+        })?;
+    }
+    EditRecord::remove(state, name).map_err(fail)
+}

@@ -1,0 +1,302 @@
+//! Replaces the files of a primary with those of a backup, and undoes that (ADR 100).
+//!
+//! Everything is written through the mounts, so it is replicated like any other change. Each
+//! directory has a work area, [`RESTORE_DIR`], with numbered *slots* that hold complete trees:
+//!
+//! ```text
+//! Copying      source -> incoming slot     the application's files are untouched
+//! Preserving   files  -> outgoing slot     renames only
+//! Installing   incoming slot -> files      renames only
+//! ```
+//!
+//! The journal records the phase after the previous one has been flushed, and every phase can be
+//! repeated. An undo installs the outgoing slot of the last restore. No slot that holds the
+//! application's files is deleted, except by [`Restorer::discard_preserved_files`].
+
+mod files;
+mod journal;
+mod source;
+#[cfg(test)]
+mod tests;
+
+pub use journal::{Journal, Operation, Phase, Target};
+pub use source::{SourceSize, locate_in_source, measure_source};
+
+use crate::apply::Exclude;
+use files::{Mover, add_path_to_error, copy_attributes, fd_path};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// The name of the work area in each directory. The mount and backups omit it from listings.
+pub const RESTORE_DIR: &str = ".understudy-restore";
+
+/// The entries of a directory's root that are never restored or preserved.
+const RESERVED_NAMES: [&str; 3] = [crate::objects::META_DIR, RESTORE_DIR, "lost+found"];
+
+/// The caller's part of a restore.
+pub trait Host {
+    /// Makes all writes durable on both nodes.
+    fn flush(&mut self) -> io::Result<()>;
+    /// Reports the number of bytes that have been copied so far.
+    fn report_progress(&mut self, bytes: u64);
+}
+
+/// A directory of the application, and its work area. All access goes through these descriptors, so
+/// it can be diverted neither by a symbolic link nor by an unmount.
+struct Area {
+    root: File,
+    work: File,
+    exclude: Exclude,
+}
+
+/// Exclusive access to the work areas of a module.
+pub struct Restorer {
+    areas: BTreeMap<PathBuf, Area>,
+    /// The work area of the first directory. It holds the journal, and is locked.
+    journal_dir: File,
+    journal: Journal,
+}
+
+impl Restorer {
+    /// Opens or creates the work areas of `roots`, which must be mounted. `find_exclusions` returns
+    /// the exclude patterns of a directory.
+    ///
+    /// # Errors
+    /// Fails with `WouldBlock` if another restore is running.
+    pub fn open(
+        roots: &[PathBuf],
+        find_exclusions: impl Fn(&Path) -> Exclude,
+    ) -> io::Result<Restorer> {
+        let open_area = |path: &PathBuf| {
+            let root = File::open(path).map_err(add_path_to_error("open", path))?;
+            let work = files::open_work_area(&root)
+                .map_err(add_path_to_error("use", &path.join(RESTORE_DIR)))?;
+            Ok((
+                path.clone(),
+                Area {
+                    root,
+                    work,
+                    exclude: find_exclusions(path),
+                },
+            ))
+        };
+        let areas: BTreeMap<_, _> = roots.iter().map(open_area).collect::<io::Result<_>>()?;
+        let first = roots.first().ok_or(Errno::INVAL)?;
+        let journal_dir = areas[first].work.try_clone()?;
+        flock(&journal_dir, FlockOperation::NonBlockingLockExclusive)?;
+        let journal = Journal::read_from(&journal_dir)?;
+        Ok(Restorer {
+            areas,
+            journal_dir,
+            journal,
+        })
+    }
+
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Copies `targets` from `source` into the work areas. No operation may be pending.
+    pub fn stage_restore(
+        &mut self,
+        source: &Path,
+        targets: &[Target],
+        host: &mut dyn Host,
+    ) -> io::Result<()> {
+        let operation = Operation {
+            is_undo: false,
+            source: source.to_owned(),
+            time: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            targets: targets.to_vec(),
+            incoming: self.allocate_slot()?,
+            outgoing: self.allocate_slot()?,
+            phase: Phase::Copying,
+        };
+        self.set_pending(operation.clone(), host)?;
+        let mut copied = 0;
+        for (index, target) in targets.iter().enumerate() {
+            let from = locate_in_source(source, target)?;
+            let staged = self
+                .create_slot(target, operation.incoming)?
+                .join(index.to_string());
+            let before = copied;
+            files::copy_tree(&from, &staged, &self.journal_dir, &mut |bytes| {
+                copied = before + bytes;
+                host.report_progress(copied);
+            })?;
+            if target.is_whole_directory() {
+                (RESERVED_NAMES.iter())
+                    .try_for_each(|name| files::remove_if_present(&staged.join(name)))?;
+                files::save_attributes_once(&from, &staged.with_extension("root"))?;
+            } else {
+                files::create_parents(&self.area(target)?.root, &target.path, &from)?;
+            }
+        }
+        self.flush(host)
+    }
+
+    /// Deletes an incomplete copy. Does nothing once files are being replaced.
+    pub fn cancel_copy(&mut self, host: &mut dyn Host) -> io::Result<()> {
+        let Some(operation) =
+            (self.journal.pending).take_if(|pending| pending.phase == Phase::Copying)
+        else {
+            return Ok(());
+        };
+        // The journal may need the space that this frees.
+        self.remove_slot(operation.incoming)?;
+        self.store_journal(host)
+    }
+
+    /// Begins to undo the last restore or, if `is_redo`, to reverse the last undo. Returns false if there
+    /// is none. No operation may be pending.
+    pub fn stage_reversal(&mut self, is_redo: bool, host: &mut dyn Host) -> io::Result<bool> {
+        let Some(last) = self.journal.find_reversible(is_redo).cloned() else {
+            return Ok(false);
+        };
+        let operation = Operation {
+            is_undo: !is_redo,
+            incoming: last.outgoing,
+            outgoing: self.allocate_slot()?,
+            phase: Phase::Preserving,
+            ..last
+        };
+        self.set_pending(operation, host).map(|()| true)
+    }
+
+    /// Replaces the application's files with the staged ones, or completes an interrupted
+    /// replacement. Returns the operation, if one was pending.
+    ///
+    /// In the phase `Copying`, call this only after [`Restorer::stage_restore`] has succeeded.
+    pub fn replace_files(&mut self, host: &mut dyn Host) -> io::Result<Option<Operation>> {
+        let Some(mut operation) = self.journal.pending.clone() else {
+            return Ok(None);
+        };
+        if operation.phase != Phase::Installing {
+            operation.phase = Phase::Preserving;
+            self.set_pending(operation.clone(), host)?;
+            for (index, target) in operation.targets.iter().enumerate() {
+                self.move_target(&operation, index)
+                    .map_err(add_path_to_error("preserve", &target.full_path()))?;
+            }
+            operation.phase = Phase::Installing;
+            self.set_pending(operation.clone(), host)?;
+        }
+        for (index, target) in operation.targets.iter().enumerate() {
+            self.move_target(&operation, index)
+                .map_err(add_path_to_error("replace", &target.full_path()))?;
+        }
+        self.journal.record_completion(operation.clone());
+        self.store_journal(host)?;
+        self.remove_slot(operation.incoming)?;
+        Ok(Some(operation))
+    }
+
+    /// Deletes the work areas, after which no restore can be undone.
+    pub fn discard_preserved_files(mut self, host: &mut dyn Host) -> io::Result<()> {
+        // A partly deleted slot must never be installed.
+        (self.journal.pending, self.journal.restores) = (None, Vec::new());
+        self.journal.undos.clear();
+        self.store_journal(host)?;
+        (self.areas.values())
+            .try_for_each(|area| files::remove_if_present(&fd_path(&area.root).join(RESTORE_DIR)))
+    }
+
+    /// Moves target number `index` of `operation` into the outgoing slot or, in the phase `Installing`, out
+    /// of the incoming one.
+    fn move_target(&self, operation: &Operation, index: usize) -> io::Result<()> {
+        let (target, name) = (&operation.targets[index], OsString::from(index.to_string()));
+        let (area, is_installing) = (self.area(target)?, operation.phase == Phase::Installing);
+        let mover = Mover {
+            exclude: &area.exclude,
+            displaced: &self.create_slot(target, operation.outgoing)?,
+        };
+        let slot = self.create_slot(
+            target,
+            if is_installing {
+                operation.incoming
+            } else {
+                operation.outgoing
+            },
+        )?;
+        if !target.is_whole_directory() {
+            let (parent, live_name) = files::open_parent(&area.root, &target.path)?;
+            let (live, stored) = ((&parent, live_name), (&File::open(slot)?, &*name));
+            let (from, to) = if is_installing {
+                (stored, live)
+            } else {
+                (live, stored)
+            };
+            return mover.move_entry(from, to, &target.path);
+        }
+        let (stored, attributes) = (slot.join(&name), slot.join(&name).with_extension("root"));
+        if is_installing {
+            mover.move_entries(&File::open(stored)?, &area.root, &target.path)?;
+            copy_attributes(&attributes, &fd_path(&area.root))
+        } else {
+            files::save_attributes_once(&fd_path(&area.root), &attributes)?;
+            fs::create_dir_all(&stored)?;
+            mover.move_entries(&area.root, &File::open(stored)?, &target.path)
+        }
+    }
+
+    fn area(&self, target: &Target) -> io::Result<&Area> {
+        self.areas.get(&target.root).ok_or_else(|| {
+            io::Error::other(format!(
+                "{} is no longer a directory of the module",
+                target.root.display()
+            ))
+        })
+    }
+
+    /// Returns the number of a slot that no work area has. The journal alone cannot tell, because
+    /// the module's first directory may have changed.
+    fn allocate_slot(&mut self) -> io::Result<u32> {
+        loop {
+            self.journal.last_slot = self
+                .journal
+                .last_slot
+                .checked_add(1)
+                .ok_or(Errno::OVERFLOW)?;
+            let name = self.journal.last_slot.to_string();
+            if !(self.areas.values()).any(|area| fd_path(&area.work).join(&name).exists()) {
+                return Ok(self.journal.last_slot);
+            }
+        }
+    }
+
+    fn create_slot(&self, target: &Target, slot: u32) -> io::Result<PathBuf> {
+        let path = fd_path(&self.area(target)?.work).join(slot.to_string());
+        fs::create_dir_all(&path).map_err(add_path_to_error("write to", &target.root))?;
+        Ok(path)
+    }
+
+    fn remove_slot(&self, slot: u32) -> io::Result<()> {
+        (self.areas.values()).try_for_each(|area| {
+            files::remove_if_present(&fd_path(&area.work).join(slot.to_string()))
+        })
+    }
+
+    fn set_pending(&mut self, operation: Operation, host: &mut dyn Host) -> io::Result<()> {
+        self.journal.pending = Some(operation);
+        self.store_journal(host)
+    }
+
+    /// Flushes the work that the journal is about to declare complete, and then the journal.
+    fn store_journal(&self, host: &mut dyn Host) -> io::Result<()> {
+        self.flush(host)?;
+        self.journal.write_to(&self.journal_dir)?;
+        self.flush(host)
+    }
+
+    fn flush(&self, host: &mut dyn Host) -> io::Result<()> {
+        // The file system of a volume has a cache of its own.
+        (self.areas.values()).try_for_each(|area| rustix::fs::syncfs(&area.root))?;
+        host.flush()
+    }
+}

@@ -1,0 +1,106 @@
+//! Edits under `unguard`, which a start used to undo.
+
+use super::{run, with_witness};
+use crate::SCENARIO_TIMEOUT;
+use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
+use tests::lab::run_scenario;
+
+const UNGUARD: &str = "understudy stop ledger; understudy unguard ledger";
+
+/// Starts the module, and checks that both nodes have `content` and that node `primary` serves it.
+fn start_and_expect(site: &Site, options: &str, primary: usize, content: &str) {
+    run(
+        &site.nodes[0],
+        &format!("understudy start ledger {options}"),
+    );
+    site.wait_in_sync_with_primary(primary);
+    for node in &site.nodes {
+        super::wait_until(node, &format!("[ $(cat $DATA/note) = {content} ]"));
+    }
+    site.wait_in_sync_with_primary(primary);
+    run(&site.nodes[0], "understudy verify ledger");
+}
+
+#[test]
+fn edited_node_becomes_primary() {
+    run_scenario("c-edit-file", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        run(a, &format!("echo original > $DATA/note; {UNGUARD}"));
+        start_and_expect(&site, "", 0, "original");
+        run(a, "understudy kept ledger | grep 'no conflict copies'");
+
+        run(a, UNGUARD);
+        run(b, "echo edited > $DATA/note");
+        b.reexecute_daemon();
+        start_and_expect(&site, "", 1, "edited");
+        run(a, "grep -r original $DATA/.understudy/kept");
+
+        run(a, &format!("{UNGUARD}; echo first > $DATA/note"));
+        run(
+            b,
+            "echo second > $DATA/note; fails 3 '--source NODE' understudy start ledger",
+        );
+        start_and_expect(&site, "--source a", 0, "first");
+        run(b, "grep -r second $DATA/.understudy/kept");
+
+        // A start ends the permission to edit.
+        run(a, "understudy stop ledger");
+        super::wait_until(a, "! touch $DATA/note");
+    });
+}
+
+#[test]
+fn edits_of_an_outdated_copy_are_refused() {
+    run_scenario("c-edit-outdated", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let [a, b] = &site.nodes;
+        run(
+            b,
+            "understudy stop ledger --node b; understudy unguard ledger --node b; echo edited > $DATA/note",
+        );
+        a.wait_phase("Alone", REACTION_TIMEOUT);
+        run(
+            a,
+            "echo newer > $DATA/note; fails 3 'is started on a' understudy start ledger --node b
+            understudy stop ledger; fails 3 'a has newer data' understudy start ledger",
+        );
+        start_and_expect(&site, "--source a", 0, "newer");
+        run(b, "grep -r edited $DATA/.understudy/kept");
+    });
+}
+
+#[test]
+fn edits_that_replace_or_delete_the_metadata_are_replicated() {
+    run_scenario("c-edit-metadata", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
+            lab,
+            Setup {
+                directories: 2,
+                ..with_witness()
+            },
+        );
+        let [a, b] = &site.nodes;
+        run(a, "echo yesterday > $DATA/note; understudy sync ledger");
+        run(
+            b,
+            "tar -C $DATA -cf archive.tar .; mkdir base; cp -a $DATA/* base; echo base > base/note",
+        );
+        run(
+            a,
+            "understudy swap ledger; understudy swap ledger; echo today > $DATA/note",
+        );
+        site.wait_in_sync_with_primary(0);
+
+        run(a, &format!("{UNGUARD}; tar -C $DATA -xf archive.tar"));
+        a.reexecute_daemon();
+        start_and_expect(&site, "", 0, "yesterday");
+        run(b, "grep -r today $DATA/.understudy/kept");
+
+        run(
+            b,
+            &format!("{UNGUARD}; rsync -a --delete base/ $DATA/; [ ! -e $DATA/.understudy ]"),
+        );
+        start_and_expect(&site, "", 1, "base");
+    });
+}
