@@ -1,5 +1,6 @@
 //! The benchmark workloads, grouped into files by kind.
 
+mod backup;
 mod cpu_cost;
 mod drbd;
 mod failover;
@@ -95,6 +96,8 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("resync-large", Box::new(resync_first::LargeFirstCopy)),
         ("tracking", Box::new(resources::Tracking)),
         ("verify", Box::new(verify::Verify)),
+        ("backup-pgbench", Box::new(backup::IdleView::default())),
+        ("backup-files", Box::new(backup::ManyFiles)),
         ("volume-memory", Box::new(volume_memory::VolumeMemory)),
         ("drbd", Box::new(drbd::Drbd::default())),
         ("farm", Box::new(farm::FarmLoad::default())),

@@ -26,8 +26,8 @@ pub struct SeparateWal {
 }
 
 /// A two-node cluster whose primary runs PostgreSQL. The server exits with its host.
-struct DatabaseCluster {
-    site: Site,
+pub(super) struct DatabaseCluster {
+    pub site: Site,
     lab: Arc<Lab>,
     /// The directory of the server's socket, on the primary's host.
     socket_dir: String,
@@ -35,7 +35,7 @@ struct DatabaseCluster {
 
 impl DatabaseCluster {
     /// Starts a module with one or two `directories`, and loads the pgbench tables.
-    fn start(directories: usize) -> Result<DatabaseCluster> {
+    pub fn start(directories: usize) -> Result<DatabaseCluster> {
         let lab = Lab::new(&format!("wal-{directories}"));
         let setup = Setup {
             directories,
@@ -96,7 +96,7 @@ impl DatabaseCluster {
     }
 
     /// Returns the transactions per second of a run of `seconds`.
-    fn measure(&self, rig: &Rig, seconds: u64) -> Result<f64> {
+    pub fn measure(&self, rig: &Rig, seconds: u64) -> Result<f64> {
         self.run("psql", &["-c", "CHECKPOINT"])?;
         rig.flush_file_system()?;
         let seconds = seconds.to_string();

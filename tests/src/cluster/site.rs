@@ -502,6 +502,11 @@ impl Site {
         self.nodes.iter_mut().for_each(|node| drop(node.data.pop()));
     }
 
+    /// Lets the waits for a pair in sync cover the first copy of a million files.
+    pub fn allow_long_resyncs(&mut self) {
+        self.timeout = APPLICATION_TIMEOUT * 4;
+    }
+
     /// Keeps the configuration files of a node when it boots, instead of generating them again.
     pub fn keep_config_at_boot(&mut self) {
         self.keeps_config = true;
