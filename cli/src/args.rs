@@ -123,7 +123,7 @@ pub enum Command {
     Maintenance(MaintenanceArgs),
     /// Run a backup command against a frozen view of the secondary
     Backup(BackupArgs),
-    /// Replace the files of a module with those of a backup, or undo that
+    /// Restore the files of a module from a backup, or undo that
     Restore(RestoreArgs),
     /// Reset the failure counters of a module
     Reset(ModuleNodeArgs),
