@@ -184,7 +184,7 @@ fn reloads_add_and_remove_servers_without_interrupting_the_others() {
             clients.assert_served_by("abc", "a was added");
 
             edit(&["a", "c"]);
-            wait_for_output(&b, "status web", "run `understudy reload` on that node");
+            wait_for_output(&b, "status web", "not in effect: nodes of web");
             a.run_cli(["reload"]);
             wait_for_output(&c, "status web", "loaded on a are not in force");
             clients.assert_served_by("abc", "one of three reloads");
