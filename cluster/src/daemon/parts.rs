@@ -1,8 +1,9 @@
 //! Sets up the application runner and the checks of a module's thread, and converts their events
 //! for the failover state machine.
 
-use super::mailbox::ModuleMessage;
+use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::node::{LocalConfig, Node};
+use super::status_store::StatusStore;
 use crate::module::application::{self, AppEvent, ApplicationSpec};
 use crate::module::checks::{self, CheckContext, CheckEvent, ModuleUnavailable};
 use crate::module::systemd::Systemd;
@@ -13,6 +14,10 @@ use crossbeam::channel::Sender;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The time that a starting daemon gets to adopt its running modules.
+const ADOPTION_TIME: Duration = Duration::from_secs(5);
 
 /// Returns the environment for the module's scripts and checks.
 pub fn build_script_environment(config: &LocalConfig, module: &Module) -> Environment {
@@ -66,6 +71,24 @@ pub fn create_application_event_forwarder(
     Arc::new(move |event| drop(inputs.send(ModuleMessage::App(event))))
 }
 
+/// Returns the status of a module. Until `settled_at`, this waits for one that should be serving, because
+/// a restarted daemon reports a module as stopped until it has adopted it.
+fn await_module_status(
+    store: &StatusStore,
+    module: &str,
+    settled_at: Instant,
+) -> Option<ModuleSnapshot> {
+    loop {
+        let status = store.local_module_status(module);
+        let is_settled = (status.as_ref())
+            .is_some_and(|status| status.serves || !store.desired_state(module).started);
+        if is_settled || Instant::now() >= settled_at {
+            return status;
+        }
+        store.wait_for_change(Duration::from_millis(100));
+    }
+}
+
 /// Returns the context in which the module's checks run.
 pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckContext {
     let (status_store, name, others) = (
@@ -73,6 +96,7 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
         module.name.clone(),
         node.status_store.clone(),
     );
+    let settled_at = node.started_at + ADOPTION_TIME;
     CheckContext {
         environment: build_script_environment(&node.config, module),
         directory: module.dir.clone(),
@@ -83,16 +107,18 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
             CallContext::new(&state, &state, "check")
         }),
         systemd: Systemd::detect(),
-        module_status: Arc::new(move |other| match others.local_module_status(other) {
-            Some(shown) if shown.serves => Ok(()),
-            Some(shown) => Err(ModuleUnavailable::NotServing {
-                module: other.to_owned(),
-                state: shown.state.to_string(),
-                reason: shown.reason.clone(),
-            }),
-            None => Err(ModuleUnavailable::NotOnThisNode {
-                module: other.to_owned(),
-            }),
+        module_status: Arc::new(move |other| {
+            match await_module_status(&others, other, settled_at) {
+                Some(shown) if shown.serves => Ok(()),
+                Some(shown) => Err(ModuleUnavailable::NotServing {
+                    module: other.to_owned(),
+                    state: shown.state.to_string(),
+                    reason: shown.reason.clone(),
+                }),
+                None => Err(ModuleUnavailable::NotOnThisNode {
+                    module: other.to_owned(),
+                }),
+            }
         }),
     }
 }
