@@ -416,7 +416,7 @@ fn build_node(
         running,
         changes,
         maintenance,
-        backups: backup::BackupSessions::default(),
+        backups: node::BackupSessions::default(),
         addresses,
         status_store,
         notify,

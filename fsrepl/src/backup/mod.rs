@@ -13,10 +13,9 @@
 mod channel;
 mod filesystem;
 pub mod helper;
-mod lock;
 mod scratch;
 
-pub use lock::BackupLock;
+pub use crate::engine::backup_lock::BackupLock;
 
 use crate::apply::Exclude;
 use crate::engine::control::api::{FreezeResponse, Request};
@@ -46,8 +45,6 @@ use std::time::{Duration, Instant};
 
 /// The reason code of a backup whose view ended before the command did.
 pub const VIEW_LOST: &str = "backup_view_lost";
-/// The reason code of a backup that was refused because another one is running.
-pub const BACKUP_RUNNING: &str = "backup_running";
 
 /// The settings of one backup.
 #[derive(Clone, Debug)]

@@ -40,6 +40,7 @@
 //! hangs.
 
 pub mod admission;
+pub mod backup_lock;
 pub mod control;
 mod disk_probe;
 mod helper_command;

@@ -45,6 +45,10 @@ use std::sync::atomic::Ordering::SeqCst;
 /// It is in the root of the backing directory and is never visible through the mount.
 pub const META_DIR: &str = ".understudy";
 
+/// The name of the work area of restores, in the root of each directory. It is replicated, but the
+/// mount and backups omit it from listings.
+pub const RESTORE_DIR: &str = ".understudy-restore";
+
 /// All objects of one replica on this node.
 pub struct Objects {
     root: Arc<OwnedFd>,

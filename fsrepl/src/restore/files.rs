@@ -186,7 +186,9 @@ impl Mover<'_> {
         );
         self.move_entries(&from, &to, path)?;
         copy_attributes(&fd_path(&from), &fd_path(&to))?;
-        to.set_times(FileTimes::new().set_modified(metadata.modified()?))
+        // Both keep the time from before the move, so that a repetition finds it again.
+        let times = FileTimes::new().set_modified(metadata.modified()?);
+        from.set_times(times).and_then(|()| to.set_times(times))
     }
 }
 

@@ -19,6 +19,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 
+pub use crate::objects::RESTORE_DIR;
 pub use journal::{Journal, Operation, Phase, Target};
 pub use source::{SourceSize, locate_in_source, measure_source};
 
@@ -32,9 +33,6 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-
-/// The name of the work area in each directory. The mount and backups omit it from listings.
-pub const RESTORE_DIR: &str = ".understudy-restore";
 
 /// The entries of a directory's root that are never restored or preserved.
 const RESERVED_NAMES: [&str; 3] = [crate::objects::META_DIR, RESTORE_DIR, "lost+found"];

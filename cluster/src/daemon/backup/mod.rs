@@ -6,11 +6,9 @@
 mod history;
 mod record;
 mod scheduler;
-mod sessions;
 
 pub use record::AttemptRecord;
 pub(super) use scheduler::spawn_scheduler;
-pub(super) use sessions::BackupSessions;
 
 use super::node::Node;
 use super::{operator, parts};

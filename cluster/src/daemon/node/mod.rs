@@ -3,6 +3,7 @@
 
 mod applied_config;
 mod arbiter_record;
+mod backup_sessions;
 mod changes;
 mod config;
 mod console;
@@ -12,6 +13,7 @@ mod peers;
 mod quorum;
 mod running;
 
+pub use backup_sessions::BackupSessions;
 pub use changes::{ApplyLock, ConfigChangeState, LOCK_TIMEOUT, LockError};
 pub use config::LocalConfig;
 pub use console::ConsoleHooks;
@@ -47,7 +49,7 @@ pub struct Node {
     /// The maintenance of this node, and the running package manager.
     pub maintenance: MaintenanceState,
     /// The backups whose output a client is receiving.
-    pub backups: super::backup::BackupSessions,
+    pub backups: BackupSessions,
     /// The virtual address manager.
     pub addresses: Manager,
     /// The published status of modules and nodes.

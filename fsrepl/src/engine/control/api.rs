@@ -122,7 +122,7 @@ pub enum Request {
     /// Returns the [`FreeSpace`] on the disk of the selected directory.
     FreeSpace {},
     /// Makes an in-sync secondary preserve its current state for a backup, and returns a
-    /// [`FreezeResponse`]. The caller must hold the [`BackupLock`](crate::backup::BackupLock), and
+    /// [`FreezeResponse`]. The caller must hold the [`BackupLock`](crate::engine::backup_lock::BackupLock), and
     /// the view ends when that is released.
     Freeze {
         /// The space that the view may use on each file system. The default is half of the free

@@ -2,7 +2,7 @@
 
 use super::filesystem;
 use super::loop_device::LoopDevice;
-use crate::restore::RESTORE_DIR;
+use crate::objects::RESTORE_DIR;
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions};
 use rustix::fd::AsFd;
 use rustix::fs::{Mode, OFlags, openat};

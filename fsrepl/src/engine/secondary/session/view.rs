@@ -4,7 +4,7 @@
 //! changes the tree, because only the operations of that session update it.
 
 use super::{Secondary, SecondaryDirectory};
-use crate::backup::BackupLock;
+use crate::engine::backup_lock::BackupLock;
 use crate::engine::control::api::{FreezeResponse, SCHEMA};
 use crate::engine::control::responses::format_rfc3339;
 use crate::engine::options::DirectoryOptions;

@@ -79,7 +79,7 @@ pub struct BackupSessions(Mutex<BTreeMap<Uuid, Arc<Mutex<Session>>>>);
 
 impl BackupSessions {
     /// Starts `command`, unless session `id` exists.
-    pub(super) fn start(&self, id: Uuid, command: &CommandSpec) -> io::Result<()> {
+    pub fn start(&self, id: Uuid, command: &CommandSpec) -> io::Result<()> {
         let mut sessions = self.0.lock();
         if sessions.contains_key(&id) {
             return Ok(());
@@ -111,12 +111,7 @@ impl BackupSessions {
         Ok(())
     }
 
-    pub(super) fn poll(
-        &self,
-        id: Uuid,
-        sequence: u64,
-        wants_output: bool,
-    ) -> io::Result<BackupOutput> {
+    pub fn poll(&self, id: Uuid, sequence: u64, wants_output: bool) -> io::Result<BackupOutput> {
         let shared = self.0.lock().get(&id).cloned();
         let shared = shared.ok_or_else(|| {
             io::Error::other("the daemon has restarted or has cancelled the backup")
@@ -141,7 +136,7 @@ impl BackupSessions {
         Ok(output)
     }
 
-    pub(super) fn cancel(&self, id: Uuid) {
+    pub fn cancel(&self, id: Uuid) {
         let session = self.0.lock().get(&id).cloned();
         if let Some(session) = session {
             session.lock().terminate();
@@ -149,7 +144,7 @@ impl BackupSessions {
     }
 
     /// Cancels the backups whose clients have disappeared, and forgets them once they have exited.
-    pub(super) fn cancel_abandoned(&self) {
+    pub fn cancel_abandoned(&self) {
         self.0.lock().retain(|_, session| {
             let Some(mut session) = session
                 .try_lock()

@@ -10,6 +10,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// The reason code of a backup that was refused because another one is running.
+const BACKUP_RUNNING: &str = "backup_running";
 /// [`BackupLock::is_held`] holds the lock for an instant, so one failed attempt proves nothing.
 const ATTEMPTS: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -38,8 +40,7 @@ impl BackupLock {
                 "another backup of it is running",
                 "wait until that backup has finished",
             );
-            Failure::new(FailureKind::Refused, operation, reason, hint)
-                .with_code(super::BACKUP_RUNNING)
+            Failure::new(FailureKind::Refused, operation, reason, hint).with_code(BACKUP_RUNNING)
         })
     }
 
