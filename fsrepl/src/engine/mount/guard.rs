@@ -279,6 +279,7 @@ impl MountGuard {
     }
 
     fn repair_mounts(&self, state: &mut GuardState, found: &mut MountRepair) -> io::Result<()> {
+        let mut has_added_cover = false;
         for _ in 0..STALE_MOUNTS {
             // Look up the directory before reading the mount table, so that a change in between
             // triggers another check.
@@ -310,6 +311,9 @@ impl MountGuard {
                     let is_backing_dir = mountinfo::resolve_device_and_path(&table, &self.dir)?
                         == self.backing_location;
                     found.cover_restored |= !is_exposed;
+                    // If one more cover is needed, the last one may have been unmounted between the
+                    // reading of the mount table and the previous step.
+                    let is_exposed = std::mem::replace(&mut has_added_cover, true) || is_exposed;
                     found.was_exposed |= is_exposed && is_backing_dir;
                     found.other_dir_exposed |= is_exposed && !is_backing_dir;
                     ReadOnlyCover::attach_to_canonical_path(self.dir.clone())?;
