@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use cluster::api::Request;
 use cluster::api::backup::{BackupJob, BackupLocation, BackupOutput, BackupRequest, BackupStep};
-use cluster::daemon::backup::AttemptRecord;
+use cluster::daemon::AttemptRecord;
 use fsrepl::backup::{BackupLock, BackupOptions, run_backup};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;

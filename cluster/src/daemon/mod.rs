@@ -18,7 +18,6 @@
 //! - `mirror`: one thread for each mirror module
 //! - `standalone`: one thread for each service and farm
 //! - `maintenance`: the parts of maintenance that all kinds of module share
-//! - `backup`: scheduled backups, and those whose output a client receives
 //! - `parts`: a module's application and checks
 //! - `node`: the shared state, divided into configuration, peers, quorum and modules
 //! - `warnings`: warnings about free space and outdated programs
@@ -31,7 +30,6 @@
 mod admission;
 mod audit;
 pub mod auxiliary;
-pub mod backup;
 mod boot_setting;
 mod client_network;
 mod config_monitor;
@@ -61,6 +59,7 @@ pub mod status_store;
 mod warnings;
 
 pub use mailbox::{ModuleSnapshot, PeerStatus};
+pub use operator::backup::AttemptRecord;
 
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::engine::EnginePaths;
@@ -235,7 +234,7 @@ pub fn run(
     {
         report_start_failure(Feature::Notifications, err);
     }
-    backup::spawn_scheduler(&node).map_err(build_startup_failure)?;
+    operator::backup::spawn_scheduler(&node).map_err(build_startup_failure)?;
     let http = http::start_http_server(&node, console.as_ref())
         .map_err(|err| report_start_failure(Feature::Http, err));
     tracing::info!(

@@ -2,6 +2,7 @@
 
 pub mod apply;
 mod apply_preview;
+pub mod backup;
 mod commands;
 mod config;
 pub mod create;
@@ -149,7 +150,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
         Request::Apply(request) => apply::perform_step(node, &request),
-        Request::Backup(request) => super::backup::perform_step(node, &request),
+        Request::Backup(request) => backup::perform_step(node, &request),
         Request::Restore(request) => {
             maintenance::set_restore_state(node, &request)?;
             to_json(Confirmed { schema: SCHEMA })

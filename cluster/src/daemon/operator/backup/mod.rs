@@ -8,14 +8,14 @@ mod record;
 mod scheduler;
 
 pub use record::AttemptRecord;
-pub(super) use scheduler::spawn_scheduler;
+pub use scheduler::spawn_scheduler;
 
-use super::node::Node;
-use super::{operator, parts};
 use crate::api::backup::{BackupJob, BackupLocation, BackupRequest, BackupStep};
 use crate::api::codes::FailureCode;
 use crate::api::status::ModuleOnNode;
 use crate::api::{EngineRequest, SCHEMA};
+use crate::daemon::node::Node;
+use crate::daemon::{operator, parts};
 use crate::module::CallContext;
 use crate::module::process::CommandSpec;
 use cluster_config::{Module, ModuleKind};
