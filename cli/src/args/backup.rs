@@ -33,7 +33,7 @@ pub struct BackupArgs {
     /// Record the result for `understudy status` (used by the daemon)
     #[arg(long, hide = true, requires = "here")]
     pub record: bool,
-    /// Program and arguments [default: the command of [backup] in module.toml]
+    /// Program and arguments [default: the scheduled backup in module.toml]
     #[arg(value_name = "COMMAND", last = true)]
     pub command: Vec<String>,
 }
