@@ -313,7 +313,13 @@ pub fn run_local_command(
                     Failure::from_io(operation, &err, "check the state directory")
                 })?;
             }
-            return switch(ModuleMessage::Guard(on), &|desired| desired.guard = on);
+            let outcome = switch(ModuleMessage::Guard(on), &|desired| desired.guard = on);
+            // The caller writes next. Messages are handled in order, so any response shows that
+            // the mounts have changed.
+            let (sender, receiver) = bounded(1);
+            let _ = (handle.inputs).send(ModuleMessage::DryRun(Command::Reset, sender));
+            let _ = receiver.recv_timeout(COMMAND_TIMEOUT);
+            return outcome;
         }
         Request::Start(_) => Command::Start,
         Request::Stop(_) => Command::Stop,
