@@ -25,7 +25,7 @@ pub struct OtherNodes {
     pub can_take_over: bool,
 }
 
-/// What happens to a module when a node enters maintenance.
+/// The effect on a module when a node enters maintenance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Impact {

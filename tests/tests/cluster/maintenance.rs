@@ -80,7 +80,7 @@ fn wait_until(node: &Node, condition: &str) {
 }
 
 const HAS_SCRATCH: &str = "findmnt --mountpoint \"$1\" | grep -q understudy-scratch";
-/// What a careless package script might do. Files may vanish meanwhile on a running secondary.
+/// Imitates a destructive package script. Files may vanish meanwhile on a running secondary.
 const DAMAGE: &str = "chown -R 7:7 \"$1\" || chown 7:7 \"$1\"; chmod 700 \"$1\"; echo x > \"$1/junk\"; \
     for file in \"$1\"/* \"$1/.understudy/identity\"; do [ ! -f \"$file\" ] || : > \"$file\"; done";
 const IS_UNDAMAGED: &str = "[ ! -e \"$1/junk\" ] && [ -z \"$(find \"$1\" -uid 7)\" ]";

@@ -105,7 +105,7 @@ pub fn discard_scratch_layers(config: &LocalConfig, module: &Module) -> bool {
             }
         }
     };
-    // What remains is deleted the next time.
+    // If the thread does not start, the next call deletes these layers.
     let _ = thread::Builder::new().name("scratch".into()).spawn(delete);
     true
 }
