@@ -3,7 +3,7 @@
 
 use super::scratch::Scratch;
 use crate::apply::Exclude;
-use crate::fuse::attr::{negative_entry_attr, to_file_attr, to_file_type};
+use crate::fuse::attr::{negative_entry_attr, reply_statfs, to_file_attr, to_file_type};
 use crate::id::ObjectId;
 use crate::limits::KERNEL_TTL;
 use crate::snapshot::frozen::{FrozenEntry, FrozenFile, FrozenObject, FrozenTree, ViewError};
@@ -436,16 +436,7 @@ impl Filesystem for ViewFilesystem {
 
     fn statfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         match self.report(rustix::fs::fstatvfs(self.tree.backing_dir())) {
-            Ok(fs) => reply.statfs(
-                fs.f_blocks,
-                fs.f_bfree,
-                fs.f_bavail,
-                fs.f_files,
-                fs.f_ffree,
-                fs.f_bsize as u32,
-                fs.f_namemax as u32,
-                fs.f_frsize as u32,
-            ),
+            Ok(fs) => reply_statfs(reply, &fs),
             Err(err) => reply.error(err),
         }
     }

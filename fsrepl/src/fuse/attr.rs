@@ -13,6 +13,20 @@ pub fn to_fuse_errno(errno: Errno) -> FuseErrno {
     FuseErrno::from_i32(errno.raw_os_error())
 }
 
+/// Replies with the sizes and limits of the backing file system.
+pub fn reply_statfs(reply: fuser::ReplyStatfs, backing: &rustix::fs::StatVfs) {
+    reply.statfs(
+        backing.f_blocks,
+        backing.f_bfree,
+        backing.f_bavail,
+        backing.f_files,
+        backing.f_ffree,
+        backing.f_bsize as u32,
+        backing.f_namemax as u32,
+        backing.f_frsize as u32,
+    );
+}
+
 fn to_system_time(sec: i64, nsec: i64) -> SystemTime {
     if sec >= 0 {
         UNIX_EPOCH + Duration::new(sec as u64, nsec as u32)

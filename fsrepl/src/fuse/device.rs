@@ -3,7 +3,7 @@
 
 use super::activity::{PendingRequest, REQUESTS};
 use super::attr::{
-    self, negative_entry_attr, to_file_attr, to_file_type, to_fuse_errno, to_timespec,
+    self, negative_entry_attr, reply_statfs, to_file_attr, to_file_type, to_fuse_errno, to_timespec,
 };
 use super::invalidate::{Invalidator, Pages};
 use super::{Bridge, Transfer};
@@ -704,16 +704,7 @@ impl Filesystem for Device {
 
     fn statfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
         match rustix::fs::fstatvfs(self.bridge.replicated_dir.objects.root()) {
-            Ok(fs) => reply.statfs(
-                fs.f_blocks,
-                fs.f_bfree,
-                fs.f_bavail,
-                fs.f_files,
-                fs.f_ffree,
-                fs.f_bsize as u32,
-                fs.f_namemax as u32,
-                fs.f_frsize as u32,
-            ),
+            Ok(fs) => reply_statfs(reply, &fs),
             Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
