@@ -296,6 +296,9 @@ pub struct CommandResponse {
     /// node was already primary or was taking the role.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changed: Option<bool>,
+    /// For a start after offline edits, the node whose files are used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
 }
 
 /// A node that accepted a command, or would accept it in a dry run.

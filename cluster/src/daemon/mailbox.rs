@@ -134,8 +134,11 @@ pub enum ModuleMessage {
     /// Restore the pre-resync snapshot. If the flag is true, only check that this is possible.
     RestoreSnapshot(bool, Sender<Result<RestoreResponse, Failure>>),
     /// Enable or disable the read-only mount that protects the directory while the module is not
-    /// running.
-    Guard(bool),
+    /// running. `done` is dropped when the mounts have changed.
+    Guard {
+        is_on: bool,
+        done: Sender<()>,
+    },
     /// End the period in which the files may be edited, and prepare the replica for a start.
     FinishEdits {
         is_source: bool,

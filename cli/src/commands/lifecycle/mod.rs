@@ -164,6 +164,7 @@ impl<'a> Invocation<'a> {
             let response = self.send_to_daemon(global)?;
             let loss = loss.filter(|_| response.changed != Some(false));
             self.print_data_loss(loss.as_deref(), LOSS_PENDING, global);
+            self.print_start_notes(&before, &response, global);
             print_dry_run(self.module, self.kind.subcommand_name(), &response, global);
             return Ok(());
         }
@@ -202,6 +203,7 @@ impl<'a> Invocation<'a> {
             };
             output::print_line(&format!("{}: {reason}; nothing was changed", self.module));
         }
+        self.print_start_notes(&goal.before, &response, global);
         match &mut log_follower {
             Some(log_follower) => {
                 let status = self
@@ -222,6 +224,31 @@ impl<'a> Invocation<'a> {
             }
         }
         check_all_nodes_accepted(self.module, &response)
+    }
+
+    /// Reports the ways in which a start differs from an ordinary one.
+    fn print_start_notes(
+        &self,
+        before: &ModuleStatus,
+        response: &CommandResponse,
+        global: &Global,
+    ) {
+        if self.kind != CommandKind::Start || global.json {
+            return;
+        }
+        let name = self.module;
+        if let Some(source) = &response.source {
+            output::print_line(&format!(
+                "{name}: the files on {source} are used; the other node saves the versions that \
+                 differ as a conflict copy"
+            ));
+        }
+        if before.restore_state().is_in_progress() {
+            output::print_line(&format!(
+                "{name}: a restore is unfinished, so the application stays stopped; run \
+                 `understudy restore {name}` with --resume or --undo"
+            ));
+        }
     }
 
     /// Describes the data that is lost by the promotion. Must be called before the promotion, which
@@ -439,10 +466,14 @@ impl<'a> Invocation<'a> {
     }
 }
 
-/// Prints the last JSON line of a command, with `changed` if the daemon has reported it.
+/// Prints the last JSON line of a command, with `changed` and `source` if the daemon has reported
+/// them.
 fn print_command_event(mut event: Value, response: &CommandResponse) {
     if let Some(changed) = response.changed {
         event["changed"] = changed.into();
+    }
+    if let Some(source) = &response.source {
+        event["source"] = source.as_str().into();
     }
     output::print_json(&event);
 }

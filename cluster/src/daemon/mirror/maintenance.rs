@@ -2,7 +2,7 @@
 //! (ADR 98).
 
 use super::Mirror;
-use crate::daemon::mailbox::{ApplicationSearch, ModuleMessage};
+use crate::daemon::mailbox::ApplicationSearch;
 use crate::module::presence::ApplicationPresence;
 use cluster_core::failover::{Command, Event, Phase, State, View};
 use crossbeam::channel::Sender;
@@ -69,16 +69,27 @@ impl Mirror {
         };
         let mut has_changed = false;
         self.status_store.update_desired_state(name, |desired| {
-            let before = desired.clone();
+            let before = (desired.restore, desired.maintenance);
             desired.restore = primary.restore;
             // A restore is reported as maintenance too.
             if !primary.restore.is_in_progress() {
                 desired.maintenance = primary.maintenance;
             }
-            has_changed = *desired != before;
+            has_changed = (desired.restore, desired.maintenance) != before;
         });
         if has_changed {
             self.update_module_maintenance();
+        }
+    }
+
+    /// Makes the directories read-only or writable for the times when no engine is running.
+    pub(super) fn set_write_protection(&mut self, is_on: bool) {
+        self.guarded = is_on;
+        self.update_systemd_drop_ins();
+        if is_on {
+            self.write_protect_directories_if_engine_stopped();
+        } else if self.engine.is_none() {
+            self.disk.make_directories_writable();
         }
     }
 
@@ -89,7 +100,7 @@ impl Mirror {
             // Package scripts must not reach the replica even after `unguard`.
             let desired = self.status_store.desired_state(&self.module.name);
             if !desired.guard {
-                self.handle_message(ModuleMessage::Guard(is_on));
+                self.set_write_protection(is_on);
             }
             self.feed_event_to_controller(Event::NodeMaintenance(is_on));
         }

@@ -91,14 +91,9 @@ impl Mirror {
                 drop(reply.send(self.restore_pre_resync_snapshot(dry_run)))
             }
             ModuleMessage::ConfigFilesChanged(module) => self.module = module,
-            ModuleMessage::Guard(on) => {
-                self.guarded = on;
-                self.update_systemd_drop_ins();
-                if on {
-                    self.write_protect_directories_if_engine_stopped();
-                } else if self.engine.is_none() {
-                    self.disk.make_directories_writable();
-                }
+            ModuleMessage::Guard { is_on, done } => {
+                self.set_write_protection(is_on);
+                drop(done);
             }
             ModuleMessage::FinishEdits { is_source, reply } => {
                 drop(reply.send(self.finish_offline_edits(is_source)))

@@ -12,10 +12,10 @@ use crate::daemon::auxiliary::Feature;
 use crate::daemon::operator;
 use crate::health::preview::{describe_last_outage, describe_steps_for_command_preview};
 use crate::health::snapshot::build_snapshot_warning_before_promotion;
-use cluster_config::ModuleKind;
+use cluster_config::{Module, ModuleKind};
 use cluster_core::NodeId;
 use cluster_core::failover::{Accept, Command, ReasonCode, State};
-use crossbeam::channel::bounded;
+use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl::engine::control;
 use fsrepl::engine::control::api::RestoreResponse;
 use fsrepl::engine::offline_edits::EditRecord;
@@ -92,9 +92,12 @@ pub fn route_command(
         }
         _ => Target::All,
     };
-    if matches!(request, Request::Start(_)) && handle.module.kind == ModuleKind::Mirror {
-        super::offline_edits::prepare_start(node, &handle.module, args)?;
-    }
+    let source = if matches!(request, Request::Start(_)) && handle.module.kind == ModuleKind::Mirror
+    {
+        super::offline_edits::prepare_start(node, &handle.module, args)?
+    } else {
+        None
+    };
     let mut response = match target {
         Target::One(id) if args.accept == Some(Accept::First) => {
             first_start::validate_first_start_source(node, &handle, id, args.replace.as_deref())?;
@@ -122,6 +125,7 @@ pub fn route_command(
         },
         Target::All => run_command_on_all_nodes(node, &handle, request, args)?,
     };
+    response.source = source;
     if matches!(request, Request::Promote(_) | Request::Maintenance(_)) || direction.is_some() {
         response.changed = Some(response.nodes.iter().any(|outcome| !outcome.unchanged));
     }
@@ -275,50 +279,16 @@ pub fn run_local_command(
             return switch(ModuleMessage::Drain(on), &|desired| desired.drained = on);
         }
         Request::Guard(_) => {
-            let stopped = node
-                .status_store
-                .local_module_status(module)
-                .is_some_and(|snapshot_entry| snapshot_entry.state == State::Stop);
-            if !on && node.maintenance.is_on() {
-                return Err(build_refusal_failure(
-                    format!("cannot remove the write protection from the directories of {module}"),
-                    "the node is in maintenance",
-                    "run `understudy maintenance off` on it first",
-                ));
+            if !on {
+                prepare_unguard(node, &handle.module, args.dry_run)?;
             }
-            if !on && is_restoring {
-                return Err(build_refusal_failure(
-                    format!("cannot remove the write protection from the directories of {module}"),
-                    "a restore is unfinished",
-                    "see `understudy status`",
-                ));
+            let (done, finished) = bounded(0);
+            let message = ModuleMessage::Guard { is_on: on, done };
+            let outcome = switch(message, &|desired| desired.guard = on);
+            // The caller may write next, so the mounts must have changed.
+            if finished.recv_timeout(COMMAND_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+                return Err(build_busy_failure(request, module));
             }
-            if !on && !stopped {
-                let operation =
-                    format!("cannot remove the write protection from the directories of {module}");
-                return Err(build_refusal_failure(
-                    operation,
-                    "the module is not stopped",
-                    "stop it on this node first",
-                ));
-            }
-            if !on && !args.dry_run {
-                EditRecord::create(
-                    &node.config.paths.state,
-                    module,
-                    &handle.module.directory_options(),
-                )
-                .map_err(|err| {
-                    let operation = format!("cannot record the state of {module} before the edits");
-                    Failure::from_io(operation, &err, "check the state directory")
-                })?;
-            }
-            let outcome = switch(ModuleMessage::Guard(on), &|desired| desired.guard = on);
-            // The caller writes next. Messages are handled in order, so any response shows that
-            // the mounts have changed.
-            let (sender, receiver) = bounded(1);
-            let _ = (handle.inputs).send(ModuleMessage::DryRun(Command::Reset, sender));
-            let _ = receiver.recv_timeout(COMMAND_TIMEOUT);
             return outcome;
         }
         Request::Start(_) => Command::Start,
@@ -427,19 +397,50 @@ pub fn run_local_command(
                 ..build_refusal_failure(operation(), reason, &advice)
             })
         }
-        Err(_) => {
-            let cause = "the daemon is busy with this module and did not respond in time";
-            Err(Failure::new(
-                FailureKind::TimedOut,
-                operation(),
-                cause,
-                format!(
-                    "the command may still take effect, so check `understudy log {module}` \
-                     before you repeat it"
-                ),
-            ))
-        }
+        Err(_) => Err(build_busy_failure(request, module)),
     }
+}
+
+fn build_busy_failure(request: &Request, module: &str) -> Failure {
+    Failure::new(
+        FailureKind::TimedOut,
+        format!("cannot {} {module}", request.command_name()),
+        "the daemon is busy with this module and did not respond in time",
+        format!(
+            "the command may still take effect, so check `understudy log {module}` before you \
+             repeat it"
+        ),
+    )
+}
+
+/// Checks that the directories of `module` may become writable, and records their state.
+fn prepare_unguard(node: &Node, module: &Module, is_dry_run: bool) -> Result<(), Failure> {
+    let name = &module.name;
+    let refuse = |reason, hint| {
+        let operation =
+            format!("cannot remove the write protection from the directories of {name}");
+        Err(build_refusal_failure(operation, reason, hint))
+    };
+    let store = &node.status_store;
+    if node.maintenance.is_on() {
+        return refuse(
+            "the node is in maintenance",
+            "run `understudy maintenance off` on it first",
+        );
+    }
+    if store.desired_state(name).restore.is_in_progress() {
+        return refuse("a restore is unfinished", "see `understudy status`");
+    }
+    if (store.local_module_status(name)).is_none_or(|status| status.state != State::Stop) {
+        return refuse("the module is not stopped", "stop it on this node first");
+    }
+    if is_dry_run {
+        return Ok(());
+    }
+    EditRecord::create(&node.config.paths.state, name, &module.directory_options()).map_err(|err| {
+        let operation = format!("cannot record the state of {name} before the edits");
+        Failure::from_io(operation, &err, "check the state directory")
+    })
 }
 
 /// Restores the pre-resync snapshot of a module on this node. The duration is proportional to the

@@ -1,6 +1,6 @@
 //! Chooses the first primary of a mirror whose files were writable while it was stopped (ADR 101).
 
-use super::status::is_reachable;
+use super::status::is_lost;
 use super::{build_refusal_failure, execute_request_on_node, find_module, find_node};
 use crate::api::{ModuleCommand, OfflineEditsRequest, OfflineEditsStep, Request};
 use crate::daemon::mailbox::ModuleMessage;
@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 /// The time for which each node searches for edits. The client's timeout covers both nodes.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(12);
+/// The time for the first report of a module's thread after the daemon has started.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The response to [`OfflineEditsStep::Inspect`].
@@ -82,6 +84,17 @@ pub(super) fn perform_step(node: &Node, request: &OfflineEditsRequest) -> Result
 }
 
 fn inspect(node: &Node, module: &Module) -> std::io::Result<NodeEdits> {
+    // The placeholder status describes a stopped, empty replica, which would lose any election.
+    let deadline = Instant::now() + FIRST_REPORT_TIMEOUT;
+    while node.status_store.is_status_pending(&module.name) {
+        if Instant::now() >= deadline {
+            return Err(std::io::Error::new(
+                std::io::ErrorKind::TimedOut,
+                "the daemon is still loading the module",
+            ));
+        }
+        node.status_store.wait_for_change(Duration::from_millis(50));
+    }
     let (_, mut statuses) = node.status_store.local_module_statuses_with_version();
     let Some(status) = statuses.remove(&module.name) else {
         return Ok(NodeEdits::default());
@@ -113,6 +126,7 @@ fn inspect(node: &Node, module: &Module) -> std::io::Result<NodeEdits> {
 }
 
 /// Ends the period of edits on the nodes of `module`, so that an edited node becomes primary.
+/// Returns the name of that node, if there is one.
 ///
 /// # Errors
 /// Refuses the start if it would discard edits that `args.source` does not give up.
@@ -120,7 +134,7 @@ pub(super) fn prepare_start(
     node: &Arc<Node>,
     module: &Module,
     args: &ModuleCommand,
-) -> Result<(), Failure> {
+) -> Result<Option<String>, Failure> {
     let send = |id, step| {
         let request = Request::OfflineEdits(OfflineEditsRequest {
             module: module.name.clone(),
@@ -130,7 +144,8 @@ pub(super) fn prepare_start(
     };
     let inspect_member = |id| {
         let name = node.config.cluster.node_name(id);
-        let report = match is_reachable(node, id).then(|| send(id, OfflineEditsStep::Inspect)) {
+        // A daemon that has just started has not received a heartbeat yet.
+        let report = match (!is_lost(node, id)).then(|| send(id, OfflineEditsStep::Inspect)) {
             Some(Ok(response)) => Some(decode_response(name, response)?),
             Some(Err(failure)) if id == node.config.local_id => return Err(failure),
             // If that node has edits, it refuses to start.
@@ -139,7 +154,7 @@ pub(super) fn prepare_start(
         Ok(Member { id, name, report })
     };
     let &[first, second] = module.nodes.as_slice() else {
-        return Ok(());
+        return Ok(None);
     };
     let chosen = (args
         .source
@@ -161,7 +176,7 @@ pub(super) fn prepare_start(
             send(*id, OfflineEditsStep::Finish { is_source })?;
         }
     }
-    Ok(())
+    Ok(source.map(|id| node.config.cluster.node_name(id).to_owned()))
 }
 
 /// Returns the stopped node that must become primary, if any, or the reason and the hint of a refusal.

@@ -275,6 +275,14 @@ fn build_quorum_status(node: &Node) -> api::QuorumStatus {
     }
 }
 
+/// Returns true if the heartbeats of another node have timed out. Shortly after this daemon has
+/// started, a node is neither lost nor reachable.
+pub fn is_lost(node: &Node, id: NodeId) -> bool {
+    id != node.config.local_id
+        && (node.peers.heartbeats.get())
+            .is_some_and(|heartbeats| heartbeats.node_reachability(id) == Presence::Lost)
+}
+
 /// Returns true if node `id` is reachable. A daemon that has just started may receive a node's
 /// status before its first valid heartbeat, and that node counts as reachable.
 pub fn is_reachable(node: &Node, id: NodeId) -> bool {

@@ -32,6 +32,10 @@ fn edited_node_becomes_primary() {
 
         run(a, UNGUARD);
         run(b, "echo edited > $DATA/note");
+        run(
+            a,
+            "understudy start ledger --dry-run | grep 'the files on b are used'",
+        );
         b.reexecute_daemon();
         start_and_expect(&site, "", 1, "edited");
         run(a, "grep -r original $DATA/.understudy/kept");
@@ -47,6 +51,32 @@ fn edited_node_becomes_primary() {
         // A start ends the permission to edit.
         run(a, "understudy stop ledger");
         super::wait_until(a, "! touch $DATA/note");
+    });
+}
+
+/// Regression test: a daemon that had not received a heartbeat yet refused the start, and claimed
+/// that its peer was unreachable.
+#[test]
+fn edits_are_used_before_the_first_heartbeat() {
+    run_scenario("c-edit-no-heartbeat", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            times: "look = \"60s\"",
+            ..with_witness()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let a = &site.nodes[0];
+        run(a, &format!("{UNGUARD}; echo edited > $DATA/note"));
+        run(
+            a,
+            "nft 'add table inet silence; add chain inet silence input { type filter hook input priority 0; };
+                add rule inet silence input udp dport 7400 drop'",
+        );
+        a.reexecute_daemon();
+        run(
+            a,
+            "understudy start ledger --dry-run | grep 'the files on a are used'; nft delete table inet silence",
+        );
+        start_and_expect(&site, "", 0, "edited");
     });
 }
 
