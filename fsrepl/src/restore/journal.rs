@@ -113,6 +113,12 @@ impl Journal {
         }
     }
 
+    /// Returns the operation that was completed last, unless its files have been discarded.
+    pub fn find_last_completed(&self) -> Option<&Operation> {
+        // Every operation receives a new outgoing slot, and slot numbers only increase.
+        (self.restores.iter().chain(&self.undos)).max_by_key(|operation| operation.outgoing)
+    }
+
     /// Records that the pending `operation` is complete.
     pub(super) fn record_completion(&mut self, operation: Operation) {
         self.pending = None;

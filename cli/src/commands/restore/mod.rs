@@ -84,10 +84,9 @@ pub fn run_restore(args: &RestoreArgs, global: &Global) -> EngineResult {
     let preserved: Vec<PathBuf> = (operation.iter().flat_map(Operation::list_preserved_paths))
         .filter(|path| path.symlink_metadata().is_ok())
         .collect();
-    let has_preserved_files = operation.is_some()
-        || Journal::peek(&control.roots[0])
-            .is_ok_and(|one| !one.restores.is_empty() || !one.undos.is_empty());
-    control.set_state(if has_preserved_files {
+    let journal = Journal::peek(&control.roots[0]).ok();
+    let last = journal.as_ref().and_then(Journal::find_last_completed);
+    control.set_state(if operation.is_some() || last.is_some() {
         RestoreState::Undoable
     } else {
         RestoreState::None
@@ -108,7 +107,13 @@ pub fn run_restore(args: &RestoreArgs, global: &Global) -> EngineResult {
         "on this node; no secondary is in sync yet"
     };
     output::print_line(&match operation {
-        None => format!("{name} is running; its files were not changed"),
+        None => {
+            let history = last.map_or(String::new(), |last| {
+                let verb = if last.is_undo { "undid" } else { "was" };
+                format!(". The last operation {verb} the restore of {}", last.time)
+            });
+            format!("{name} is running; this command has not changed its files{history}")
+        }
         Some(done) if done.is_undo => {
             format!("the restore of {name} is undone {location}. To reverse this, use --redo")
         }
@@ -314,6 +319,13 @@ impl Run<'_> {
             None if control.args.resume => return Ok(None),
             // The interrupted command changed nothing, so an earlier restore must stay.
             None if plan.is_none() && control.initial_state == RestoreState::Preparing => {
+                return Ok(None);
+            }
+            // The interrupted command may have been this undo, which must not be performed twice.
+            None if plan.is_none()
+                && control.initial_state == RestoreState::Replacing
+                && (restorer.journal().find_last_completed()).is_some_and(|last| last.is_undo) =>
+            {
                 return Ok(None);
             }
             None => {}

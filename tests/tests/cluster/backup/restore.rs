@@ -2,6 +2,7 @@
 
 use super::{run, spawn, wait_until, with_witness};
 use crate::SCENARIO_TIMEOUT;
+use serde_json::json;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::lab::run_scenario;
 
@@ -138,6 +139,36 @@ fn interrupted_restore_keeps_the_application_stopped_until_it_is_resumed() {
             understudy restore ledger --resume --yes; listing $DATA/tree | diff - before; [ -e $DATA/1500 ]
             understudy restore ledger --undo --yes; [ ! -e $DATA/tree ]; [ ! -e $DATA/1 ]; understudy verify ledger");
         assert!(site.nodes[0].application_pid().is_some());
+    });
+}
+
+/// Regression test: if an undo was killed after it had replaced the files, repeating it also undid
+/// the previous restore.
+#[test]
+fn repeating_an_interrupted_undo_reverses_only_one_restore() {
+    run_scenario("c-restore-undo-twice", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let a = &site.nodes[0];
+        run(a, BACK_UP);
+        run(
+            a,
+            "for content in first second; do
+                echo $content > $DATA/note; understudy restore ledger --from backup --yes
+            done
+            understudy restore ledger --undo --yes",
+        );
+        // This is the state that the undo clears last.
+        for node in &site.nodes {
+            let args = json!({"module": "ledger", "node": node.name, "state": "replacing", "requires_restore": false});
+            node.send_daemon_request_with_timeout("restore", &args, REACTION_TIMEOUT)
+                .expect("set the state of the restore");
+        }
+        run(
+            a,
+            "understudy stop ledger; understudy start ledger | grep 'application stays stopped'
+            understudy restore ledger --undo --yes | grep 'last operation undid'; grep second $DATA/note
+            understudy restore ledger --undo --yes; grep first $DATA/note",
+        );
     });
 }
 
