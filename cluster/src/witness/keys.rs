@@ -139,7 +139,7 @@ struct RotationsFile {
 }
 
 /// The key rotations of all clusters.
-pub(super) struct RotationStore {
+pub struct RotationStore {
     path: PathBuf,
     rotations: Vec<Rotation>,
 }

@@ -13,6 +13,8 @@ mod server;
 mod tests;
 
 pub use etcd::EtcdSettings;
+#[doc(hidden)]
+pub use keys::RotationStore;
 pub use keys::{KeyRequest, KeyResponse};
 pub use server::WitnessServer;
 #[doc(hidden)] // Public only for the fuzz targets.

@@ -13,7 +13,7 @@ use cluster::daemon::status_store::DesiredState;
 use cluster::engine::EngineSpec;
 use cluster::module::application::StartRecord;
 use cluster::module::events::{self, EventLog, LogEvent};
-use cluster::witness::WitnessedCluster;
+use cluster::witness::{RotationStore, WitnessedCluster};
 use cluster_console::users::Users;
 use cluster_core::failover::{ReasonCode, State};
 use cluster_core::heartbeat::Profile;
@@ -22,15 +22,17 @@ use fsrepl::activity_log::{ActivityLog, Limits};
 use fsrepl::id::ObjectId;
 use fsrepl::snapshot::{Snapshot, UndoHeader};
 
+use fsrepl::engine::offline_edits::EditRecord;
 use fsrepl::engine::records::registry::Registry;
 use fsrepl::identity::{IdentityStore, Location, boot_id};
 use fsrepl::objects::Objects;
+use fsrepl::restore::{Journal, RESTORE_DIR};
 use fsrepl::{limits, op};
 use fsrepl_net::wire::KeyRing;
 use fsrepl_types::identity::Identity;
 use serde_json::json;
 use std::fs;
-use std::path::Path;
+use std::path::{Component, Path};
 use std::sync::LazyLock;
 
 pub const TARGETS: &[Target] = &[
@@ -48,6 +50,13 @@ pub const TARGETS: &[Target] = &[
         build_witness_record_seeds,
     ),
     Target::new("key-file", fuzz_key_file, build_key_file_seeds),
+    Target::new("rotated-keys", fuzz_rotated_keys, build_rotated_keys_seeds),
+    Target::new(
+        "restore-journal",
+        fuzz_restore_journal,
+        build_restore_journal_seeds,
+    ),
+    Target::new("edit-record", fuzz_edit_record, build_edit_record_seeds),
     Target::new("event-log", fuzz_event_log, build_event_log_seeds),
     Target::new("state-files", fuzz_state_files, build_state_file_seeds),
     Target::new("mount-table", fuzz_mount_table, build_mount_table_seeds),
@@ -306,6 +315,83 @@ fn fuzz_key_file(input: &[u8]) -> bool {
 fn build_key_file_seeds() -> Vec<Vec<u8>> {
     let key = |digit: &str| format!("{} {}\n", digit.repeat(32), digit.repeat(64));
     vec![format!("understudy-keys 1\n# comment\n{}{}", key("1"), key("a")).into_bytes()]
+}
+
+/// Whatever the witness's record of rotations contains, it must accept exactly the keys that are
+/// stored next.
+fn fuzz_rotated_keys(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    scratch.write("rotated-keys", input);
+    let Ok(mut store) = RotationStore::open(scratch.path()) else {
+        return false;
+    };
+    let file =
+        KeyRing::load(&scratch.write("key", &build_key_file_seeds()[0])).expect("a key file");
+    store.find_accepted_keys(&file);
+    let remaining = KeyRing::new(file.iter().take(1).cloned().collect()).expect("one key");
+    store.store(&file, &remaining).expect("store the keys");
+    let reopened = RotationStore::open(scratch.path()).expect("read the stored keys");
+    let accepted = reopened.find_accepted_keys(&file).expect("the stored key");
+    assert!(accepted.iter().eq(remaining.iter()));
+    true
+}
+
+fn build_rotated_keys_seeds() -> Vec<Vec<u8>> {
+    let id = "11111111-1111-1111-1111-111111111111";
+    let added = format!("{} {}", "2".repeat(32), "2".repeat(64));
+    let rotation = json!({"file_keys": [id], "retired": [id], "added": [added]});
+    serialize_json_seeds([json!({"schema": 1, "rotations": [rotation]})])
+}
+
+/// The journal is in a replicated directory, and root renames the paths that it names. None of them
+/// may lead out of its directory.
+fn fuzz_restore_journal(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    scratch.write(format!("{RESTORE_DIR}/journal.json"), input);
+    let Ok(journal) = Journal::peek(scratch.path()) else {
+        return false;
+    };
+    for operation in (journal.restores.iter().chain(&journal.undos)).chain(&journal.pending) {
+        assert_eq!(
+            operation.list_preserved_paths().len(),
+            operation.targets.len()
+        );
+        for target in &operation.targets {
+            let mut parts = target.path.components();
+            assert!(parts.all(|part| matches!(part, Component::Normal(_))));
+            assert!(!target.path.starts_with(".understudy"));
+        }
+    }
+    true
+}
+
+fn build_restore_journal_seeds() -> Vec<Vec<u8>> {
+    let operation = json!({
+        "is_undo": false, "source": "/backup", "time": "2026-01-01T00:00:00Z", "incoming": 1,
+        "outgoing": 2, "phase": "installing", "targets": [{"root": "/data", "path": "a/b"}],
+    });
+    serialize_json_seeds([json!({
+        "schema": 1, "last_slot": 2, "pending": operation, "restores": [operation], "undos": [],
+    })])
+}
+
+/// A record of `unguard` must never apply to a directory that the module does not have.
+fn fuzz_edit_record(input: &[u8]) -> bool {
+    let scratch = Scratch::new();
+    scratch.write("unguarded/pg.json", input);
+    let record = EditRecord::load(scratch.path(), "pg", &[]);
+    assert!(!matches!(record, Ok(Some(_))));
+    if let Ok(record) = serde_json::from_slice::<EditRecord>(input) {
+        // This parses the recorded identities, and only reads from the recorded paths.
+        record.find_lost_identity();
+    }
+    record.is_ok()
+}
+
+fn build_edit_record_seeds() -> Vec<Vec<u8>> {
+    let identity = String::from_utf8_lossy(&build_replica_metadata_seeds()[0]).into_owned();
+    let directory = json!({"path": "/nonexistent", "filesystem": 1, "identity": identity});
+    serialize_json_seeds([json!({"schema": 1, "since": [1, 2], "directories": [directory]})])
 }
 
 /// Whatever a module's event log contains, an event that is appended must be readable.
