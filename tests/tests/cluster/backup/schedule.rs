@@ -2,8 +2,52 @@
 
 use super::{run, wait_until, with_witness};
 use crate::SCENARIO_TIMEOUT;
-use tests::cluster::Site;
+use tests::cluster::{Node, Site};
 use tests::lab::run_scenario;
+
+/// Waits until the metric `understudy_backup_NAME` matches the regular expression `value`.
+fn wait_for_metric(node: &Node, name: &str, value: &str) {
+    let pattern = format!(r#"understudy_backup_{name}\{{module="ledger"\}} {value}(\.0)?"#);
+    let scrape = "curl -sS http://127.0.0.1:7480/metrics";
+    wait_until(node, &format!("{scrape} | grep -Ex '{pattern}'"));
+}
+
+#[test]
+fn missed_backup_is_reported_and_made_up_for() {
+    run_scenario("c-backup-overdue", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        run(
+            a,
+            r#"understudy stop ledger --node b; cd $CONFIG
+            printf '#!/bin/sh\necho $UNDERSTUDY_EVENT >> %s/events\n' $LAB > $LAB/notify; chmod 755 $LAB/notify
+            printf '[backup]\nschedule = "0 3 * * *"\ncommand = ["/bin/true"]\n' >> modules/ledger/module.toml
+            printf '[notify]\ncommand = ["%s/notify"]\n' $LAB >> cluster.toml
+            understudy config apply"#,
+        );
+        wait_for_metric(a, "overdue", "0");
+
+        // Make the schedule two days old on both nodes, instead of waiting.
+        for node in [a, b] {
+            let history = "$CONFIG/../state/backup/ledger/history.json";
+            wait_until(node, &format!("[ -e {history} ]"));
+            run(
+                node,
+                &format!(
+                    r#"sed -i 's/"since":"[^"]*"/"since":"'$(date -ud '2 days ago' +%FT%TZ)'"/' {history}"#
+                ),
+            );
+            node.reexecute_daemon();
+        }
+        wait_for_metric(a, "overdue", "1");
+        wait_until(a, "understudy status | grep 'backup of ledger is overdue'");
+        wait_until(a, "grep backup_failed events");
+
+        run(a, "understudy start ledger --node b");
+        wait_until(a, "understudy status --check && grep backup_solved events");
+        wait_for_metric(a, "overdue", "0");
+    });
+}
 
 #[test]
 fn schedule_follows_the_secondary_and_reports_failures() {
@@ -22,6 +66,7 @@ fn schedule_follows_the_secondary_and_reports_failures() {
             understudy config apply"#,
         );
         wait_until(a, "understudy status | grep 'backup    last success'");
+        wait_for_metric(a, "last_success_timestamp_seconds", "[1-9][0-9.]{9,}");
         run(a, "[ \"$(sort -u runs)\" = b ]; touch broken");
         for node in [a, b] {
             wait_until(
@@ -30,12 +75,14 @@ fn schedule_follows_the_secondary_and_reports_failures() {
             );
         }
         wait_until(a, "grep backup_failed events");
+        wait_for_metric(a, "failures", "[1-9][0-9]*");
         run(a, "fails 1 '' understudy backup ledger; rm broken");
         wait_until(a, "understudy status --check && grep backup_solved events");
 
         // A backup survives a restart of the daemon.
         run(b, "touch hold");
         wait_until(b, "understudy status | grep 'running on b'");
+        wait_for_metric(a, "running", "1");
         b.reexecute_daemon();
         wait_until(b, "understudy status | grep 'running on b'");
         run(

@@ -12,9 +12,10 @@ use tests::cluster::{Clients, Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::Lab;
 
-const PAGES: [&str; 2] = [
+const PAGES: [&str; 3] = [
     include_str!("../../../../docs/changing-configuration.md"),
     include_str!("../../../../docs/moving.md"),
+    include_str!("../../../../docs/switchover.md"),
 ];
 
 /// The names in the manual, and those in the test cluster.

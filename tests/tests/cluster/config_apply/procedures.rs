@@ -54,6 +54,20 @@ fn checks_addresses_and_timings_change_without_restarting_the_application() {
 }
 
 #[test]
+fn switchover_to_a_named_node_can_be_repeated() {
+    run_scenario("c-swap-to", SCENARIO_TIMEOUT, |lab| {
+        const COMMAND: &str = "understudy swap db --to node2";
+        let bench = Bench::start(lab, "c-swap-to", with_witness());
+        bench.run_task("swap --to", &bench.site.nodes[0], COMMAND);
+        bench.site.wait_in_sync_with_primary(1);
+        let pids = bench.list_pids();
+        bench.run_task("repeat swap --to", &bench.site.nodes[0], COMMAND);
+        assert_eq!(bench.list_pids(), pids);
+        bench.finish();
+    });
+}
+
+#[test]
 fn engine_setting_costs_one_switchover() {
     run_scenario("c-apply-swap", SCENARIO_TIMEOUT, |lab| {
         let bench = Bench::start(lab, "c-apply-swap", with_witness());
