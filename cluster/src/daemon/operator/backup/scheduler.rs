@@ -7,7 +7,7 @@ use crate::daemon::node::Node;
 use crate::daemon::operator::status::is_reachable;
 use crate::module::process::Process;
 use cluster_config::{Backup, Module};
-use cluster_core::failover::{ReasonCode, State};
+use cluster_core::failover::{Readiness, ReasonCode, State};
 use fsrepl::backup::BackupLock;
 use fsrepl::panics::catch_panic;
 use std::collections::BTreeMap;
@@ -100,8 +100,13 @@ impl ModuleSchedule {
         let due = self
             .history
             .find_due_time(|time| backup.schedule.find_next_after(time));
-        let is_secondary = (node.status_store.local_module_status(&module.name))
-            .is_some_and(|local| local.state == State::Second && !local.restore.is_in_progress());
+        // A backup during a resync would fail, so a due one waits for the resync to end.
+        let is_ready_secondary =
+            (node.status_store.local_module_status(&module.name)).is_some_and(|local| {
+                local.state == State::Second
+                    && local.readiness == Readiness::Ready
+                    && !local.restore.is_in_progress()
+            });
         let is_busy = || {
             running.is_some()
                 || self.process.is_some()
@@ -112,7 +117,7 @@ impl ModuleSchedule {
                 .is_some_and(|(previous, at)| previous == due && at.elapsed() < RESPAWN_DELAY)
         };
         if let Some(due) =
-            due.filter(|due| *due <= now && is_secondary && !is_busy() && !is_repeated(*due))
+            due.filter(|due| *due <= now && is_ready_secondary && !is_busy() && !is_repeated(*due))
         {
             self.spawned = Some((due, Instant::now()));
             match self.spawn_backup(node, module) {
