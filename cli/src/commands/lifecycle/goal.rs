@@ -202,6 +202,8 @@ impl Goal {
         let is_blocking = BLOCKING_REASON_CODES
             .iter()
             .any(|code| node_status.reason_code == *code);
+        let was_unreachable =
+            (self.before.state_on_node(&node_status.node)).is_some_and(|before| !before.reachable);
         match node_status.state.known() {
             _ if self.has_failed_too_often(node_status) => Progress::Failed(reason()),
             // `trouble` is set when the node keeps retrying and failing for the same reason.
@@ -209,6 +211,8 @@ impl Goal {
                 Progress::Blocked(reason())
             }
             _ if node_status.is_in_transition() => Progress::Pending,
+            // The first status of a node that was unreachable may predate the command.
+            Some(State::Stop) if was_unreachable => Progress::Blocked(reason()),
             Some(State::Stop) if self.has_changed_state(node_status) => Progress::Failed(reason()),
             Some(State::Wait) if is_blocking => Progress::Blocked(reason()),
             _ => Progress::Pending,
