@@ -113,9 +113,10 @@ impl ReplicatedDir {
                 && self.is_name_excluded(*dir, open_dir.as_fd(), name)
         };
         let names = self.objects.excluded_names.names_of(id);
-        stat.st_nlink > 0
-            && names.len() as u64 >= stat.st_nlink
-            && names.iter().filter(|name| excluded(name)).count() as u64 >= stat.st_nlink
+        let links = stat.st_nlink as usize;
+        links > 0
+            && names.len() >= links
+            && names.iter().filter(|name| excluded(name)).count() >= links
     }
 
     /// Records that the object has a name that is not excluded. The caller holds the lock of the

@@ -332,9 +332,9 @@ impl Objects {
         if id == ObjectId::ROOT && stat.st_nlink > 2 {
             credentials::switch_to_root();
             let meta_dir = rustix::fs::statat(&*self.root, META_DIR, AtFlags::SYMLINK_NOFOLLOW);
-            stat.st_nlink -= u64::from(
-                meta_dir.is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory),
-            );
+            if meta_dir.is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory) {
+                stat.st_nlink -= 1;
+            }
         }
     }
 
