@@ -7,7 +7,10 @@
 use super::mountinfo::{self, Mount};
 use crate::limits::STALE_MOUNTS;
 use crate::sys::{enter_new_mount_namespace, run_in_disposable_thread};
-use rustix::fs::{Mode, OFlags, StatVfsMountFlags, fstatvfs};
+use rustix::fs::{
+    Mode, OFlags, StatVfsMountFlags, XattrFlags, fremovexattr, fsetxattr, fstatvfs, getxattr,
+};
+use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -20,6 +23,8 @@ use std::path::{Path, PathBuf};
 const SOURCE: &str = "understudy-scratch";
 /// With this option, `chown -R` does not copy the content of the files. Some kernels reject it.
 const METADATA_ONLY_COPIES: &str = ",metacopy=on,redirect_dir=on";
+/// The kernel's limit for the value of an extended attribute.
+const MAX_ACL_BYTES: usize = 64 << 10;
 
 pub(super) fn is_scratch_layer(mount: &Mount) -> bool {
     mount.fs_type == "overlay" && mount.source == Path::new(SOURCE)
@@ -41,7 +46,8 @@ pub fn is_mounted(dir: &Path) -> bool {
 /// Mounts a scratch layer on `dir`. Its changes are stored in the new directory `storage`.
 ///
 /// # Errors
-/// `dir` is not write-protected, or the file system of `storage` cannot hold an overlay.
+/// `dir` is not write-protected, or the file system of `storage` cannot hold an overlay or the
+/// ACLs of `dir`.
 pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
     mountinfo::reject_untrusted_symlink(dir)?;
     // Descriptors need no escaping in the options, and cannot be redirected after the check.
@@ -57,10 +63,8 @@ pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
     };
     let (upper, work) = (create("upper")?, create("work")?);
     let path_of = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
-    // The root of an overlay has the owner and mode of the upper directory.
-    let root = fs::metadata(path_of(&lower))?;
-    fchown(&upper, Some(root.uid()), Some(root.gid()))?;
-    upper.set_permissions(root.permissions())?;
+    // The root of an overlay has the permissions of the upper directory.
+    copy_permissions(&path_of(&lower), &upper)?;
     let (upper, work) = (OwnedFd::from(upper), OwnedFd::from(work));
     let [lower_path, upper_path, work_path] = [&lower, &upper, &work].map(path_of);
     let mount_with = |extra: &str| -> io::Result<()> {
@@ -71,6 +75,26 @@ pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
         Ok(mount(SOURCE, &lower_path, "overlay", flags, &*options)?)
     };
     mount_with(METADATA_ONLY_COPIES).or_else(|_| mount_with(""))
+}
+
+/// Copies the owner, mode and ACLs of a directory. With an ACL, the group bits of the mode are its
+/// mask, so the mode alone could give the owning group more access.
+fn copy_permissions(from: &str, to: &File) -> io::Result<()> {
+    let metadata = fs::metadata(from)?;
+    fchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
+    let mut acl = vec![0_u8; MAX_ACL_BYTES];
+    for name in ["system.posix_acl_access", "system.posix_acl_default"] {
+        match getxattr(from, name, &mut acl[..]) {
+            Ok(len) => fsetxattr(to, name, &acl[..len], XattrFlags::empty())?,
+            // `to` may have inherited an ACL from its parent.
+            Err(Errno::NODATA | Errno::OPNOTSUPP) => match fremovexattr(to, name) {
+                Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
+                Err(err) => return Err(err.into()),
+            },
+            Err(err) => return Err(err.into()),
+        }
+    }
+    to.set_permissions(metadata.permissions())
 }
 
 /// Unmounts the scratch layers on top of `dir`. A process that still uses one keeps its files, and
