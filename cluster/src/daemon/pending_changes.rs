@@ -4,6 +4,7 @@
 //! The functions read files and query engines, so they must not run on a module's thread.
 
 use super::node::Node;
+use super::session_renewal;
 use crate::api::apply::WHOLE_MODULE;
 use crate::engine::{
     EngineSpec, RunningSettings, SettingsRequest, is_daemon_managed, request_settings,
@@ -21,6 +22,7 @@ use cluster_config::{Cluster, Module, Quorum};
 use fsrepl::engine::control::list_running_engines;
 use fsrepl::engine::options::DirectoryOptions;
 use fsrepl_net::wire::KeyRing;
+use fsrepl_types::report::Failure;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -74,6 +76,11 @@ impl Files {
             other_farms,
         })
     }
+
+    /// Returns true if the files configure the module `name` on this node.
+    pub fn has_module(&self, name: &str) -> bool {
+        self.modules.iter().any(|module| module.name == name)
+    }
 }
 
 /// Returns every difference between `files` and the running processes, with its module or `None`
@@ -120,7 +127,7 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
     engines.retain(|name| node.modules.get(name).is_none() && is_daemon_managed(run, name));
     let loaded = (node.modules.names().into_iter()).map(|name| (name, ModuleRestart));
     for (name, activation) in loaded.chain(engines.into_iter().map(|name| (name, RestoreModule))) {
-        if files.modules.iter().all(|module| module.name != name) {
+        if !files.has_module(&name) {
             let mut found = KeyChanges::default();
             if files.other_farms.contains(&name) && node.modules.farms.lock().contains_key(&name) {
                 // A reload stops this node's part of the farm.
@@ -189,27 +196,26 @@ pub fn list_unreported_engines(node: &Node) -> Vec<String> {
     names
 }
 
-/// Returns the PID and the settings of the module's engine, or `None` if there is none or it does
-/// not respond.
-pub fn query_engine(node: &Node, module: &str) -> Option<(u32, Arc<RunningSettings>)> {
+/// Returns the settings of the module's engine, or `None` if there is none or it does not respond.
+pub fn query_engine(node: &Node, module: &str) -> Option<Arc<RunningSettings>> {
     let pid = node.status_store.local_module_status(module)?.engine_pid?;
-    let is_current = |(known, _): &(u32, Arc<RunningSettings>)| *known == pid;
-    let cached = node.running.engines.lock().get(module).cloned();
-    if let Some(entry) = cached.filter(is_current) {
-        return Some(entry);
-    }
-    let response = request_settings(&node.config.paths.run, module, SettingsRequest::Report {});
-    let reported = (pid, Arc::new(response.ok()?));
-    let mut engines = node.running.engines.lock();
-    // A concurrent reload may have stored newer settings.
-    let entry = (engines.get(module).cloned().filter(is_current)).unwrap_or(reported);
-    engines.insert(module.to_owned(), entry.clone());
-    Some(entry)
+    node.running.engines.get_or_query(module, pid, || {
+        request_settings(&node.config.paths.run, module, SettingsRequest::Report {}).ok()
+    })
+}
+
+/// Makes the engine of `module` reread its specification and its keys, and returns its settings.
+pub fn reload_engine(node: &Node, module: &str) -> Result<RunningSettings, Failure> {
+    let response = request_settings(&node.config.paths.run, module, SettingsRequest::Reload {});
+    // After a timeout, the engine may still carry out the request.
+    node.running.engines.invalidate(module);
+    session_renewal::schedule_check(node);
+    response
 }
 
 fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &Module) {
     // The status reports an unresponsive engine, and one from before an upgrade, separately.
-    let Some((_, running)) = query_engine(node, &module.name) else {
+    let Some(running) = query_engine(node, &module.name) else {
         return;
     };
     // A new field does not compile until it has been classified here.
@@ -282,12 +288,15 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
         DaemonRestart,
     );
     found.compare_optional("keep_budget", keep_budget, &new.keep_budget, Switchover);
-    found.compare(
-        "virtual_ip",
-        &(leased_ips, reset_ips),
-        &(&new.leased_ips, &new.reset_ips),
-        DaemonRestart,
-    );
+    // A change of a `[[virtual_ip]]` table explains this difference, and needs the same action.
+    if !(found.changes.iter()).any(|one| one.key.starts_with("virtual_ip.")) {
+        found.compare(
+            "virtual_ip",
+            &(leased_ips, reset_ips),
+            &(&new.leased_ips, &new.reset_ips),
+            DaemonRestart,
+        );
+    }
 }
 
 /// Clears the settings of volumes that apply only when an image is created.

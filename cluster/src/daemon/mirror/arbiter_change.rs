@@ -19,7 +19,6 @@ impl Mirror {
         // The engine needs the new arbiter before the failover lease moves there.
         if !is_suspended && self.engine.is_some() {
             self.update_settings_of_running_engine();
-            self.node.running.engines.lock().remove(&self.module.name);
         }
         self.feed_event_to_controller(Event::ArbiterSuspended(is_suspended));
     }

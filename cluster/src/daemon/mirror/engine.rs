@@ -3,6 +3,7 @@
 use super::super::mailbox::ModuleMessage;
 use super::fence::FenceError;
 use super::{APP_KILL_TIMEOUT, ENGINE_KILL_TIMEOUT, ENGINE_RETIRE_TIMEOUT, Mirror};
+use crate::daemon::pending_changes::reload_engine;
 use crate::daemon::warnings::runs_different_binary;
 use crate::engine::{
     Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SettingsRequest, request_settings,
@@ -120,14 +121,10 @@ impl Mirror {
             }
         });
         let cause = match written {
-            Ok(()) if is_reachable => {
-                let response = request_settings(&paths.run, module, SettingsRequest::Reload {});
-                crate::daemon::session_renewal::schedule_check(&self.node);
-                match response {
-                    Ok(_) => return,
-                    Err(failure) => failure.without_hint(),
-                }
-            }
+            Ok(()) if is_reachable => match reload_engine(&self.node, module) {
+                Ok(_) => return,
+                Err(failure) => failure.without_hint(),
+            },
             Err(err) if err.kind() != std::io::ErrorKind::NotFound => err.to_string(),
             _ => return,
         };

@@ -7,6 +7,7 @@ mod backup_sessions;
 mod changes;
 mod config;
 mod console;
+mod engine_cache;
 mod maintenance;
 mod modules;
 mod peers;

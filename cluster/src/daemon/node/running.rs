@@ -1,6 +1,7 @@
 //! The parts of the running configuration that change while the daemon runs, and the result of
 //! their last comparison with the files.
 
+use super::engine_cache::EngineCache;
 use crate::api::status::ConfigStatus;
 use crate::engine::RunningSettings;
 use crate::io_queue::IoQueue;
@@ -22,9 +23,8 @@ pub struct RunningConfig {
     pub reloads: AtomicU64,
     /// The result of the last comparison, which is also sent to the other nodes.
     pub status: Arc<RwLock<ConfigStatus>>,
-    /// The PID and the settings of each module's last queried engine. They change only at this
-    /// daemon's request, so one query for each engine is enough.
-    pub engines: Mutex<BTreeMap<String, (u32, Arc<RunningSettings>)>>,
+    /// The settings that each module's engine has reported.
+    pub engines: EngineCache<RunningSettings>,
     /// Wakes the thread that reopens outdated replication sessions.
     pub is_session_check_due: Arc<EventFlag>,
     /// The modules with an outdated replication session, and when each was first found.
@@ -38,8 +38,7 @@ pub struct RunningConfig {
 impl RunningConfig {
     /// Returns the directories that the engine with this PID replicates, if it has been queried.
     pub fn directories_of_engine(&self, module: &str, pid: u32) -> Option<Vec<PathBuf>> {
-        let engines = self.engines.lock();
-        let (_, settings) = engines.get(module).filter(|(known, _)| *known == pid)?;
+        let settings = self.engines.get(module, pid)?;
         let directories = settings.spec.directories.iter();
         Some(directories.map(|one| one.path.clone()).collect())
     }

@@ -5,7 +5,7 @@ use crate::api::SCHEMA;
 use crate::api::keys::{KeyUpdate, NodeKeys};
 use crate::arbiter::QuorumClient;
 use crate::daemon::node::Node;
-use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine};
+use crate::daemon::pending_changes::{CLUSTER_KEY, WITNESS_KEY, query_engine, reload_engine};
 use crate::daemon::{config_monitor, session_renewal};
 use crate::engine::is_daemon_managed;
 use crate::engine::{RunningSettings, SettingsRequest, load_key_ring, request_settings};
@@ -16,7 +16,6 @@ use fsrepl::engine::control::list_running_engines;
 use fsrepl_net::wire::{Key, KeyRing};
 use fsrepl_types::report::{Failure, FailureKind};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
@@ -107,7 +106,7 @@ pub fn reload_keys(node: &Node) -> Result<Vec<&'static str>, Failure> {
 
 /// Makes the engine of `module` reread its key files, if it has other keys than the daemon.
 fn update_engine(node: &Node, module: &str) {
-    let Some((pid, running)) = query_engine(node, module) else {
+    let Some(running) = query_engine(node, module) else {
         return;
     };
     let has_current_keys = running.cluster_key == KeyFingerprints::of(&node.peers.keys.key_ring())
@@ -116,14 +115,10 @@ fn update_engine(node: &Node, module: &str) {
     if has_current_keys {
         return;
     }
-    let response = request_settings(&node.config.paths.run, module, SettingsRequest::Reload {});
-    session_renewal::schedule_check(node);
-    let mut engines = node.running.engines.lock();
-    match response {
-        Ok(settings) => drop(engines.insert(module.to_owned(), (pid, Arc::new(settings)))),
+    match reload_engine(node, module) {
+        // The status lists the replicated paths from the cached report.
+        Ok(_) => drop(query_engine(node, module)),
         Err(err) => {
-            // The engine may still carry out the request, so its settings are unknown.
-            engines.remove(module);
             tracing::warn!(module, %err, "failed to pass the keys to the replication engine");
         }
     }
@@ -237,19 +232,11 @@ fn confirm_keys(node: &Node, kind: KeyKind) -> Result<NodeKeys, Failure> {
         ));
     }
     let (keys, run) = (KeyFingerprints::of(&ring), &node.config.paths.run);
-    let has_keys = |module: &str, request| {
-        request_settings(run, module, request)
-            .is_ok_and(|engine| kind.is_confirmed_by(&engine, &keys))
-    };
+    let has_keys = |engine| kind.is_confirmed_by(&engine, &keys);
+    // An engine that was starting during the last update may have read the previous file.
     let confirms = |module: &str| {
-        if has_keys(module, SettingsRequest::Report {}) {
-            return true;
-        }
-        // An engine that was starting during the last update may have read the previous file.
-        let is_updated = has_keys(module, SettingsRequest::Reload {});
-        node.running.engines.lock().remove(module);
-        session_renewal::schedule_check(node);
-        is_updated
+        request_settings(run, module, SettingsRequest::Report {}).is_ok_and(has_keys)
+            || reload_engine(node, module).is_ok_and(has_keys)
     };
     let deadline = Instant::now() + CONFIRM_TIMEOUT;
     while let Some(module) = (list_running_engines(run).into_iter())
