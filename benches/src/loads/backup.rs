@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tests::cluster::{MODULE, Node, Setup, Site};
+use tests::cluster::{MODULE, Node, REACTION_TIMEOUT, Setup, Site};
 use tests::lab::{Lab, understudy_binary};
 
 const WITHOUT_VIEW: &str = "no view";
@@ -136,6 +136,7 @@ impl FileCluster {
         let lab = Lab::new(&format!("backup-{files}"));
         let setup = Setup {
             profile: "virtual",
+            witness: true,
             ..Setup::default()
         };
         let mut site = catch_panic(&lab, || Site::create_without_starting(&lab, setup))?;
@@ -177,7 +178,7 @@ impl FileCluster {
     }
 
     /// Backs the tree up twice, deletes it, fails over, and returns the seconds that its restore takes.
-    fn measure_restore(self, files: u32) -> Result<f64> {
+    fn measure_restore(mut self, files: u32) -> Result<f64> {
         let (lab, data) = (
             self.lab.dir.display(),
             self.site.nodes[0].data[0].display().to_string(),
@@ -209,12 +210,12 @@ impl FileCluster {
             .wait()?;
         run(&self.site.nodes[0], format!("rm -rf {data}/tree"))?;
         catch_panic(&self.lab, || {
-            self.site.nodes[0].run_cli(["stop", MODULE, "--node", "a"])
+            self.site.nodes[0].run_cli(["sync", MODULE]);
+            self.site.power_off(0);
+            self.site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+            self.site.power_on(0);
+            self.site.wait_in_sync_with_primary(1);
         })?;
-        catch_panic(&self.lab, || {
-            self.site.nodes[0].run_cli(["start", MODULE, "--node", "a"])
-        })?;
-        catch_panic(&self.lab, || self.site.wait_in_sync_with_primary(1))?;
         let began = Instant::now();
         run(
             &self.site.nodes[1],
@@ -238,7 +239,7 @@ impl FileCluster {
 
 impl Load for ManyFiles {
     fn description(&self) -> &'static str {
-        "the pause of writes when a backup begins, and a restore with restic after `rm -rf` and a switchover"
+        "the pause of writes when a backup begins, and a restore with restic after `rm -rf` and a failover"
     }
 
     fn metrics(&self) -> &'static [Metric] {
