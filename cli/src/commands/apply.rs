@@ -7,7 +7,7 @@ use cluster::api::apply::{ApplyRequest, Source, WHOLE_MODULE};
 use cluster::api::codes::FailureCode;
 use cluster::apply::plan::{Interruption, InterruptionKind, Plan, PlannedChange, Purpose};
 use cluster::apply::{Coordinator, Event, Transport};
-use cluster_config::push::find_previous_dir;
+use cluster_config::push::{compute_revision, find_previous_dir, pack_config_dir};
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
@@ -54,9 +54,10 @@ pub fn apply_config(
         return Ok(Applied { plan, started_at });
     }
     if plan.needs_confirmation() {
-        let effect = match plan.interruptions.is_empty() {
-            true => "it discards changes to the files of a node",
-            false => "it interrupts a service",
+        let effect = match (plan.interruptions.is_empty(), plan.overwritten.is_empty()) {
+            (true, _) => "it discards changes to the files of a node",
+            (false, true) => "it interrupts a service",
+            (false, false) => "it interrupts a service and discards changes to the files of a node",
         };
         confirm(
             "cannot apply the configuration",
@@ -74,9 +75,12 @@ pub fn apply_config(
     // Any later signal terminates the process.
     terminal.is_cancelled.store(true, Ordering::SeqCst);
     result.map_err(|mut failure| {
-        if is_edit && failure.reason_code() == FailureCode::RolledBack.to_string() {
-            let saved = find_previous_dir(&global.config);
-            failure.hint = format!("the rejected files are in {}", saved.display());
+        let saved = find_previous_dir(&global.config);
+        let has_rejected_files =
+            pack_config_dir(&saved).is_ok_and(|files| compute_revision(&files) == plan.revision);
+        if is_edit && failure.kind == FailureKind::Failed && has_rejected_files {
+            let saved = saved.display();
+            failure.hint = format!("{}; the rejected files are in {saved}", failure.hint);
         }
         failure
     })?;
@@ -202,15 +206,18 @@ fn render_plan(plan: &Plan, lists_steps: bool) -> Vec<String> {
         }
     };
     let mut changes: Vec<String> = plan.changes.iter().map(describe_change).collect();
-    if changes.is_empty() && plan.has_changes() {
+    if changes.is_empty() && !plan.outdated.is_empty() {
         changes.push(format!(
             "no setting changes; the files are copied to {}",
             join_sorted(&plan.outdated)
         ));
     }
     add_section("Changes", changes);
-    let absent = (plan.absent.iter())
-        .map(|node| format!("{node} is unreachable, and catches up when it returns"));
+    let absent = (plan.absent.iter()).map(|node| {
+        format!(
+            "{node} is unreachable; when it returns, it catches up unless that needs confirmation"
+        )
+    });
     let overwritten = plan.overwritten.iter().map(|node| {
         format!("{node} has other changes, which are discarded; see `understudy config diff`")
     });

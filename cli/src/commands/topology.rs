@@ -9,6 +9,7 @@ use cluster::api::apply::{ApplyRequest, ModuleReport, NodeReport, NodeStep, Sour
 use cluster::apply::plan::{Plan, Purpose, Step};
 use cluster_config::ModuleKind;
 use cluster_config::topology::TopologyEdit;
+use cluster_core::failover::State;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
@@ -82,35 +83,58 @@ pub fn move_module(args: &ModuleMoveArgs, global: &Global) -> EngineResult {
         &args.options,
         global,
     )?;
+    let Some(started_at) = applied.started_at.filter(|_| !args.no_wait) else {
+        return Ok(());
+    };
     let starts_new_node =
         |step: &Step| matches!(step, Step::Start { nodes, .. } if nodes.contains(to));
-    let replaces_replica = applied.plan.steps.iter().any(starts_new_node)
-        && (inspect_module_on_new_node(args, global))
-            .is_none_or(|one| one.kind == ModuleKind::Mirror);
-    match applied.started_at {
-        Some(since) if replaces_replica && !args.no_wait => {
-            wait_until_protected(args, since, global)
-        }
-        _ => Ok(()),
+    // A repeated command does not know since when the module has been unprotected.
+    let since = (applied.plan.steps.iter().any(starts_new_node)).then_some(started_at);
+    let report = inspect_module_on_new_node(args, global).map_err(|failure| {
+        let hint =
+            format!("keep the data on {from}, and repeat the command when {to} is reachable");
+        failure.wrap(format!("cannot confirm that {module} runs on {to}"), &hint)
+    })?;
+    let is_unprotected = report.is_some_and(|one| {
+        one.kind == ModuleKind::Mirror
+            && (since.is_some() || (one.state != State::Stop && !is_protected(&one)))
+    });
+    match is_unprotected {
+        true => wait_until_protected(args, since, global),
+        false => Ok(()),
     }
 }
 
-fn inspect_module_on_new_node(args: &ModuleMoveArgs, global: &Global) -> Option<ModuleReport> {
+/// Returns true if the mirror is in sync with its peer, in either role.
+fn is_protected(report: &ModuleReport) -> bool {
+    report.is_standing_by() || report.state == State::Prim
+}
+
+fn inspect_module_on_new_node(
+    args: &ModuleMoveArgs,
+    global: &Global,
+) -> Result<Option<ModuleReport>, Failure> {
     let request = Request::Apply(ApplyRequest::without_lock(
         Some(args.to.clone()),
         NodeStep::Inspect,
     ));
-    let mut report: NodeReport = node::call_daemon(global, &request, node::REQUEST_TIMEOUT).ok()?;
-    report.modules.remove(&args.module)
+    let mut report: NodeReport = node::call_daemon(global, &request, node::REQUEST_TIMEOUT)?;
+    Ok(report.modules.remove(&args.module))
 }
 
 /// Waits for the first copy to the new node, and reports how long the mirror had no secondary.
-fn wait_until_protected(args: &ModuleMoveArgs, since: Instant, global: &Global) -> EngineResult {
+fn wait_until_protected(
+    args: &ModuleMoveArgs,
+    since: Option<Instant>,
+    global: &Global,
+) -> EngineResult {
     let ModuleMoveArgs {
         module, from, to, ..
     } = args;
-    let is_in_sync =
-        || inspect_module_on_new_node(args, global).is_some_and(|one| one.is_standing_by());
+    let is_in_sync = || {
+        inspect_module_on_new_node(args, global)
+            .is_ok_and(|one| one.as_ref().is_some_and(is_protected))
+    };
     let deadline = Instant::now() + args.options.timeout;
     while !is_in_sync() {
         if Instant::now() >= deadline {
@@ -123,15 +147,18 @@ fn wait_until_protected(args: &ModuleMoveArgs, since: Instant, global: &Global) 
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    let seconds = since.elapsed().as_secs_f64();
+    let seconds = since.map(|since| since.elapsed().as_secs_f64());
     if global.json {
         let event =
             json!({ "event": "protected", "module": module, "unprotected_seconds": seconds });
         output::print_json(&event);
     } else {
+        let duration = seconds.map_or_else(String::new, |seconds| {
+            format!(", after {module} was unprotected for at most {seconds:.1} s")
+        });
         output::print_line(&format!(
-            "{to} is in sync, after {module} was unprotected for at most {seconds:.1} s. To make the old \
-             copy an ordinary directory, run `understudy release {module}` on {from}"
+            "{to} is in sync{duration}. To make the old copy an ordinary directory, run \
+             `understudy release {module}` on {from}"
         ));
     }
     Ok(())

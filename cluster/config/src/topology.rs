@@ -6,6 +6,7 @@
 use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR};
 use crate::push::FileImage;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use toml_edit::{Array, DocumentMut, Item, Table, Value};
 
 /// An edit of the configuration.
@@ -72,9 +73,23 @@ fn module_of(file: &FileImage) -> Option<&str> {
     }
 }
 
-fn lists_node(module: &DocumentMut, node: &str) -> bool {
+fn list_nodes(module: &DocumentMut) -> impl Iterator<Item = &str> {
     let nodes = module.get("nodes").and_then(Item::as_array);
-    (nodes.into_iter().flat_map(Array::iter)).any(|one| one.as_str() == Some(node))
+    (nodes.into_iter().flat_map(Array::iter)).filter_map(Value::as_str)
+}
+
+fn lists_node(module: &DocumentMut, node: &str) -> bool {
+    list_nodes(module).any(|one| one == node)
+}
+
+/// Returns the names of the nodes of each mirror in `files`. An invalid file is skipped.
+pub fn list_mirror_nodes(files: &[FileImage]) -> BTreeMap<String, Vec<String>> {
+    let read = |file: &FileImage| {
+        let (name, module) = (module_of(file)?, parse(file).ok()?);
+        let nodes = list_nodes(&module).map(str::to_owned).collect();
+        (module.get("kind")?.as_str()? == "mirror").then(|| (name.to_owned(), nodes))
+    };
+    files.iter().filter_map(read).collect()
 }
 
 /// Returns the `[[node]]` tables, which may also be written as an array of inline tables.

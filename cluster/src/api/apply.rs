@@ -243,7 +243,7 @@ pub struct NodePreview {
     pub revision: String,
     /// True if the node already has these files.
     pub is_installed: bool,
-    /// True if installing them would discard edits that were never loaded.
+    /// True if installing them would discard edits that no other node has.
     pub has_local_edits: bool,
     /// True if a module is valid only with the new `cluster.toml`, so that a reload would fail.
     pub needs_new_daemon: bool,
@@ -251,7 +251,11 @@ pub struct NodePreview {
     pub members: Vec<String>,
     /// The names of the nodes of each module in the configuration.
     pub modules: BTreeMap<String, Vec<String>>,
+    /// The names of the nodes of each mirror in the node's last applied configuration.
+    pub applied_mirrors: BTreeMap<String, Vec<String>>,
     pub changes: Vec<PreviewedChange>,
+    /// The modules whose engine has not reported its settings, so that `changes` may be incomplete.
+    pub unconfirmed_engines: Vec<String>,
     /// The results of the node's checks that do not prevent the change.
     pub warnings: Vec<String>,
 }

@@ -60,7 +60,8 @@ impl<'a> Coordinator<'a> {
     ///
     /// # Errors
     /// With the code `rolled_back`, a step has failed and the previous configuration is in effect
-    /// again. With any other code, either nothing was changed or the rollback has failed too.
+    /// again on every node. With any other code, either nothing was changed or the rollback is
+    /// incomplete.
     pub fn execute(mut self, confirmed: &Plan) -> Result<(), Failure> {
         // Concurrent runs lock the nodes in the same order, so that one of them succeeds.
         let mut nodes = confirmed.nodes.clone();
@@ -168,15 +169,29 @@ impl<'a> Coordinator<'a> {
                 ignores_failures: true,
                 ..expected
             };
-            self.run.perform(&survey, &plan, &self.target, &expected)
+            self.run.perform(&survey, &plan, &self.target, &expected)?;
+            Ok(nodes.iter().find(|node| !plan.nodes.contains(node)))
         };
         let (reason, result) = (describe_cause(cause), { attempt }());
         match result {
-            Ok(()) => {
+            Ok(None) => {
                 let reason = format!("{reason}; the previous configuration is in effect again");
-                Failure::new(FailureKind::Failed, OPERATION, reason, "")
+                let hint = "remove the cause, and apply the change again";
+                Failure::new(FailureKind::Failed, OPERATION, reason, hint)
                     .with_code(FailureCode::RolledBack)
             }
+            Ok(Some(absent)) => Failure::new(
+                FailureKind::Failed,
+                OPERATION,
+                format!(
+                    "{reason}; the reachable nodes have the previous configuration again, but \
+                     {absent} is unreachable and may still have the rejected one"
+                ),
+                format!(
+                    "when {absent} has returned, check with `understudy config diff` that it has \
+                     caught up"
+                ),
+            ),
             Err(failure) => Failure::new(
                 FailureKind::Failed,
                 OPERATION,

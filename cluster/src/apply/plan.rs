@@ -282,6 +282,12 @@ fn summarize(survey: &Survey, purpose: &Purpose) -> Plan {
         }
         let warnings = preview.warnings.iter();
         (plan.warnings).extend(warnings.map(|warning| format!("{node}: {warning}")));
+        plan.warnings
+            .extend(preview.unconfirmed_engines.iter().map(|module| {
+                format!(
+                    "{node}: the engine of {module} does not respond, so its settings are unknown"
+                )
+            }));
         for one in &preview.changes {
             let known = plan.changes.iter_mut().find(|known| {
                 (&known.module, &known.key, &known.change) == (&one.module, &one.key, &one.change)
@@ -301,6 +307,29 @@ fn summarize(survey: &Survey, purpose: &Purpose) -> Plan {
 }
 
 impl Survey {
+    /// Describes a part of the configuration that is not in effect on `node`, given a later preview
+    /// of it. An engine that was unresponsive before the change is ignored, like any existing problem.
+    pub fn find_pending_change(&self, node: &str, now: &NodePreview) -> Option<String> {
+        if !now.is_installed {
+            return Some(format!("{node} has other files"));
+        }
+        if let Some(change) = now.changes.first() {
+            let module = change.module.as_deref().unwrap_or("cluster.toml");
+            return Some(format!(
+                "{} of {module} is not in effect on {node}",
+                change.key
+            ));
+        }
+        let was_unresponsive = |module: &String| {
+            (self.previews.iter())
+                .any(|(at, one)| at == node && one.unconfirmed_engines.contains(module))
+        };
+        (now.unconfirmed_engines
+            .iter()
+            .find(|module| !was_unresponsive(module)))
+        .map(|module| format!("the engine of {module} on {node} does not report its settings"))
+    }
+
     fn report(&self, node: &str) -> Option<&NodeReport> {
         self.reports.iter().find(|report| report.node == node)
     }
@@ -349,13 +378,21 @@ impl Survey {
         (preview.and_then(|(_, one)| one.modules.get(module))).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the node that the configuration replaces in a mirror that has data.
+    /// Returns the node that the configuration replaces in a mirror that has or may have data.
     fn find_leaving_replica<'a>(&'a self, module: &'a str) -> Option<&'a String> {
         let wanted = self.wanted_nodes(module);
         let has_data =
             |one: &ModuleReport| one.replica.as_ref().is_some_and(|it| it.current.is_some());
-        (self.hosts(module).filter(|(_, one)| has_data(one)))
-            .flat_map(|(_, one)| &one.nodes)
+        let with_data = self.hosts(module).filter(|(_, one)| has_data(one));
+        let mut memberships: Vec<&Vec<String>> = with_data.map(|(_, one)| &one.nodes).collect();
+        if memberships.is_empty() {
+            // The data may be on a node that has not responded.
+            let applied =
+                (self.previews.iter()).flat_map(|(_, one)| one.applied_mirrors.get(module));
+            let is_silent = |node: &String| self.report(node).is_none();
+            memberships.extend(applied.filter(|nodes| nodes.iter().any(is_silent)));
+        }
+        (memberships.into_iter().flatten())
             .find(|node| !wanted.is_empty() && !wanted.contains(node))
     }
 
@@ -452,7 +489,7 @@ impl Planner<'_> {
                 change.key.clone(),
                 change.module.clone().unwrap_or_default(),
             );
-            let is_moved = *self.purpose == Purpose::Relocate(module.clone());
+            let is_moved = key == "nodes" && *self.purpose == Purpose::Relocate(module.clone());
             match activation_of(change) {
                 Activation::Unsupported => return Err(PlanError::Unsupported { key }),
                 Activation::RestoreModule => return Err(PlanError::FilesRemoved { module }),

@@ -150,7 +150,7 @@ impl<'a> Run<'a> {
                     self.swap(module, (from, to), plan.steps.iter().any(is_move), expected)?
                 }
                 Step::ConfirmAlone { module, node } => self.confirm_alone(module, node)?,
-                Step::Confirm => self.confirm(plan, target, expected)?,
+                Step::Confirm => self.confirm(survey, plan, target, expected)?,
             }
         }
         Ok(())
@@ -304,15 +304,28 @@ impl<'a> Run<'a> {
         .map(drop)
     }
 
-    fn confirm(&self, plan: &Plan, target: &Target, expected: &Expectation) -> Result<(), Failure> {
+    fn confirm(
+        &self,
+        survey: &Survey,
+        plan: &Plan,
+        target: &Target,
+        expected: &Expectation,
+    ) -> Result<(), Failure> {
         if !plan.has_changes() {
             return Ok(());
         }
+        let find_pending_change = |node: &String| {
+            let step = NodeStep::Preview {
+                target: target.clone(),
+                checks_node: false,
+            };
+            match self.request::<NodePreview>(Some(node), step) {
+                Ok(preview) => survey.find_pending_change(node, &preview),
+                Err(failure) => Some(failure.without_hint()),
+            }
+        };
         self.wait_for_nodes(Duration::ZERO, |reports| {
-            let pending = plan
-                .nodes
-                .iter()
-                .find_map(|node| self.find_pending_change(node, target));
+            let pending = plan.nodes.iter().find_map(find_pending_change);
             let failure =
                 Some(expected.assess(reports)).filter(|one| matches!(one, Progress::Failed(_)));
             failure.unwrap_or(pending.map_or(Progress::Done, Progress::Settling))
@@ -324,22 +337,6 @@ impl<'a> Run<'a> {
             self.report(Event::Warning(&text));
         }
         Ok(())
-    }
-
-    /// Describes a part of the configuration that is not in effect on `node`.
-    fn find_pending_change(&self, node: &str, target: &Target) -> Option<String> {
-        let step = NodeStep::Preview {
-            target: target.clone(),
-            checks_node: false,
-        };
-        match self.request::<NodePreview>(Some(node), step) {
-            Ok(preview) if !preview.is_installed => Some(format!("{node} has other files")),
-            Ok(preview) => (preview.changes.first()).map(|change| {
-                let module = change.module.as_deref().unwrap_or("cluster.toml");
-                format!("{} of {module} is not in effect on {node}", change.key)
-            }),
-            Err(failure) => Some(failure.without_hint()),
-        }
     }
 
     /// Like [`Run::poll`], with the current reports of all watched nodes.

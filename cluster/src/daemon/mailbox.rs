@@ -128,8 +128,8 @@ pub enum ModuleMessage {
         Command,
         Sender<Result<(String, Option<ReasonCode>), Refusal>>,
     ),
-    /// A command that is issued because the machine is shutting down. Unlike `Command`, it does not
-    /// change the stored record of whether the module should be running.
+    /// A command that is issued for a shutdown or a change of the configuration. Unlike `Command`,
+    /// it does not change the stored record of whether the module should be running.
     TransientCommand(Command, Sender<Result<String, Refusal>>),
     /// Restore the pre-resync snapshot. If the flag is true, only check that this is possible.
     RestoreSnapshot(bool, Sender<Result<RestoreResponse, Failure>>),
@@ -155,6 +155,9 @@ pub enum ModuleMessage {
     Checks(bool),
     /// The maintenance of the module or of this node may have begun or ended.
     MaintenanceChanged,
+    /// The run of `config apply` that has stopped the module has ended. The module starts again as
+    /// soon as its stop is complete.
+    Resume,
     /// A package manager is about to run package scripts. The channel is dropped when they may run.
     PackageRunStarted(Sender<()>),
     /// A package manager has finished. The channel is dropped when its effects have been examined.

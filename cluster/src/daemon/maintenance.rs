@@ -6,7 +6,7 @@ use super::parts;
 use crate::module::presence::{ApplicationPresence, find_application};
 use crate::module::stale::Inspector;
 use cluster_config::Module;
-use cluster_core::failover::ReasonCode;
+use cluster_core::failover::{Command, ReasonCode};
 use crossbeam::channel::Sender;
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ pub struct Maintenance {
     mailbox: Sender<ModuleMessage>,
     /// The ID of the only search for the application whose result is still valid.
     search_id: u64,
-    /// True from the start of the node's maintenance until the module has been started again.
+    /// True if the module is stopped only temporarily, for the node's maintenance or by a run of
+    /// `config apply` that has ended.
     is_start_pending: bool,
 }
 
@@ -99,7 +100,19 @@ impl Maintenance {
         }
     }
 
-    /// Returns true, once, when the node's maintenance has ended and the module must start again.
+    /// Makes [`Maintenance::take_pending_start`] return true when the module has stopped.
+    pub fn request_start(&mut self) {
+        self.is_start_pending = true;
+    }
+
+    /// Lets a later stop, such as that of a shutdown, supersede a pending start.
+    pub fn cancel_start_on_stop(&mut self, command: Command) {
+        if matches!(command, Command::Stop | Command::StopAll) {
+            self.is_start_pending = self.node.maintenance.is_on();
+        }
+    }
+
+    /// Returns true, once, when a module that was stopped temporarily must start again.
     pub fn take_pending_start(&mut self, is_node_in_maintenance: bool, is_stopped: bool) -> bool {
         if is_node_in_maintenance || !is_stopped {
             self.is_start_pending |= is_node_in_maintenance;

@@ -126,15 +126,18 @@ impl CatchUp {
                 is_current = false;
                 continue;
             };
-            if !node.changes.applied.history().precedes(&remote.history) {
+            let applied = &node.changes.applied;
+            let same = (read_revision(node).ok()).filter(|local| local.revision == remote.revision);
+            if same.is_some() {
+                applied.mark_shared(remote.revision);
+            }
+            if !applied.history().precedes(&remote.history) {
                 continue;
             }
             is_current = false;
-            if read_revision(node)
-                .is_ok_and(|own| own.is_settled && own.revision == remote.revision)
-            {
+            if same.is_some_and(|local| local.is_settled) {
                 // If this fails, it is repeated.
-                let _ = node.changes.applied.store_history(remote.history);
+                let _ = applied.store_history(remote.history);
             } else if remote.is_settled {
                 self.child = start_catching_up(node, node.config.cluster.node_name(id));
                 break;

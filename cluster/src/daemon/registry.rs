@@ -121,17 +121,23 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
     };
     // Register the module before its thread starts, so that messages from other nodes find it.
     node.modules.handles.write().insert(name.to_owned(), handle);
-    let spawn = std::thread::Builder::new().name(format!("m-{name}"));
-    match module.kind {
+    let thread = std::thread::Builder::new().name(format!("m-{name}"));
+    let spawned = match module.kind {
         ModuleKind::Mirror => {
             node.changes.arbiter.register(name);
-            let mirror = Mirror::new(node, &module, inputs.clone())?;
-            spawn.spawn(move || mirror.run(&receiver))?;
+            Mirror::new(node, &module, inputs.clone())
+                .and_then(|mirror| thread.spawn(move || mirror.run(&receiver)))
         }
         ModuleKind::Farm | ModuleKind::Service => {
-            let standalone = standalone::Standalone::new(node, &module, inputs.clone())?;
-            spawn.spawn(move || standalone.run(&receiver))?;
+            standalone::Standalone::new(node, &module, inputs.clone())
+                .and_then(|standalone| thread.spawn(move || standalone.run(&receiver)))
         }
+    };
+    if let Err(err) = spawned {
+        // Commands would wait for the first report of a module that has no thread.
+        node.modules.handles.write().remove(name);
+        node.status_store.remove_module(name);
+        return Err(err);
     }
     if let Some(message) = node.peers.replaced.message() {
         let _ = inputs.send(ModuleMessage::Replaced(message));
@@ -166,7 +172,7 @@ fn send_peer_state(node: &Node, name: &str, module: &Module) {
         other
             .modules
             .get(&module.name)
-            .and_then(|shown| shown.facts.clone())
+            .and_then(|status| status.facts.clone())
     }) {
         let _ = handle
             .inputs
@@ -216,7 +222,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
     if node
         .status_store
         .local_module_status(&name)
-        .is_some_and(|shown| shown.state == State::Stop)
+        .is_some_and(|status| status.state == State::Stop)
     {
         if current.replicate != module.replicate {
             mirror::discard_scratch_layers(&node.config, &current);
@@ -280,7 +286,7 @@ pub fn leave_farms(node: &Node, names: &[String]) {
 }
 
 fn is_stopped(node: &Node, name: &str) -> bool {
-    (node.status_store.local_module_status(name)).is_none_or(|shown| shown.state == State::Stop)
+    (node.status_store.local_module_status(name)).is_none_or(|status| status.state == State::Stop)
 }
 
 /// Removes a module whose directory no longer exists, if it is stopped. Returns a message for the

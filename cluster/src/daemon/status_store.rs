@@ -647,6 +647,23 @@ impl StatusStore {
         (self.inner.lock().local.get(module)).is_some_and(|entry| !entry.has_published)
     }
 
+    /// Waits until the threads of `modules` have reported. Returns one that has not within `timeout`.
+    pub fn wait_for_first_reports<'a>(
+        &self,
+        modules: &'a [String],
+        timeout: Duration,
+    ) -> Option<&'a String> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let pending = modules.iter().find(|name| self.is_status_pending(name))?;
+            if Instant::now() >= deadline {
+                return Some(pending);
+            }
+            // A first report that equals the placeholder does not count as a change.
+            self.wait_for_change(Duration::from_millis(20));
+        }
+    }
+
     /// Returns the version number of the module state that this node advertises to its peers.
     pub fn advertised_state_version(&self) -> u64 {
         self.inner.lock().version

@@ -227,12 +227,13 @@ impl Node {
         self.host.try_run(line).status.code()
     }
 
-    /// Starts an `understudy` command on this node. Its standard output is piped.
+    /// Starts an `understudy` command on this node. Its output is piped.
     pub fn spawn_cli(&self, arguments: &[&str]) -> Child {
         let line = self.build_command_line(arguments);
         let mut command = self.host.command(&line[0]);
         command.args(&line[1..]).stdin(Stdio::null());
-        command.stdout(Stdio::piped()).spawn().expect("run nsenter")
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn().expect("run nsenter")
     }
 
     /// Returns the path of `file` in this node's configuration directory.

@@ -291,8 +291,19 @@ fn secondary_stays_promotable_while_package_scripts_run() {
             run_in_directory(node, &format!("if {HAS_SCRATCH}; then exit 1; fi"));
         }
 
-        // The layer of a killed package manager disappears.
+        // Regression tests: the layer lacked the directory's ACL, and a nested run removed it.
+        run_in_directory(
+            a,
+            "setfacl -m user:7:rwx,group::---,default:user:8:rx \"$1\"",
+        );
+        let read_acl = |node| run_in_directory(node, "getfacl --numeric --omit-header \"$1\"");
         let pid = begin_package_run(b);
+        let nested = begin_package_run(b);
+        b.run_cli(["package-hook", &nested, "--finished"]);
+        run_in_directory(b, HAS_SCRATCH);
+        assert_eq!(read_acl(b), read_acl(a));
+
+        // The layer of a killed package manager disappears.
         run_in_directory(b, DAMAGE);
         clients.wait_for_acks(100, WORK_TIMEOUT);
         b.host.run(["sh", "-c", &format!("kill -KILL {pid}")]);
@@ -314,5 +325,60 @@ fn secondary_stays_promotable_while_package_scripts_run() {
         run_in_directory(&site.nodes[1], IS_UNDAMAGED);
         site.power_on(0);
         finish(site, clients);
+    });
+}
+
+/// Regression test: the last status of the primary undid the command.
+#[test]
+fn secondary_keeps_a_maintenance_that_begins_while_the_primary_is_unreachable() {
+    run_scenario("c-maint-stale", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, with_witness());
+        site.nodes[0].stop_daemon();
+        let b = &site.nodes[1];
+        let is_lost = || {
+            b.try_run_cli(["status", "--json"])
+                .1
+                .contains("\"reachable\":false")
+                .then_some(())
+        };
+        poll_until_some(REACTION_TIMEOUT, is_lost).expect("the primary is unreachable");
+        let (code, output) = b.try_run_cli(["maintenance", "on", "ledger"]);
+        assert!(code != Some(0) && output.contains("a: "), "{output}");
+        let is_on = |status: &Value| status["maintenance"] == true;
+        b.wait_for_status("the maintenance", REACTION_TIMEOUT, is_on);
+    });
+}
+
+/// Regression test: these commands took a module that was being adopted for a stopped one.
+#[test]
+fn commands_wait_until_a_restarted_daemon_knows_the_state_of_its_modules() {
+    run_scenario("c-maint-adoption", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let a = &site.nodes[0];
+        let (hold, application) = (
+            a.path_of_file_that_blocks_flushes("adoption"),
+            a.application_pid(),
+        );
+        std::fs::write(&hold, "").expect("delay the adoption");
+        a.reexecute_daemon();
+        std::thread::scope(|scope| {
+            for command in [
+                "maintenance on",
+                "unguard ledger --node a",
+                "config apply",
+                "reload",
+            ] {
+                scope.spawn(move || {
+                    let (code, output) = a.try_run_cli(command.split(' '));
+                    assert!(
+                        code == Some(3) && output.contains("still loading"),
+                        "{command}: {output}"
+                    );
+                });
+            }
+        });
+        std::fs::remove_file(hold).expect("let the adoption continue");
+        site.wait_in_sync_with_primary(0);
+        assert_eq!(a.application_pid(), application);
     });
 }

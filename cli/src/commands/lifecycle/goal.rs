@@ -485,6 +485,20 @@ mod tests {
 
     const NOW: Duration = Duration::ZERO;
 
+    /// Regression test: `start` failed when it read the status that a peer had sent before the command.
+    #[test]
+    fn first_status_of_a_returning_node_does_not_fail_a_start() {
+        let mut before = build_module_status(&[("a", "STOP", "not_ready", "stopped", "1")]);
+        let after = build_module_status(&[("a", "STOP", "not_ready", "stopped", "2")]);
+        let evaluate = |before: &ModuleStatus| {
+            build_goal(CommandKind::Start, &["a"], before)
+                .evaluate_startup_progress(&after.nodes[0])
+        };
+        assert!(matches!(evaluate(&before), Progress::Failed(_)));
+        before.nodes[0].reachable = false;
+        assert!(matches!(evaluate(&before), Progress::Blocked(_)));
+    }
+
     /// Regression test: the commands waited until their timeout.
     #[test]
     fn start_and_restart_complete_on_a_drained_server() {

@@ -256,3 +256,66 @@ fn repeated_move_starts_the_new_secondary() {
     assert!(build_plan(&survey, &purpose).unwrap().has_changes());
     assert!(!build_plan(&survey, &Purpose::Change).unwrap().has_changes());
 }
+
+/// Regression test: a move also applied edits that are safe only while the module is stopped.
+#[test]
+fn move_exempts_only_the_nodes_from_the_need_to_stop() {
+    let (mut survey, purpose) = (
+        survey_module_change(WhileStopped),
+        Purpose::Relocate("db".into()),
+    );
+    let result = build_plan(&survey, &purpose);
+    assert!(matches!(result, Err(PlanError::NotStopped { .. })));
+    for (_, preview) in &mut survey.previews {
+        preview.changes[0].key = "nodes".into();
+    }
+    assert!(build_plan(&survey, &purpose).is_ok());
+}
+
+/// Regression test: the new node would have let the older of the absent copies become primary.
+#[test]
+fn mirror_keeps_its_nodes_while_the_data_may_be_on_an_absent_one() {
+    let names = |nodes: [&str; 2]| [("db".to_owned(), nodes.map(str::to_owned).to_vec())].into();
+    let report = |node: &str| NodeReport {
+        node: node.into(),
+        ..NodeReport::default()
+    };
+    let preview = NodePreview {
+        modules: names(["a", "c"]),
+        applied_mirrors: names(["a", "b"]),
+        ..NodePreview::default()
+    };
+    let mut survey = Survey {
+        reports: vec![report("c")],
+        previews: vec![("c".into(), preview)],
+        absent: vec!["a".into(), "b".into()],
+    };
+    let result = build_plan(&survey, &Purpose::Change);
+    assert!(matches!(result, Err(PlanError::MirrorNodes { .. })));
+    let result = build_plan(&survey, &Purpose::Relocate("db".into()));
+    assert!(result.is_err());
+
+    // Neither node has ever had data.
+    survey.absent.clear();
+    survey.reports.splice(0..0, [report("a"), report("b")]);
+    assert!(build_plan(&survey, &Purpose::Change).is_ok());
+}
+
+/// Regression test: an engine that did not respond counted as up to date.
+#[test]
+fn engine_that_stops_responding_is_not_confirmed() {
+    let mut survey = survey_module_change(DaemonRestart);
+    let mut now = NodePreview {
+        is_installed: true,
+        ..NodePreview::default()
+    };
+    assert_eq!(survey.find_pending_change("b", &now), None);
+    now.unconfirmed_engines.push("db".into());
+    assert!(survey.find_pending_change("b", &now).is_some());
+
+    survey.previews[0].1.unconfirmed_engines.push("db".into());
+    assert_eq!(survey.find_pending_change("b", &now), None);
+    assert!(survey.find_pending_change("a", &now).is_some());
+    let warnings = build_plan(&survey, &Purpose::Change).unwrap().warnings;
+    assert!(warnings[0].starts_with("b: the engine of db does not respond"));
+}

@@ -5,6 +5,7 @@ use super::Mirror;
 use crate::daemon::mailbox::ApplicationSearch;
 use crate::module::presence::ApplicationPresence;
 use cluster_core::failover::{Command, Event, Phase, State, View};
+use cluster_core::heartbeat::Presence;
 use crossbeam::channel::Sender;
 
 impl Mirror {
@@ -54,7 +55,11 @@ impl Mirror {
     /// Makes a secondary adopt the maintenance and restore state of its primary. A node that has
     /// missed the command must not start the application after a failover.
     pub(super) fn follow_maintenance_of_primary(&mut self) {
-        if !matches!(self.decision_inputs().phase, Phase::Joining | Phase::Second) {
+        let view = self.decision_inputs();
+        // The last status of an unreachable primary would undo a later command.
+        if !matches!(view.phase, Phase::Joining | Phase::Second)
+            || view.presence != Presence::Reachable
+        {
             return;
         }
         let (name, remote) = (
@@ -108,6 +113,15 @@ impl Mirror {
         if self.maintenance.take_pending_start(is_on, is_stopped) {
             // A stopped module refuses to start only during maintenance.
             let _ = self.run_command(Command::Start);
+        }
+    }
+
+    /// Starts the module as soon as it has stopped, unless it is running normally.
+    pub(super) fn resume(&mut self) {
+        use Phase::{Leaving, StopApp, StopSeal, Stopped};
+        let view = self.decision_inputs();
+        if view.stop_requested || matches!(view.phase, Stopped | StopApp | StopSeal | Leaving) {
+            self.maintenance.request_start();
         }
     }
 

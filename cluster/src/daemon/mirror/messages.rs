@@ -110,6 +110,7 @@ impl Mirror {
                 self.update_module_maintenance();
                 self.update_node_maintenance();
             }
+            ModuleMessage::Resume => self.resume(),
             ModuleMessage::PackageRunStarted(_waiter) => self.reconcile_scratch_layers(),
             ModuleMessage::PackageRunFinished(waiter) => self.on_package_run_finished(waiter),
             ModuleMessage::ApplicationSearched(search) => self.on_application_searched(search),
@@ -282,6 +283,7 @@ impl Mirror {
     }
 
     pub(super) fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
+        self.maintenance.cancel_start_on_stop(command);
         // The file system may have been repaired, remounted or replaced while the module was
         // stopped.
         let is_stopped = self.controller.failover_state_machine().phase() == Phase::Stopped;

@@ -301,6 +301,7 @@ impl Mirror {
     /// Runs the module until the daemon stops. The engine and the application keep running.
     pub fn run(mut self, mailbox: &Receiver<ModuleMessage>) {
         crate::watchdog::record_progress();
+        fsrepl::faults::block_while_held("adoption");
         self.update_arbiter_suspension();
         // The module's maintenance must be known first, so that no application is started.
         self.update_module_maintenance();

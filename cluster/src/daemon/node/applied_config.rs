@@ -20,6 +20,10 @@ struct Record {
     history: History,
     /// It is empty until a configuration has been in effect.
     files: Vec<FileImage>,
+    /// The last revision that this node is known to have had in common with another one. Files
+    /// with another revision contain local edits, even if they have been loaded.
+    #[serde(default)]
+    shared_revision: Option<String>,
 }
 
 /// The configurations that this node has loaded and applied.
@@ -27,7 +31,7 @@ pub struct AppliedConfig {
     path: PathBuf,
     /// The content of the file. It is locked while the file is written.
     stored: Mutex<Record>,
-    /// The revision that was last loaded or received. Files with another one have been edited.
+    /// The revision that was last loaded or received.
     accepted: Mutex<Option<String>>,
 }
 
@@ -44,10 +48,15 @@ impl AppliedConfig {
             accepted: Mutex::default(),
         };
         applied.accept_files(config);
+        // The files with which a node first starts come from the setup of the cluster.
+        let first = applied.accepted.lock().clone();
+        let mut stored = applied.stored.lock();
+        stored.shared_revision = stored.shared_revision.take().or(first);
+        drop(stored);
         applied
     }
 
-    /// Records that the files in `config` are not local edits.
+    /// Records that the files in `config` have been loaded or received.
     pub fn accept_files(&self, config: &Path) {
         let files = pack_config_dir(config).ok();
         *self.accepted.lock() = files.as_deref().map(compute_revision);
@@ -56,6 +65,19 @@ impl AppliedConfig {
     /// Returns true if `files` were the last to be loaded or received.
     pub fn is_accepted(&self, files: &[FileImage]) -> bool {
         *self.accepted.lock() == Some(compute_revision(files))
+    }
+
+    /// Durably records that another node has `revision` too. A failure is only logged, because it
+    /// merely makes the next replacement of the files ask for confirmation.
+    pub fn mark_shared(&self, revision: String) {
+        if let Err(err) = self.update(|record| record.shared_revision = Some(revision)) {
+            tracing::warn!(%err, "failed to record the revision of the configuration");
+        }
+    }
+
+    /// Returns true if `files` contain changes that no other node is known to have.
+    pub fn has_local_edits(&self, files: &[FileImage]) -> bool {
+        self.stored.lock().shared_revision != Some(compute_revision(files))
     }
 
     /// Returns the last configuration that was completely in effect. It is empty if there is none.

@@ -136,9 +136,12 @@ impl ConfigChangeState {
         self.wake_ups.1.recv_timeout(timeout).is_ok()
     }
 
-    fn take_if(&self, is_over: impl FnOnce(&ApplyLock, Instant) -> bool) -> Option<ApplyLock> {
+    fn take_if(
+        &self,
+        should_release: impl FnOnce(&ApplyLock, Instant) -> bool,
+    ) -> Option<ApplyLock> {
         let mut slot = self.lock.lock();
-        let (lock, _) = slot.take_if(|(lock, renewed_at)| is_over(lock, *renewed_at))?;
+        let (lock, _) = slot.take_if(|(lock, renewed_at)| should_release(lock, *renewed_at))?;
         // A file that remains only makes the next daemon wait until the lock expires again.
         let _ = std::fs::remove_file(&self.path);
         Some(lock)

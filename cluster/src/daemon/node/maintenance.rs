@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 /// The file in the state directory that exists while the node is in maintenance.
 const MARKER_FILE: &str = "maintenance";
-/// The file in the run directory that identifies the package manager. It lets the next daemon
-/// continue if that package manager upgrades understudy.
+/// The file in the run directory that identifies the package managers. It lets the next daemon
+/// continue if one of them upgrades understudy.
 const PACKAGE_RUN_FILE: &str = "package-run.json";
 
 /// The node-wide state of maintenance.
@@ -21,7 +21,8 @@ pub struct MaintenanceState {
     /// Serialises the changes of the marker. Module threads never take it.
     marker_lock: Mutex<()>,
     package_run_path: PathBuf,
-    package_manager: Mutex<Option<ProcessIdentity>>,
+    /// There are several if a package script runs the package manager itself.
+    package_managers: Mutex<Vec<ProcessIdentity>>,
 }
 
 impl MaintenanceState {
@@ -34,8 +35,8 @@ impl MaintenanceState {
             is_on: AtomicBool::new(state.join(MARKER_FILE).exists()),
             marker_lock: Mutex::default(),
             package_run_path,
-            package_manager: Mutex::new(
-                recorded.and_then(|text| serde_json::from_slice(&text).ok()),
+            package_managers: Mutex::new(
+                (recorded.and_then(|text| serde_json::from_slice(&text).ok())).unwrap_or_default(),
             ),
         }
     }
@@ -64,24 +65,31 @@ impl MaintenanceState {
         Ok(true)
     }
 
-    /// Records the package manager that runs package scripts, or with `None` that it has finished.
-    pub fn set_package_manager(&self, process: Option<ProcessIdentity>) {
-        *self.package_manager.lock() = process;
+    /// Records that the package manager `pid` begins or has finished running package scripts.
+    /// Returns true if any package manager is still running.
+    pub fn record_package_run(&self, pid: u32, is_finished: bool) -> bool {
+        let mut managers = self.package_managers.lock();
+        managers.retain(|process| process.pid != pid && is_alive(process));
+        managers.extend(ProcessIdentity::from_pid(pid).filter(|_| !is_finished));
         // Without the file, a restart of the daemon only removes the scratch layers early.
-        let _ = match process.and_then(|process| serde_json::to_vec(&process).ok()) {
-            Some(text) => durable::replace_without_flush(&self.package_run_path, &text),
-            None => fs::remove_file(&self.package_run_path),
+        let _ = match serde_json::to_vec(&*managers) {
+            Ok(text) if !managers.is_empty() => {
+                durable::replace_without_flush(&self.package_run_path, &text)
+            }
+            _ => fs::remove_file(&self.package_run_path),
         };
+        !managers.is_empty()
     }
 
     /// Returns true while package scripts may run. A killed package manager counts as finished.
     pub fn expects_package_scripts(&self) -> bool {
-        let is_alive = |process: ProcessIdentity| {
-            ProcessStat::read(process.pid)
-                .is_some_and(|stat| stat.start == process.start && !stat.has_exited())
-        };
-        let mut manager = self.package_manager.lock();
-        *manager = manager.filter(|process| is_alive(*process));
-        self.is_on() || manager.is_some()
+        let mut managers = self.package_managers.lock();
+        managers.retain(is_alive);
+        self.is_on() || !managers.is_empty()
     }
+}
+
+fn is_alive(process: &ProcessIdentity) -> bool {
+    ProcessStat::read(process.pid)
+        .is_some_and(|stat| stat.start == process.start && !stat.has_exited())
 }

@@ -1,7 +1,7 @@
 //! Performs the steps of `config apply` on this node (ADR 87). [`crate::apply`] chooses them.
 
 use super::apply_preview::preview_config;
-use super::{build_refusal_failure, commands, config};
+use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, commands, config, require_known_state};
 use crate::api::apply::{
     ApplyRequest, CheckReport, History, ModuleReport, NodeReport, NodeRevision, NodeStep, Source,
     Target,
@@ -18,13 +18,13 @@ use crate::net::heartbeats::HeartbeatService;
 use cluster_config::Module;
 use cluster_config::push::{FileImage, compute_revision, install_validated_config};
 use cluster_config::topology::TopologyError;
-use cluster_core::failover::{Command, Readiness, ReasonCode, State};
+use cluster_core::failover::{Command, Phase, Readiness, ReasonCode, State};
 use crossbeam::channel::bounded;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use uuid::Uuid;
 
 /// The timeout of a step that only reads. It is far below [`LOCK_TIMEOUT`], so that an unresponsive
@@ -76,7 +76,8 @@ fn read_target(node: &Node, target: &Target) -> Result<Vec<FileImage>, Failure> 
     };
     let refuse = |reason: &str| {
         let operation = "cannot read the configuration";
-        Err(build_refusal_failure(operation, reason, ""))
+        let hint = "check the files, and run `understudy config apply` again";
+        Err(build_refusal_failure(operation, reason, hint))
     };
     if files.is_empty() {
         return refuse("this node has no record of an earlier one");
@@ -89,10 +90,17 @@ fn read_target(node: &Node, target: &Target) -> Result<Vec<FileImage>, Failure> 
 
 /// Performs a step on this node.
 pub fn perform_step(node: &Arc<Node>, request: &ApplyRequest) -> Result<Value, Failure> {
-    wait_for_module_threads(node);
     let (id, changes) = (request.id, &node.changes);
     let lock_failure = |err| build_lock_failure(node, &err);
     let renewed = changes.update(id, |_| ());
+    match request.step {
+        NodeStep::ReadRevision | NodeStep::Unlock { .. } => {}
+        // The caller would count a late response as that of an absent node.
+        NodeStep::Inspect => {
+            require_known_state(node, &node.modules.names(), INSPECT_TIMEOUT * 3 / 4)?
+        }
+        _ => require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT)?,
+    }
     match &request.step {
         NodeStep::Inspect => {}
         NodeStep::ReadRevision => return Ok(json!(read_revision(node)?)),
@@ -133,20 +141,6 @@ pub fn perform_step(node: &Arc<Node>, request: &ApplyRequest) -> Result<Value, F
     Ok(json!(build_report(node)))
 }
 
-/// Waits a limited time until the status of every module is known.
-fn wait_for_module_threads(node: &Node) {
-    let (deadline, store) = (Instant::now() + INSPECT_TIMEOUT / 2, &node.status_store);
-    while Instant::now() < deadline
-        && node
-            .modules
-            .names()
-            .iter()
-            .any(|one| store.is_status_pending(one))
-    {
-        store.wait_for_change(Duration::from_millis(20));
-    }
-}
-
 fn build_lock_failure(node: &Node, err: &LockError) -> Failure {
     let operation = format!("cannot change the configuration of {}", node.name());
     match err {
@@ -157,8 +151,13 @@ fn build_lock_failure(node: &Node, err: &LockError) -> Failure {
             );
             build_refusal_failure(operation, err.to_string(), &hint).with_code(FailureCode::Busy)
         }
-        LockError::Lost | LockError::Io(_) => {
-            Failure::new(FailureKind::Failed, operation, err.to_string(), "")
+        LockError::Lost => {
+            let hint = "run the command again";
+            Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
+        }
+        LockError::Io(_) => {
+            let hint = "check the run directory, and run the command again";
+            Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
         }
     }
 }
@@ -186,6 +185,7 @@ fn install_files(node: &Node, files: &[FileImage]) -> Result<(), Failure> {
         })?;
     }
     node.changes.applied.accept_files(&node.config.dir);
+    node.changes.applied.mark_shared(compute_revision(files));
     node.peers.outboxes.broadcast_module_digests();
     Ok(())
 }
@@ -210,9 +210,14 @@ fn start_module(node: &Node, module: &str) -> Result<(), Failure> {
     let (reply, response) = bounded(1);
     let handle = operator::find_module(node, module)?;
     let _ = (handle.inputs).send(ModuleMessage::Command(Command::Start, reply));
-    // A refusal means that the module is started already.
-    let _ = response.recv_timeout(INSPECT_TIMEOUT);
-    Ok(())
+    match response.recv_timeout(INSPECT_TIMEOUT) {
+        Ok(Err(refusal)) if refusal.phase.is_none_or(|phase| phase == Phase::Stopped) => {
+            let operation = format!("cannot start {module} on {}", node.name());
+            Err(build_refusal_failure(operation, refusal.reason, ""))
+        }
+        // The module may be started already. The caller waits for the state, and reports a timeout.
+        _ => Ok(()),
+    }
 }
 
 fn schedule_restart(node: &Node) -> Result<(), Failure> {
@@ -251,11 +256,18 @@ fn unlock(node: &Node, id: Uuid, history: &History) -> Result<(), Failure> {
 /// Ends the effects of a lock that was released or has expired.
 pub fn resume_after_lock(node: &Node, lock: &ApplyLock) {
     node.modules.send_to_all(|| ModuleMessage::ArbiterChanged);
-    for module in &lock.held {
-        // The operator may have stopped or removed the module in the meantime.
-        if node.status_store.desired_state(module).started {
-            let _ = start_module(node, module);
+    let files = (!lock.held.is_empty()).then(|| Files::load(node)).flatten();
+    for handle in lock.held.iter().filter_map(|name| node.modules.get(name)) {
+        let name = &handle.module.name;
+        if files.as_ref().is_none_or(|files| files.has_module(name)) {
+            let _ = handle.inputs.send(ModuleMessage::Resume);
+            continue;
         }
+        // The thread still has the old nodes, whereas its peer may be paired with another.
+        (node.status_store).update_desired_state(name, |desired| desired.started = false);
+        let message =
+            "the module stays stopped, because the configuration no longer lists this node";
+        (node.status_store).log_notice(name, message, ReasonCode::Stopped);
     }
 }
 

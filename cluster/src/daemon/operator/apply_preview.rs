@@ -4,10 +4,13 @@ use super::config::collect_config_files;
 use crate::api::apply::{NodePreview, PreviewedChange};
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::daemon::node::Node;
-use crate::daemon::pending_changes::{Files, list_pending_changes};
+use crate::daemon::pending_changes::{
+    Files, list_pending_changes, list_unreported_engines, query_engine,
+};
 use crate::daemon::quorum_poller::probe_quorum;
 use cluster_config::check::{self, ConfigFinding, Severity};
 use cluster_config::push::{Candidate, FileImage, compute_revision};
+use cluster_config::topology::list_mirror_nodes;
 use cluster_config::{Cluster, Module, Problem, Quorum};
 use cluster_core::replica::Role;
 use fsrepl::engine::volume::has_user_files;
@@ -34,7 +37,7 @@ pub fn preview_config(
         .map_err(|err| build_failure(node, err.to_string(), ""))?;
     let revision = compute_revision(files);
     let current = collect_config_files(&node.config).map(|packed| packed.files);
-    let is_installed = (current.as_deref()).is_ok_and(|own| compute_revision(own) == revision);
+    let is_installed = (current.as_deref()).is_ok_and(|local| compute_revision(local) == revision);
     let candidate = match is_installed {
         true => Candidate::installed(&dir),
         false => {
@@ -60,11 +63,13 @@ pub fn preview_config(
         revision,
         is_installed,
         has_local_edits: !is_installed
-            && !current.is_ok_and(|own| node.changes.applied.is_accepted(&own)),
+            && (current.ok()).is_none_or(|local| node.changes.applied.has_local_edits(&local)),
         needs_new_daemon,
         members: cluster.nodes.iter().map(|one| one.name.clone()).collect(),
         modules: staged_modules.iter().map(name_nodes).collect(),
+        applied_mirrors: list_mirror_nodes(&node.changes.applied.files()),
         changes: Vec::new(),
+        unconfirmed_engines: Vec::new(),
         warnings,
     };
     let files = Files::with_keys(node, cluster, modules.map_err(invalid)?).ok_or_else(|| {
@@ -80,6 +85,8 @@ pub fn preview_config(
             coordination: change.coordination.into(),
         });
     }
+    preview.unconfirmed_engines = list_unreported_engines(node);
+    (preview.unconfirmed_engines).retain(|name| query_engine(node, name).is_none());
     Ok(preview)
 }
 

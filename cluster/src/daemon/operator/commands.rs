@@ -3,7 +3,10 @@
 use super::super::mailbox::{ModuleMessage, Refusal};
 use super::super::node::{LocalConfig, ModuleHandle, Node};
 use super::super::status_store::DesiredState;
-use super::{build_refusal_failure, build_usage_failure, first_start, maintenance, switchover};
+use super::{
+    FIRST_REPORT_TIMEOUT, build_refusal_failure, build_usage_failure, first_start, maintenance,
+    require_known_state, switchover,
+};
 use crate::api::{
     ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
     SCHEMA, ShutdownResponse,
@@ -431,6 +434,7 @@ fn prepare_unguard(node: &Node, module: &Module, is_dry_run: bool) -> Result<(),
     if store.desired_state(name).restore.is_in_progress() {
         return refuse("a restore is unfinished", "see `understudy status`");
     }
+    require_known_state(node, std::slice::from_ref(name), FIRST_REPORT_TIMEOUT)?;
     if (store.local_module_status(name)).is_none_or(|status| status.state != State::Stop) {
         return refuse("the module is not stopped", "stop it on this node first");
     }
@@ -488,9 +492,9 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
             .send(ModuleMessage::TransientCommand(Command::Stop, sender));
     }
     let stopped = |handle: &ModuleHandle| {
-        node.status_store
-            .local_module_status(&handle.module.name)
-            .is_none_or(|snapshot_entry| snapshot_entry.state == State::Stop)
+        let (store, name) = (&node.status_store, &handle.module.name);
+        !store.is_status_pending(name)
+            && (store.local_module_status(name)).is_none_or(|status| status.state == State::Stop)
     };
     // The application's stop is forced after `stop_timeout`, and remaining processes get one more
     // attempt, so allow twice that time.

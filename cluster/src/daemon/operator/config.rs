@@ -8,8 +8,8 @@
 //! gets a full initial copy and the old data is never used.
 
 use super::super::node::{LocalConfig, Node};
-use super::build_refusal_failure;
 use super::push_failure::combine_push_failures;
+use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, require_known_state};
 use crate::api::{
     ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles,
     ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
@@ -24,7 +24,7 @@ use crate::net;
 use cluster_config::Module;
 use cluster_config::changes::Activation;
 use cluster_config::compare::NodeFacts;
-use cluster_config::push::FileImage;
+use cluster_config::push::{FileImage, compute_revision};
 use cluster_core::NodeId;
 use cluster_core::failover::ReasonCode;
 use cluster_core::heartbeat::Presence;
@@ -54,6 +54,7 @@ pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigCha
     cluster_config::push::install_config(&node.config.dir, files)
         .map_err(|err| build_config_failure("cannot install the configuration", err))?;
     drop(key_files);
+    node.changes.applied.mark_shared(compute_revision(files));
     let mut applied = reload_config(node).map_err(|failure| Failure {
         operation: format!("installed the files, but {}", failure.operation),
         ..failure
@@ -113,6 +114,9 @@ pub fn push_config(
             }
             Err(failure) => failures.push((member.name.as_str(), failure)),
         }
+    }
+    if !updated.is_empty() {
+        node.changes.applied.mark_shared(compute_revision(&packed));
     }
     if let Some(failure) = combine_push_failures(&failures, &updated) {
         return Err(failure);
@@ -217,9 +221,12 @@ pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigCompari
 /// Reloads the configuration. New modules are started, and changes that need a restart are
 /// reported.
 pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
+    require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT)?;
     let applied = apply_files(node);
     if applied.is_ok() {
         node.changes.applied.accept_files(&node.config.dir);
+        // Another node may have received the same edit.
+        node.changes.wake_reconciler();
     }
     // A failed reload may also have applied some changes.
     node.running.reloads.fetch_add(1, SeqCst);
@@ -499,12 +506,16 @@ pub fn record_node_replacement(
     // difference.
     let current = cluster_config::load_cluster(&node.config.dir)
         .is_ok_and(|file| file.digest == *node.config.digest.read());
-    let was_accepted = collect_config_files(&node.config)
-        .is_ok_and(|packed| node.changes.applied.is_accepted(&packed.files));
+    let (applied, before) = (&node.changes.applied, collect_config_files(&node.config));
     let cluster = cluster_config::edit::set_node_serial(&node.config.dir, name, serial)
         .map_err(|err| failed(err.to_string()))?;
-    if was_accepted {
-        node.changes.applied.accept_files(&node.config.dir);
+    if let (Ok(before), Ok(after)) = (before, collect_config_files(&node.config)) {
+        if applied.is_accepted(&before.files) {
+            applied.accept_files(&node.config.dir);
+        }
+        if !applied.has_local_edits(&before.files) {
+            applied.mark_shared(compute_revision(&after.files));
+        }
     }
     if current {
         node.config.digest.write().clone_from(&cluster.digest);

@@ -1,14 +1,13 @@
 //! `understudy maintenance`, and the hook of the package manager (ADR 98).
 
-use super::build_refusal_failure;
 use super::status::is_reachable;
+use super::{FIRST_REPORT_TIMEOUT, build_refusal_failure, require_known_state};
 use crate::api::backup::{RestoreRequest, RestoreState, build_restore_lock_path};
 use crate::api::codes::{FailoverReason, FailureCode};
 use crate::api::maintenance::{ModuleMaintenance, NodeMaintenance, NodeMaintenanceRequest};
 use crate::api::{NodeOutcome, SCHEMA};
 use crate::daemon::mailbox::{ModuleMessage, ModuleSnapshot, PeerStatus};
 use crate::daemon::node::{ModuleHandle, Node};
-use crate::module::process::ProcessIdentity;
 use cluster_config::{Module, ModuleKind};
 use cluster_core::failover::{Readiness, ReasonCode, State};
 use cluster_core::maintenance::{Impact, LocalRole, OtherNodes, assess_impact};
@@ -100,6 +99,7 @@ pub(super) fn handle_node_request(
     node: &Node,
     request: &NodeMaintenanceRequest,
 ) -> Result<NodeMaintenance, Failure> {
+    require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT)?;
     let was_on = node.maintenance.is_on();
     let is_on = request.on.unwrap_or(was_on);
     let modules: Vec<ModuleMaintenance> = (node.modules.list().iter())
@@ -209,8 +209,12 @@ fn assess_other_nodes(node: &Node, module: &Module, local: &ModuleSnapshot) -> O
 /// the package manager fail, so a timeout is not an error.
 pub(super) fn handle_package_run(node: &Node, pid: u32, is_finished: bool) {
     let deadline = Instant::now() + PACKAGE_HOOK_TIMEOUT;
-    let manager = ProcessIdentity::from_pid(pid).filter(|_| !is_finished);
-    node.maintenance.set_package_manager(manager);
+    let is_running = node.maintenance.record_package_run(pid, is_finished);
+    if is_finished && is_running {
+        // A package script has run dpkg itself, and the outer run continues.
+        return;
+    }
+    let _ = require_known_state(node, &node.modules.names(), FIRST_REPORT_TIMEOUT);
     let serves =
         |name: &String| (node.status_store.local_module_status(name)).is_some_and(|one| one.serves);
     let serving: Vec<String> = node.modules.names().into_iter().filter(serves).collect();

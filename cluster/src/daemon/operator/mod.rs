@@ -112,6 +112,23 @@ pub(super) fn wait_until_modules_loaded(node: &Node, request: &Request) -> Resul
     ))
 }
 
+/// The time for the first report of a module's thread.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Waits until the state of `modules` is known. Every request that acts on that state must call
+/// this, because a module shows as stopped and empty until its thread has adopted its processes.
+fn require_known_state(node: &Node, modules: &[String], timeout: Duration) -> Result<(), Failure> {
+    match node.status_store.wait_for_first_reports(modules, timeout) {
+        None => Ok(()),
+        Some(module) => Err(build_refusal_failure(
+            format!("cannot determine the state of {module} on {}", node.name()),
+            "the daemon is still loading the module",
+            "try again in a few seconds; if this persists, check the node's disks and the \
+             daemon's log",
+        )),
+    }
+}
+
 fn to_json(response: impl Serialize) -> Result<Value, Failure> {
     Ok(json!(response))
 }

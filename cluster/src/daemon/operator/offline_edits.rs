@@ -1,7 +1,10 @@
 //! Chooses the first primary of a mirror whose files were writable while it was stopped (ADR 101).
 
 use super::status::is_lost;
-use super::{build_refusal_failure, execute_request_on_node, find_module, find_node};
+use super::{
+    FIRST_REPORT_TIMEOUT, build_refusal_failure, execute_request_on_node, find_module, find_node,
+    require_known_state,
+};
 use crate::api::{ModuleCommand, OfflineEditsRequest, OfflineEditsStep, Request};
 use crate::daemon::mailbox::ModuleMessage;
 use crate::daemon::node::Node;
@@ -16,13 +19,12 @@ use fsrepl::engine::options::Ack;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The time for which each node searches for edits. The client's timeout covers both nodes.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(12);
-/// The time for the first report of a module's thread after the daemon has started.
-const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The response to [`OfflineEditsStep::Inspect`].
@@ -60,8 +62,11 @@ pub(super) fn perform_step(node: &Node, request: &OfflineEditsRequest) -> Result
         node.name()
     );
     match request.step {
-        OfflineEditsStep::Inspect => (inspect(node, &handle.module).map(|report| json!(report)))
-            .map_err(|err| Failure::from_io(operation, &err, "")),
+        OfflineEditsStep::Inspect => {
+            require_known_state(node, from_ref(&request.module), FIRST_REPORT_TIMEOUT)?;
+            (inspect(node, &handle.module).map(|report| json!(report)))
+                .map_err(|err| Failure::from_io(operation, &err, ""))
+        }
         OfflineEditsStep::Finish { is_source } => {
             let (reply, response) = bounded(1);
             let _ = handle
@@ -84,17 +89,6 @@ pub(super) fn perform_step(node: &Node, request: &OfflineEditsRequest) -> Result
 }
 
 fn inspect(node: &Node, module: &Module) -> std::io::Result<NodeEdits> {
-    // The placeholder status describes a stopped, empty replica, which would lose any election.
-    let deadline = Instant::now() + FIRST_REPORT_TIMEOUT;
-    while node.status_store.is_status_pending(&module.name) {
-        if Instant::now() >= deadline {
-            return Err(std::io::Error::new(
-                std::io::ErrorKind::TimedOut,
-                "the daemon is still loading the module",
-            ));
-        }
-        node.status_store.wait_for_change(Duration::from_millis(50));
-    }
     let (_, mut statuses) = node.status_store.local_module_statuses_with_version();
     let Some(status) = statuses.remove(&module.name) else {
         return Ok(NodeEdits::default());

@@ -173,6 +173,9 @@ impl Standalone {
                 self.update_check_enablement();
             }
             ModuleMessage::MaintenanceChanged => self.update_module_maintenance(),
+            ModuleMessage::Resume if self.machine.is_stopping_or_stopped() => {
+                self.maintenance.request_start()
+            }
             ModuleMessage::PackageRunFinished(waiter) => self.on_package_run_finished(waiter),
             ModuleMessage::ApplicationSearched(search) => self.on_application_searched(search),
             ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),
@@ -270,6 +273,7 @@ impl Standalone {
 
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
         self.check_maintenance(command)?;
+        self.maintenance.cancel_start_on_stop(command);
         let event = command_to_event(command)?;
         // The periodic report may be outdated, and there has been none yet at boot.
         if event == ServiceEvent::Start && self.machine.state() == State::Stop {

@@ -149,6 +149,14 @@ impl ServiceMachine {
         self.phase != ServicePhase::Stopped
     }
 
+    /// Returns true if the module is stopped, or will be when its application has stopped.
+    pub fn is_stopping_or_stopped(&self) -> bool {
+        matches!(
+            self.phase,
+            ServicePhase::Stopped | ServicePhase::Stopping(AfterStop::Stop, _)
+        )
+    }
+
     /// Returns true if the application is up.
     pub fn is_serving(&self) -> bool {
         self.phase == ServicePhase::Up

@@ -5,11 +5,11 @@ use super::{
 };
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::process::Child;
 use tests::cluster::setup::render_witness_quorum_toml;
-use tests::cluster::{Node, REACTION_TIMEOUT};
+use tests::cluster::{Node, REACTION_TIMEOUT, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
@@ -44,7 +44,7 @@ fn assert_rolled_back(bench: &Bench, cause: &str) {
 /// Starts `config apply`, and returns when a step with this `action` begins for the `count`th time.
 fn start_apply_until(node: &Node, action: &str, count: usize) -> Child {
     let mut child = node.spawn_cli(&["config", "apply", "--yes", "--json", "--timeout", "8s"]);
-    let lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
+    let lines = BufReader::new(child.stdout.as_mut().expect("stdout is piped")).lines();
     let mut steps = lines.map_while(Result::ok).filter(|line| {
         serde_json::from_str::<Value>(line).expect("JSON")["step"]["action"] == action
     });
@@ -162,9 +162,16 @@ fn node_that_fails_during_a_change_of_the_quorum_returns_to_the_previous_one() {
         let witness = render_witness_quorum_toml(bench.site.host_address(9), &bench.site.keys[1]);
         let edited = original.replace(&witness, "\n[quorum]\nkind = \"none\"\n");
         bench.site.nodes[0].edit_config("cluster.toml", |_| edited.clone());
-        let mut child = start_apply_until(&bench.site.nodes[0], "restart_daemons", 1);
+        let child = start_apply_until(&bench.site.nodes[0], "restart_daemons", 1);
         bench.site.power_off(1);
-        assert_eq!(child.wait().expect("wait for the command").code(), Some(1));
+        let output = child.wait_with_output().expect("wait for the command");
+        assert_eq!(output.status.code(), Some(1));
+        // Regression test: the command reported a complete rollback.
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            text.contains("b is unreachable and may still have") && !text.contains("rolled_back"),
+            "{text}"
+        );
         bench.clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
         assert_eq!(read_config(&bench.site.nodes[0], "cluster.toml"), original);
         assert_eq!(read_config(&bench.site.nodes[1], "cluster.toml"), edited);
@@ -203,5 +210,103 @@ fn rollback_keeps_a_change_that_was_completed_while_the_failing_one_was_pending(
         );
         assert!(file.exists() && read_module(a) == original);
         assert_status_ok(a);
+    });
+}
+
+/// Regression test: the start that ended the lock was refused, and the module stayed stopped.
+#[test]
+fn module_that_stops_after_the_command_has_ended_starts_again() {
+    run_scenario("c-apply-slow-stop", SCENARIO_TIMEOUT, |lab| {
+        // The application stops only when the test kills it.
+        let mut site = Site::create_without_starting(lab, with_witness());
+        let wrapper = r#"run = ["/usr/bin/env", "--block-signal=TERM", "#;
+        for node in &site.nodes {
+            node.edit_module(|text| text.replace("run = [", wrapper));
+        }
+        site.perform_first_start();
+        let bench = Bench::attach(site, "c-apply-slow-stop");
+        let a = &bench.site.nodes[0];
+        let application = a.application_pid().expect("the application runs");
+        a.edit_module(|text| {
+            text.replace("[[replicate]]", "[[replicate]]\nexclude = [\"/*.tmp\"]")
+        });
+        let (code, output) = a.try_run_cli(["config", "apply", "--yes", "--timeout", "1s"]);
+        assert!(
+            code == Some(1) && output.contains("has not stopped"),
+            "{output}"
+        );
+        tests::hosts::send_signal(application, Signal::KILL);
+
+        let is_restarted = || {
+            (bench.site.nodes.iter())
+                .find_map(|node| node.application_pid().filter(|pid| *pid != application))
+        };
+        assert!(poll_until_some(REACTION_TIMEOUT, is_restarted).is_some());
+        bench
+            .site
+            .wait_in_sync_with_primary(bench.site.wait_for_primary());
+        bench.clients.wait_for_acks(50, WORK_TIMEOUT);
+    });
+}
+
+/// Regression test: after an interrupted move, the node that was leaving rejoined its old peer.
+#[test]
+fn end_of_the_lock_does_not_start_a_module_that_the_files_no_longer_list() {
+    run_scenario("c-apply-unlisted", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let b = &site.nodes[1];
+        let send = |step: Value| {
+            let request = json!({ "id": "00000000-0000-4000-8000-000000000001", "step": step });
+            b.send_daemon_request("apply", &request)
+                .expect("perform a step")
+        };
+        send(json!({ "action": "lock", "pins_lease": false }));
+        send(json!({ "action": "stop", "module": "ledger", "is_everywhere": false }));
+        b.wait_state("STOP", REACTION_TIMEOUT);
+        let source = json!({ "edited": { "remove_module": { "module": "ledger" } } });
+        send(json!({ "action": "install", "target": { "source": source } }));
+        send(json!({ "action": "unlock", "history": [] }));
+        // The module's thread responds to this after it has handled any start.
+        b.run_cli(["stop", "ledger", "--node", "b", "--dry-run"]);
+        assert_eq!(b.module_state(), "STOP");
+        assert!(
+            b.run_cli(["log", "ledger"])
+                .contains("no longer lists this node")
+        );
+    });
+}
+
+/// Regression test: edits counted as shared once a reload or a restart had loaded them.
+#[test]
+fn loaded_edits_of_another_node_are_replaced_only_after_confirmation() {
+    run_scenario("c-apply-edits", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, with_witness());
+        site.keep_config_at_boot();
+        let assert_confirmation_required = |node: &Node, command: &str| {
+            let (code, output) = node.try_run_cli(command.split(' '));
+            assert!(
+                code == Some(3) && output.contains("discards changes"),
+                "{output}"
+            );
+        };
+        let [a, b] = &site.nodes;
+        b.edit_module(|text| text + "# edited on b\n");
+        b.run_cli(["reload"]);
+        a.edit_module(|text| text + "# edited on a\n");
+        assert_confirmation_required(a, "config apply");
+
+        site.power_off(1);
+        site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        site.nodes[0].run_cli(["config", "apply"]);
+        site.power_on(1);
+        let [a, b] = &site.nodes;
+        a.wait_for_status("the warning", REACTION_TIMEOUT, |status| {
+            status["verdict"]["code"] == "other_configuration"
+        });
+        assert_confirmation_required(b, "config apply --from a");
+        assert!(read_module(b).contains("edited on b"));
+        b.run_cli(["config", "apply", "--from", "a", "--yes"]);
+        assert_eq!(read_module(b), read_module(a));
+        site.wait_in_sync_with_primary(0);
     });
 }

@@ -4,13 +4,19 @@ use super::{Bench, assert_status_ok, read_module, with_witness};
 use crate::SCENARIO_TIMEOUT;
 use std::fs;
 use std::sync::Arc;
-use tests::cluster::{Node, REACTION_TIMEOUT, Site};
+use testbed::SlowSuite;
+use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::{Lab, run_scenario};
 
+const SLOW_COPY: SlowSuite = SlowSuite {
+    name: "moves with a slow first copy",
+    files: &[],
+};
+
 /// Starts a cluster whose keys are next to `cluster.toml`, as an invitation requires.
-fn start_with_local_keys(lab: &Arc<Lab>, name: &str) -> Bench {
-    let mut site = Site::create_without_starting(lab, with_witness());
+fn start_with_local_keys(lab: &Arc<Lab>, name: &str, setup: Setup) -> Bench {
+    let mut site = Site::create_without_starting(lab, setup);
     for node in &site.nodes {
         for (shared, name) in site.keys.iter().zip(["cluster.key", "witness.key"]) {
             fs::copy(shared, node.config_file(name)).expect("copy a key");
@@ -35,7 +41,7 @@ fn join_new_node(site: &Site, inviter: &Node, name: &'static str, host: u8) -> N
 #[test]
 fn cluster_moves_to_two_new_servers_with_eight_commands() {
     run_scenario("c-move-pair", SCENARIO_TIMEOUT, |lab| {
-        let mut bench = start_with_local_keys(lab, "c-move-pair");
+        let mut bench = start_with_local_keys(lab, "c-move-pair", with_witness());
         let [a, b] = &bench.site.nodes;
         let (code, output) = a.try_run_cli(["node", "remove", "b"]);
         assert!(
@@ -115,7 +121,7 @@ fn cluster_moves_to_two_new_servers_with_eight_commands() {
 #[test]
 fn dead_node_is_removed_and_refused_when_it_returns() {
     run_scenario("c-move-dead", SCENARIO_TIMEOUT, |lab| {
-        let mut bench = start_with_local_keys(lab, "c-move-dead");
+        let mut bench = start_with_local_keys(lab, "c-move-dead", with_witness());
         let c = join_new_node(&bench.site, &bench.site.nodes[0], "c", 3);
         bench.site.power_off(1);
         let a = &bench.site.nodes[0];
@@ -186,5 +192,46 @@ fn removed_module_stops_everywhere_and_keeps_its_data() {
             site.assert_acked_writes_present(index, &history);
         }
         a.run_cli(["module", "remove", "ledger"]);
+    });
+}
+
+/// Regression test: the repeated command exited with 0 while the module was unprotected.
+#[test]
+fn repeated_move_waits_for_the_first_copy() {
+    if !SLOW_COPY.should_run() {
+        return;
+    }
+    run_scenario("c-move-slow", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            resync_max_rate: Some("1MiB/s"),
+            ..with_witness()
+        };
+        let bench = start_with_local_keys(lab, "c-move-slow", setup);
+        let a = &bench.site.nodes[0];
+        let mut c = join_new_node(&bench.site, a, "c", 3);
+        let ballast = a.mounted_dir().join("ballast");
+        fs::write(&ballast, vec![7; 200 << 20]).expect("write a large file");
+        let run = |options: &str| {
+            a.try_run_cli(format!("module move ledger --from b --to c --yes {options}").split(' '))
+        };
+        let (code, output) = run("--no-wait");
+        assert_eq!(code, Some(0), "{output}");
+        let (code, output) = run("--timeout 1s");
+        assert!(
+            code == Some(4) && output.contains("not protected yet"),
+            "{output}"
+        );
+        c.stop_daemon();
+        let (code, output) = run("--timeout 1s");
+        assert!(
+            code == Some(6) && output.contains("cannot confirm"),
+            "{output}"
+        );
+
+        c.start_daemon();
+        fs::remove_file(ballast).expect("remove the large file");
+        let is_complete = || (run("--timeout 5s").0 == Some(0)).then_some(());
+        assert!(poll_until_some(REACTION_TIMEOUT * 2, is_complete).is_some());
+        assert_eq!(c.module_state(), "SECOND");
     });
 }
