@@ -2,9 +2,11 @@
 
 use super::{RESERVED_NAMES, RESTORE_DIR};
 use crate::apply::{Exclude, read_xattrs};
-use crate::objects::trees::remove_tree;
+use crate::objects::trees::{remove_tree, walk_tree};
 use rustix::fd::{AsFd, AsRawFd};
-use rustix::fs::{Mode, OFlags, XattrFlags, fremovexattr, fsetxattr, mkdirat, openat};
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, XattrFlags, fremovexattr, fsetxattr, mkdirat, openat, statat,
+};
 use rustix::io::Errno;
 use std::ffi::{CString, OsStr};
 use std::fs::{self, File, FileTimes};
@@ -129,8 +131,9 @@ pub(super) fn save_attributes_once(from: &Path, holder: &Path) -> io::Result<()>
 /// them. A rename into a slot would replicate the primary's versions over the secondary's.
 pub(super) struct Mover<'a> {
     pub exclude: &'a Exclude,
-    /// Receives a directory that has stayed in place, but that a file of the same name must replace.
-    pub displaced: &'a Path,
+    /// Whether a directory that stays in place passes its attributes to its counterpart. After an
+    /// incomplete move, the counterpart has not received them, and must not pass its own back.
+    pub copies_attributes: bool,
 }
 
 impl Mover<'_> {
@@ -165,15 +168,6 @@ impl Mover<'_> {
             metadata => metadata?,
         };
         if !metadata.is_dir() || !self.exclude.may_exclude_below(path) {
-            if !metadata.is_dir()
-                && fs::symlink_metadata(&destination).is_ok_and(|present| present.is_dir())
-            {
-                fs::rename(
-                    &destination,
-                    self.displaced
-                        .join(format!("displaced-{}", uuid::Uuid::new_v4())),
-                )?;
-            }
             return fs::rename(source, destination);
         }
         match mkdirat(to.0, to.1, Mode::RWXU) {
@@ -185,11 +179,29 @@ impl Mover<'_> {
             open_subdirectory(to.0, to.1)?,
         );
         self.move_entries(&from, &to, path)?;
+        if !self.copies_attributes {
+            return Ok(());
+        }
         copy_attributes(&fd_path(&from), &fd_path(&to))?;
         // Both keep the time from before the move, so that a repetition finds it again.
         let times = FileTimes::new().set_modified(metadata.modified()?);
         from.set_times(times).and_then(|()| to.set_times(times))
     }
+}
+
+/// Returns true if the tree at `path` exists and has an entry that is not a directory.
+pub(super) fn contains_files(path: &Path) -> io::Result<bool> {
+    let tree = match File::open(path) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(false),
+        opened => opened?,
+    };
+    let mut has_files = false;
+    walk_tree(tree.as_fd(), |dir, name, _| {
+        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        has_files |= !FileType::from_raw_mode(stat.st_mode).is_dir();
+        Ok(!has_files)
+    })?;
+    Ok(has_files)
 }
 
 /// Deletes a file or a tree, unless it does not exist.

@@ -119,6 +119,11 @@ impl Journal {
         (self.restores.iter().chain(&self.undos)).max_by_key(|operation| operation.outgoing)
     }
 
+    /// Returns true if the pending `operation` installs preserved files, and not those of a backup.
+    pub(super) fn is_reversal(&self, operation: &Operation) -> bool {
+        (self.restores.iter().chain(&self.undos)).any(|one| one.outgoing == operation.incoming)
+    }
+
     /// Records that the pending `operation` is complete.
     pub(super) fn record_completion(&mut self, operation: Operation) {
         self.pending = None;

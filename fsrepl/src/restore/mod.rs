@@ -10,17 +10,20 @@
 //! ```
 //!
 //! The journal records the phase after the previous one has been flushed, and every phase can be
-//! repeated. An undo installs the outgoing slot of the last restore. No slot that holds the
+//! repeated. If the files cannot be preserved, they are moved back and the operation is abandoned.
+//! An undo installs the outgoing slot of the last restore. No slot that holds the
 //! application's files is deleted, except by [`Restorer::discard_preserved_files`].
 
 mod files;
 mod journal;
+mod obstacles;
 mod source;
 #[cfg(test)]
 mod tests;
 
 pub use crate::objects::RESTORE_DIR;
 pub use journal::{Journal, Operation, Phase, Target};
+pub use obstacles::{Incoming, Obstacle, find_obstacle};
 pub use source::{SourceSize, locate_in_source, measure_source};
 
 use crate::apply::Exclude;
@@ -45,12 +48,32 @@ pub trait Host {
     fn report_progress(&mut self, bytes: u64);
 }
 
+/// The reason why [`Restorer::replace_files`] has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplaceError {
+    /// The application's files are as they were before the operation, which is no longer pending.
+    #[error(transparent)]
+    Abandoned(io::Error),
+    /// The operation may be pending, and must be repeated.
+    #[error(transparent)]
+    Interrupted(#[from] io::Error),
+}
+
 /// A directory of the application, and its work area. All access goes through these descriptors, so
 /// it can be diverted neither by a symbolic link nor by an unmount.
 struct Area {
     root: File,
     work: File,
     exclude: Exclude,
+}
+
+/// The direction in which a target is moved, with the number of the slot.
+#[derive(Clone, Copy)]
+enum Move {
+    Into(u32),
+    OutOf(u32),
+    /// Reverses an incomplete `Into`.
+    Back(u32),
 }
 
 /// Exclusive access to the work areas of a module.
@@ -171,28 +194,85 @@ impl Restorer {
     /// replacement. Returns the operation, if one was pending.
     ///
     /// In the phase `Copying`, call this only after [`Restorer::stage_restore`] has succeeded.
-    pub fn replace_files(&mut self, host: &mut dyn Host) -> io::Result<Option<Operation>> {
+    pub fn replace_files(
+        &mut self,
+        host: &mut dyn Host,
+    ) -> Result<Option<Operation>, ReplaceError> {
         let Some(mut operation) = self.journal.pending.clone() else {
             return Ok(None);
         };
+        let is_reversal = self.journal.is_reversal(&operation);
         if operation.phase != Phase::Installing {
             operation.phase = Phase::Preserving;
             self.set_pending(operation.clone(), host)?;
-            for (index, target) in operation.targets.iter().enumerate() {
-                self.move_target(&operation, index)
-                    .map_err(add_path_to_error("preserve", &target.full_path()))?;
+            if let Err(err) = self.preserve_targets(&operation, is_reversal) {
+                return Err(match self.abandon(&operation, is_reversal, host) {
+                    Ok(()) => ReplaceError::Abandoned(err),
+                    Err(_) => ReplaceError::Interrupted(err),
+                });
             }
             operation.phase = Phase::Installing;
             self.set_pending(operation.clone(), host)?;
         }
         for (index, target) in operation.targets.iter().enumerate() {
-            self.move_target(&operation, index)
+            self.move_target(target, index, Move::OutOf(operation.incoming))
                 .map_err(add_path_to_error("replace", &target.full_path()))?;
         }
         self.journal.record_completion(operation.clone());
         self.store_journal(host)?;
-        self.remove_slot(operation.incoming)?;
+        if is_reversal {
+            self.remove_slot_if_empty(operation.incoming)?;
+        } else {
+            self.remove_slot(operation.incoming)?;
+        }
         Ok(Some(operation))
+    }
+
+    /// Moves the targets into the outgoing slot, unless something prevents their replacement.
+    fn preserve_targets(&self, operation: &Operation, is_reversal: bool) -> io::Result<()> {
+        for (index, target) in operation.targets.iter().enumerate() {
+            let area = self.area(target)?;
+            let stored = fd_path(&area.work).join(format!("{}/{index}", operation.incoming));
+            let incoming = if is_reversal {
+                Incoming::Preserved(&stored)
+            } else {
+                Incoming::Backup(&stored)
+            };
+            if let Some(obstacle) =
+                find_obstacle(&fd_path(&area.root), target, &area.exclude, incoming)?
+            {
+                return Err(io::Error::other(obstacle));
+            }
+        }
+        (operation.targets.iter().enumerate()).try_for_each(|(index, target)| {
+            self.move_target(target, index, Move::Into(operation.outgoing))
+                .map_err(add_path_to_error("preserve", &target.full_path()))
+        })
+    }
+
+    /// Moves the preserved targets back, and ends `operation`. After a crash, the journal still has
+    /// the phase `Preserving`, which can be repeated from any mixture of moved and unmoved files.
+    fn abandon(
+        &mut self,
+        operation: &Operation,
+        is_reversal: bool,
+        host: &mut dyn Host,
+    ) -> io::Result<()> {
+        for (index, target) in operation.targets.iter().enumerate() {
+            let stored = format!("{}/{index}", operation.outgoing);
+            if let Some(area) = self.areas.get(&target.root)
+                && fd_path(&area.work).join(stored).symlink_metadata().is_ok()
+            {
+                self.move_target(target, index, Move::Back(operation.outgoing))?;
+            }
+        }
+        self.journal.pending = None;
+        self.store_journal(host)?;
+        self.remove_slot_if_empty(operation.outgoing)?;
+        if !is_reversal {
+            self.remove_slot(operation.incoming)?;
+        }
+        Ok(())
     }
 
     /// Deletes the work areas, after which no restore can be undone.
@@ -205,23 +285,16 @@ impl Restorer {
             .try_for_each(|area| files::remove_if_present(&fd_path(&area.root).join(RESTORE_DIR)))
     }
 
-    /// Moves target number `index` of `operation` into the outgoing slot or, in the phase `Installing`, out
-    /// of the incoming one.
-    fn move_target(&self, operation: &Operation, index: usize) -> io::Result<()> {
-        let (target, name) = (&operation.targets[index], OsString::from(index.to_string()));
-        let (area, is_installing) = (self.area(target)?, operation.phase == Phase::Installing);
+    /// Moves the target with number `index` between the application's tree and a slot.
+    fn move_target(&self, target: &Target, index: usize, direction: Move) -> io::Result<()> {
+        let (area, name) = (self.area(target)?, OsString::from(index.to_string()));
         let mover = Mover {
             exclude: &area.exclude,
-            displaced: &self.create_slot(target, operation.outgoing)?,
+            copies_attributes: !matches!(direction, Move::Back(_)),
         };
-        let slot = self.create_slot(
-            target,
-            if is_installing {
-                operation.incoming
-            } else {
-                operation.outgoing
-            },
-        )?;
+        let (Move::Into(slot) | Move::OutOf(slot) | Move::Back(slot)) = direction;
+        let slot = self.create_slot(target, slot)?;
+        let is_installing = !matches!(direction, Move::Into(_));
         if !target.is_whole_directory() {
             let (parent, live_name) = files::open_parent(&area.root, &target.path)?;
             let (live, stored) = ((&parent, live_name), (&File::open(slot)?, &*name));
@@ -244,12 +317,8 @@ impl Restorer {
     }
 
     fn area(&self, target: &Target) -> io::Result<&Area> {
-        self.areas.get(&target.root).ok_or_else(|| {
-            io::Error::other(format!(
-                "{} is no longer a directory of the module",
-                target.root.display()
-            ))
-        })
+        (self.areas.get(&target.root))
+            .ok_or_else(|| io::Error::other(Obstacle::RemovedRoot(target.root.clone())))
     }
 
     /// Returns the number of a slot that no work area has. The journal alone cannot tell, because
@@ -278,6 +347,17 @@ impl Restorer {
         (self.areas.values()).try_for_each(|area| {
             files::remove_if_present(&fd_path(&area.work).join(slot.to_string()))
         })
+    }
+
+    /// Removes a slot that held the application's files, unless more than directories remain in it.
+    fn remove_slot_if_empty(&self, slot: u32) -> io::Result<()> {
+        for area in self.areas.values() {
+            let path = fd_path(&area.work).join(slot.to_string());
+            if !files::contains_files(&path)? {
+                files::remove_if_present(&path)?;
+            }
+        }
+        Ok(())
     }
 
     fn set_pending(&mut self, operation: Operation, host: &mut dyn Host) -> io::Result<()> {

@@ -72,7 +72,7 @@ impl Fixture {
     }
 
     /// Continues or repeats a restore, as the command does.
-    fn restore(&self, paths: &[&str], failing_flush: u32) -> io::Result<()> {
+    fn restore(&self, paths: &[&str], failing_flush: u32) -> Result<(), ReplaceError> {
         let (mut restorer, host) = (
             Restorer::open(&self.roots, exclude_local_files)?,
             &mut FailingHost(failing_flush),
@@ -84,7 +84,7 @@ impl Fixture {
         restorer.replace_files(host).map(drop)
     }
 
-    fn undo(&self, failing_flush: u32) -> io::Result<()> {
+    fn undo(&self, failing_flush: u32) -> Result<(), ReplaceError> {
         let (mut restorer, host) = (
             Restorer::open(&self.roots, exclude_local_files)?,
             &mut FailingHost(failing_flush),
@@ -183,10 +183,79 @@ fn excluded_files_stay_in_place() {
     fixture.run_script("grep -q mine a/dir/local; grep -q old a/dir/file");
     fixture.undo(RELIABLE).unwrap();
     fixture.run_script("grep -q mine a/dir/local; grep -q live a/dir/file");
-    // A file replaces the directory.
+}
+
+fn assert_abandoned(result: Result<(), ReplaceError>, cause: &str) {
+    assert!(
+        matches!(&result, Err(ReplaceError::Abandoned(err)) if err.to_string().contains(cause)),
+        "{result:?}"
+    );
+}
+
+/// Regression test: the excluded files in the directory were deleted.
+#[test]
+fn file_does_not_replace_a_directory_that_may_contain_excluded_files() {
+    let fixture = Fixture::new();
     fixture.run_script("rm -r backup$PWD/a/dir; touch backup$PWD/a/dir");
-    fixture.restore(&["a/dir"], RELIABLE).unwrap();
-    fixture.run_script(&format!("[ -f a/dir ]; grep -rq mine a/{RESTORE_DIR}"));
+    for paths in [&["a/dir"][..], &["a", "b"]] {
+        assert_abandoned(fixture.restore(paths, RELIABLE), "may contain excluded");
+        assert_eq!(fixture.diff_with("original"), [""; 0]);
+    }
+    fixture.run_script("mv a/dir a/renamed");
+    fixture.restore(&["a", "b"], RELIABLE).unwrap();
+    fixture.run_script("[ -f a/dir ]");
+}
+
+/// Regression tests: the first undo deleted the preserved file, and the second could not be ended.
+#[test]
+fn undo_is_abandoned_if_the_configuration_no_longer_admits_the_preserved_files() {
+    let fixture = Fixture::new();
+    fixture.restore(&["a", "b"], RELIABLE).unwrap();
+    let undo = |roots: &[PathBuf], pattern: &str| {
+        let exclude = |_: &Path| Exclude::new(&[pattern.into()]).unwrap();
+        let (mut restorer, host) = (Restorer::open(roots, exclude)?, &mut FailingHost(RELIABLE));
+        restorer.stage_reversal(false, host)?;
+        restorer.replace_files(host).map(drop)
+    };
+    assert_abandoned(undo(&fixture.roots, "/created"), "now excluded");
+    assert_abandoned(undo(&fixture.roots[..1], "/none"), "no longer a directory");
+    assert_eq!(fixture.diff_with("backup$PWD"), [""; 0]);
+    fixture.undo(RELIABLE).unwrap();
+    assert_eq!(fixture.diff_with("original"), [""; 0]);
+}
+
+#[test]
+fn abandoned_restore_returns_the_files_of_an_incomplete_move() {
+    let (fixture, host) = (Fixture::new(), &mut FailingHost(RELIABLE));
+    let mut restorer = Restorer::open(&fixture.roots, exclude_local_files).unwrap();
+    let targets = fixture.find_targets(&["a", "b"]);
+    restorer
+        .stage_restore(&fixture.source, &targets, host)
+        .unwrap();
+    drop(restorer);
+    fixture.run_script(&format!(
+        "cd a; slot={RESTORE_DIR}/2; mkdir -p $slot/0; mkdir -m 700 $slot/0/dir; mkdir -m 750 $slot/0.root
+         mv created $slot/0; mv dir/file $slot/0/dir"
+    ));
+    let mut restorer = Restorer::open(&fixture.roots[..1], exclude_local_files).unwrap();
+    assert_abandoned(
+        restorer.replace_files(host).map(drop),
+        "no longer a directory",
+    );
+    fixture.run_script("touch -r original/a/dir a/dir");
+    assert_eq!(fixture.diff_with("original"), [""; 0]);
+}
+
+/// Regression test: the undo could be neither completed nor cancelled.
+#[test]
+fn undo_is_abandoned_if_a_parent_has_disappeared() {
+    let fixture = Fixture::new();
+    fixture.restore(&["a/dir/file"], RELIABLE).unwrap();
+    fixture.run_script("mv a/dir a/renamed");
+    assert_abandoned(fixture.undo(RELIABLE), "no longer exists");
+    fixture.run_script("mkdir a/dir");
+    fixture.undo(RELIABLE).unwrap();
+    fixture.run_script("grep -q live a/dir/file");
 }
 
 #[test]

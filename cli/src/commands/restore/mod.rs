@@ -8,7 +8,9 @@ use crate::args::{Global, RestoreArgs};
 use crate::output;
 use cluster::api::backup::RestoreState;
 use fsrepl::engine::options::EngineResult;
-use fsrepl::restore::{Host, Journal, Operation, Phase, RESTORE_DIR, Restorer};
+use fsrepl::restore::{
+    Host, Incoming, Journal, Obstacle, Operation, Phase, RESTORE_DIR, ReplaceError, Restorer,
+};
 use fsrepl_types::report::{Failure, FailureKind};
 use indicatif::{ProgressBar, ProgressStyle};
 use module::ModuleControl;
@@ -138,6 +140,7 @@ fn describe_reversal(
     match journal.map(|journal| journal.find_reversible(is_redo)) {
         Some(Some(last)) => {
             for (target, preserved) in last.targets.iter().zip(last.list_preserved_paths()) {
+                control.refuse_obstacles(target, Incoming::Preserved(&preserved))?;
                 let is_empty = preserved.symlink_metadata().is_err()
                     || preserved
                         .read_dir()
@@ -267,11 +270,12 @@ impl Host for Run<'_> {
 
 impl Run<'_> {
     fn fail(&self, err: &io::Error) -> Failure {
+        let obstacle = (err.get_ref()).and_then(|inner| inner.downcast_ref::<Obstacle>());
         Failure::new(
             FailureKind::Failed,
             self.control.operation(),
             err.to_string(),
-            "",
+            obstacle.map_or("", Obstacle::hint),
         )
     }
 
@@ -368,6 +372,13 @@ impl Run<'_> {
 
     fn replace_files(&mut self, restorer: &mut Restorer) -> Result<Option<Operation>, Failure> {
         self.control.advance_state(RestoreState::Replacing)?;
-        restorer.replace_files(self).map_err(|err| self.fail(&err))
+        restorer.replace_files(self).map_err(|err| match err {
+            ReplaceError::Abandoned(err) => {
+                // This lets the application start again. Otherwise `--undo` does.
+                let _ = self.control.advance_state(RestoreState::Preparing);
+                self.fail(&err)
+            }
+            ReplaceError::Interrupted(err) => self.fail(&err),
+        })
     }
 }

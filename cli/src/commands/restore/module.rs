@@ -10,6 +10,7 @@ use cluster_core::failover::{Accept, ReasonCode, State};
 use fsrepl::apply::Exclude;
 use fsrepl::engine::control::api::FreeSpace;
 use fsrepl::engine::options::EngineResult;
+use fsrepl::restore::{Incoming, Obstacle, Target, find_obstacle};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::Value;
 use std::fs::File;
@@ -119,6 +120,20 @@ impl<'a> ModuleControl<'a> {
             .find(|table| table.directory == root);
         Exclude::new(table.map_or(&[], |table| &table.exclude))
             .expect("the configuration should have valid patterns")
+    }
+
+    /// Refuses to replace `target` with `incoming` if that could lose files. The check is repeated on
+    /// the primary, so files that this node cannot read yet are no reason to refuse.
+    pub fn refuse_obstacles(&self, target: &Target, incoming: Incoming<'_>) -> EngineResult {
+        let obstacle = if self.roots.contains(&target.root) {
+            let exclude = self.find_exclusions(&target.root);
+            // An unmounted volume looks empty.
+            (self.measure_local_disk(&target.root))
+                .and_then(|_| find_obstacle(&target.root, target, &exclude, incoming).ok()?)
+        } else {
+            Some(Obstacle::RemovedRoot(target.root.clone()))
+        };
+        obstacle.map_or(Ok(()), |one| Err(self.refuse(&one.to_string(), one.hint())))
     }
 
     pub fn operation(&self) -> String {
@@ -244,7 +259,11 @@ impl<'a> ModuleControl<'a> {
         };
         self.report("stopping the application");
         self.set_state(state)?;
-        self.send(Request::Stop, None, None)?;
+        // A node in maintenance has stopped the module already, and must start it again afterwards.
+        let is_peer_in_maintenance =
+            find_reachable_peer(before).is_some_and(|peer| peer.node_maintenance);
+        let node = is_peer_in_maintenance.then_some(before.node.as_str());
+        self.send(Request::Stop, node, None)?;
         self.wait_for("the module to stop", |status| {
             Ok(status
                 .nodes
@@ -320,10 +339,11 @@ impl<'a> ModuleControl<'a> {
         let name = &self.module.name;
         let recover = || -> Result<bool, Failure> {
             let status = self.fetch_status()?;
-            if self.initial_state.is_in_progress()
-                || status.restore_state() != RestoreState::Preparing
-            {
-                return Ok(false);
+            match status.restore_state() {
+                _ if self.initial_state.is_in_progress() => return Ok(false),
+                RestoreState::Preparing => {}
+                // An operator has cancelled the restore, which is possible only before the replacement.
+                state => return Ok(!state.is_in_progress()),
             }
             let was_stopped = |one: &&ModuleOnNode| one.state == State::Stop;
             if before
@@ -338,7 +358,7 @@ impl<'a> ModuleControl<'a> {
                 let stopped = status
                     .nodes
                     .iter()
-                    .filter(|one| one.reachable)
+                    .filter(|one| one.reachable && !one.node_maintenance)
                     .filter(was_stopped);
                 stopped
                     .into_iter()

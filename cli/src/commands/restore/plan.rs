@@ -4,7 +4,7 @@ use super::module::ModuleControl;
 use crate::render::format_count;
 use fsrepl::engine::options::EngineResult;
 use fsrepl::restore::{
-    Operation, RESTORE_DIR, SourceSize, Target, locate_in_source, measure_source,
+    Incoming, Operation, RESTORE_DIR, SourceSize, Target, locate_in_source, measure_source,
 };
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use std::path::{Path, PathBuf};
@@ -70,6 +70,11 @@ impl Plan {
         let unusable = |reason: String| control.refuse(&reason, &hint);
         let source = (source.canonicalize())
             .map_err(|err| unusable(format!("failed to open {}: {err}", source.display())))?;
+        // The journal stores these paths as JSON.
+        if let Some(path) = (paths.iter().chain([&source])).find(|path| path.to_str().is_none()) {
+            let reason = format!("the path {} is not valid UTF-8", path.display());
+            return Err(control.refuse(&reason, "give its parent directory, or rename it"));
+        }
         let mut sizes = Vec::new();
         for target in &targets {
             check_destination(control, target)?;
@@ -98,6 +103,7 @@ impl Plan {
                     missing.display()
                 )));
             }
+            control.refuse_obstacles(target, Incoming::Backup(&path))?;
             sizes.push(measure_source(&source, target).map_err(|err| unusable(err.to_string()))?);
         }
         if sizes.iter().all(|size| size.files == 0) {

@@ -231,3 +231,31 @@ fn each_node_keeps_its_excluded_files() {
         super::assert_succeeds(holder);
     });
 }
+
+/// Regression tests: an immutable file left the tree half moved and the application stopped, and a
+/// node in maintenance did not rejoin after a restore.
+#[test]
+fn restore_that_cannot_preserve_a_file_leaves_the_module_running() {
+    run_scenario("c-restore-abandoned", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        run(a, BACK_UP);
+        run(
+            a,
+            "for name in $(seq 20); do echo $name > $DATA/$name; done; chattr +i $DATA/7
+            listing $DATA | grep -v ledger > current
+            fails 1 'no file was replaced' understudy restore ledger --from backup --yes
+            chattr -i $DATA/7",
+        );
+        site.wait_in_sync_with_primary(site.wait_for_primary());
+        run(a, "listing $DATA | grep -v ledger | diff - current");
+
+        run(b, "understudy maintenance on --yes");
+        run(
+            a,
+            "understudy restore ledger --from backup --yes; [ ! -e $DATA/7 ]",
+        );
+        run(b, "understudy maintenance off");
+        site.wait_in_sync_with_primary(0);
+    });
+}
