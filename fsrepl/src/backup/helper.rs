@@ -11,19 +11,24 @@ use crate::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL};
 use crate::sys;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::CWD;
+use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, mount, move_mount};
-use rustix::process::{Pid, PidfdFlags, Signal, getpid, pidfd_open, pidfd_send_signal};
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, pidfd_open, pidfd_send_signal,
+    set_child_subreaper, wait,
+};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Instant;
 
 pub(super) const COMMAND: &str = "backup-helper";
+/// The number of ancestors of a process that are examined.
+const MAX_ANCESTORS: usize = 4096;
 
 /// Runs the helper if this process was started as one, and returns `None` otherwise. A program that
 /// runs backups must call this at the start of `main`.
@@ -81,19 +86,34 @@ fn run_command(
     let (program, args) = (command.split_first())
         .ok_or_else(|| describe_failure("run the command", "")("it is empty"))?;
     let hint = "check that the program is installed on both nodes";
-    let mut child = (Command::new(program).args(args).stdin(stdin).spawn())
+    // A process that the command leaves behind then remains a descendant of this one.
+    set_child_subreaper(Some(getpid())).map_err(describe_failure("become a subreaper", ""))?;
+    let child = (Command::new(program).args(args).stdin(stdin).spawn())
         .map_err(describe_failure(format!("run {}", program.display()), hint))?;
     let channel = channel.clone();
     let watcher = std::thread::Builder::new().spawn(move || {
         let _ = channel.receive::<Instruction>();
         terminate_other_processes();
     });
-    let status = watcher.and_then(|_| child.wait());
+    let status = watcher.and_then(|_| wait_for_child(Pid::from_child(&child)));
     // Background processes would be left with a view that no longer works.
     terminate_other_processes();
     let status = status.map_err(describe_failure("wait for the command", ""))?;
-    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    let code = status
+        .exit_status()
+        .or(status.terminating_signal().map(|signal| 128 + signal));
     Ok(Report::Exited(code.map_or(u8::MAX, |code| code as u8)))
+}
+
+/// Waits for `child`, and meanwhile reaps the orphans that this process has adopted.
+fn wait_for_child(child: Pid) -> io::Result<WaitStatus> {
+    loop {
+        match wait(WaitOptions::empty()) {
+            Ok(Some((pid, status))) if pid == child => return Ok(status),
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(err) => return Err(err.into()),
+        }
+    }
 }
 
 /// Mounts everything that the channel provides, and returns the command's standard input.
@@ -148,8 +168,8 @@ fn cover_node_directory(node: &Path, covered: &mut BTreeSet<PathBuf>) -> io::Res
     Ok(())
 }
 
-/// Terminates the command and its descendants, which are the other processes in this mount
-/// namespace. Those that remain after [`BACKUP_STOP_TIMEOUT`] are killed.
+/// Terminates the command, its descendants, and any other process in this mount namespace. Those
+/// that remain after [`BACKUP_STOP_TIMEOUT`] are killed.
 fn terminate_other_processes() {
     let began = Instant::now();
     let mut remaining = signal_other_processes(Some(Signal::TERM));
@@ -160,7 +180,22 @@ fn terminate_other_processes() {
     }
 }
 
-/// Sends `signal` to the other processes in this mount namespace, and returns their number.
+/// Returns true if `pid` descends from this process.
+fn is_descendant(pid: Pid) -> bool {
+    let read_parent = |pid: &Pid| {
+        let status = std::fs::read(format!("/proc/{}/status", pid.as_raw_nonzero())).ok()?;
+        // The name of the process need not be UTF-8.
+        let status = String::from_utf8_lossy(&status);
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+        Pid::from_raw(parent.trim().parse().ok()?)
+    };
+    // The limit ends a cycle, which reused IDs could produce.
+    (std::iter::successors(read_parent(&pid), read_parent).take(MAX_ANCESTORS))
+        .any(|ancestor| ancestor == getpid())
+}
+
+/// Sends `signal` to the descendants of this process and to the others in its mount namespace, and
+/// returns their number.
 fn signal_other_processes(signal: Option<Signal>) -> usize {
     let read_namespace =
         |pid: Pid| std::fs::read_link(format!("/proc/{}/ns/mnt", pid.as_raw_nonzero())).ok();
@@ -172,7 +207,10 @@ fn signal_other_processes(signal: Option<Signal>) -> usize {
         .filter(|pid| *pid != getpid())
         // Open the process first, so that a reused ID cannot receive the signal.
         .filter_map(|pid| Some((pid, pidfd_open(pid, PidfdFlags::empty()).ok()?)))
-        .filter(|(pid, _)| read_namespace(*pid).as_ref() == Some(&own))
+        // A process that has exited has no namespace. A sandbox gives its processes another one.
+        .filter(|(pid, _)| {
+            read_namespace(*pid).is_some_and(|one| one == own || is_descendant(*pid))
+        })
         .filter(|(_, process)| {
             signal.is_none_or(|signal| pidfd_send_signal(process, signal).is_ok())
         })

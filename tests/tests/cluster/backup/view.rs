@@ -50,6 +50,10 @@ fn view_is_frozen_while_the_pair_stays_in_sync() {
             chmod 600 $DATA/tree/private 2> /dev/null && exit 1
             fails 1 'no-such-program' understudy backup ledger -- no-such-program
             fails 4 'did not finish' understudy backup ledger --timeout 200ms -- sleep 60
+            # Regression tests: processes in another mount namespace were not terminated.
+            fails 4 'did not finish' understudy backup ledger --timeout 200ms -- unshare -m sleep infinity
+            orphan=$(understudy backup ledger -- sh -c 'unshare -m sh -c "sleep infinity > /dev/null 2>&1 & echo \$!"')
+            [ ! -e /proc/$orphan/cwd ]
             identify() { understudy backup ledger -- find $DATA/tree -printf '%p %i %C@\n'; }
             [ "$(identify)" = "$(identify)" ]"#,
         );
