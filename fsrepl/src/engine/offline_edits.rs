@@ -99,6 +99,7 @@ impl EditRecord {
     }
 
     /// Returns the record of replica `name`, without the directories that are no longer part of it.
+    /// A directory that has been moved is listed under its new path.
     pub fn load(
         state: &Path,
         name: &str,
@@ -118,10 +119,24 @@ impl EditRecord {
                 ))
             })?;
         let registry = Registry::new(state);
-        record.directories.retain(|DirectoryRecord { path, .. }| {
-            let canonical = path.canonicalize().unwrap_or_else(|_| path.clone());
-            directories.iter().any(|one| one.path == *path)
-                && !matches!(registry.lookup(&canonical), Ok(None))
+        let recorded: Vec<_> = (record.directories.iter().map(|one| one.path.clone())).collect();
+        let find_new_path = |identity: &str| {
+            let id = identity::parse_directory_id(identity.as_bytes())?;
+            let has_id = |path: &&PathBuf| {
+                read_identity_text(path)
+                    .is_some_and(|text| identity::parse_directory_id(text.as_bytes()) == Some(id))
+            };
+            (directories.iter().map(|one| &one.path))
+                .filter(|path| !recorded.contains(path))
+                .find(has_id)
+        };
+        record.directories.retain_mut(|directory| {
+            let path = &mut directory.path;
+            if directories.iter().any(|one| one.path == *path) {
+                let canonical = path.canonicalize().unwrap_or_else(|_| path.clone());
+                return !matches!(registry.lookup(&canonical), Ok(None));
+            }
+            (find_new_path(&directory.identity).map(|new| path.clone_from(new))).is_some()
         });
         Ok(Some(record).filter(|record| !record.directories.is_empty()))
     }

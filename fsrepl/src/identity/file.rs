@@ -85,6 +85,12 @@ pub(crate) fn parse_identity(bytes: &[u8]) -> Option<Identity> {
     decode(bytes).ok().map(|(identity, _)| identity)
 }
 
+/// Returns the ID of the directory whose identity file has this content, or `None` if it is damaged.
+pub(crate) fn parse_directory_id(bytes: &[u8]) -> Option<Uuid> {
+    let (identity, header) = decode(bytes).ok()?;
+    Some((header.placement).map_or(identity.node, |placement| placement.directory))
+}
+
 /// Writes the identity file atomically and durably. After a crash, either the old or the new file
 /// is present and complete.
 pub(super) fn write_record(

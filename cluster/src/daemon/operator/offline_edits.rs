@@ -94,6 +94,8 @@ fn inspect(node: &Node, module: &Module) -> std::io::Result<NodeEdits> {
         return Ok(NodeEdits::default());
     };
     let mut report = NodeEdits {
+        // The write protection must return even if no recorded directory remains.
+        is_unguarded: status.snapshot.unguarded,
         is_stopped: status.snapshot.state == State::Stop,
         replica: status
             .facts

@@ -134,3 +134,26 @@ fn edits_that_replace_or_delete_the_metadata_are_replicated() {
         start_and_expect(&site, "", 1, "base");
     });
 }
+
+/// Regression test: the record of the previous path was ignored, and the start undid the edit.
+#[test]
+fn edits_survive_a_change_of_the_path() {
+    run_scenario("c-edit-moved", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let [a, b] = &site.nodes;
+        run(a, &format!("echo original > $DATA/note; {UNGUARD}"));
+        run(b, "echo edited > $DATA/note");
+        for node in [a, b] {
+            run(node, "mkdir -p moved; mount --bind $DATA moved");
+        }
+        let (old, new) = (a.data[0].display(), lab.dir.join("moved"));
+        a.edit_module(|text| text.replace(&format!("\"{old}\""), &format!("{new:?}")));
+        run(a, "understudy config apply --yes; understudy start ledger");
+        site.wait_in_sync_with_primary(1);
+        for node in [a, b] {
+            super::wait_until(node, "[ $(cat moved/note) = edited ]");
+        }
+        run(a, "understudy stop ledger");
+        super::wait_until(a, "! touch moved/note");
+    });
+}
