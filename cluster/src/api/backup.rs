@@ -77,6 +77,10 @@ pub struct BackupAttempt {
     pub finished: Option<String>,
     /// The reason why it failed.
     pub error: Option<String>,
+    /// Orders the runs of both nodes, even if a clock is set back. It is the start in milliseconds
+    /// since the epoch, or more if that is needed to exceed the value of the previous run.
+    #[serde(default)]
+    pub sequence: u64,
 }
 
 /// The results of a module's scheduled backups on both nodes.

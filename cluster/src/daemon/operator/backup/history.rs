@@ -16,7 +16,9 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(900);
 
 impl BackupHistory {
     fn is_newer_than_last_attempt(&self, attempt: &BackupAttempt) -> bool {
-        (self.last_attempt.as_ref()).is_none_or(|last| last.started < attempt.started)
+        (self.last_attempt.as_ref()).is_none_or(|last| {
+            (last.sequence, &last.started) < (attempt.sequence, &attempt.started)
+        })
     }
 
     /// Adds a backup that has ended, unless it is already known.
@@ -111,6 +113,7 @@ mod tests {
             started: format_rfc3339(at(started)),
             finished: Some(format_rfc3339(at(started + 10))),
             error: error.map(Into::into),
+            sequence: started * 1000,
         }
     }
 

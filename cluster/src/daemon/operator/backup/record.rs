@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 const SCHEMA: u32 = 1;
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -81,13 +81,21 @@ pub struct AttemptRecord {
 impl AttemptRecord {
     /// Records that a backup of `module` begins on `node`, whose state directory is `state`.
     pub fn begin(state: &Path, module: &str, node: &str) -> io::Result<AttemptRecord> {
+        let (files, now) = (BackupFiles::new(state, module), SystemTime::now());
+        let merged = files.read_history().and_then(|one| one.last_attempt);
+        let millis = now
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
         let attempt = BackupAttempt {
             node: node.to_owned(),
-            started: format_rfc3339(SystemTime::now()),
+            started: format_rfc3339(now),
             finished: None,
             error: None,
+            sequence: (merged.into_iter().chain(files.read_attempt()))
+                .map(|previous| previous.sequence.saturating_add(1))
+                .fold(millis as u64, u64::max),
         };
-        let files = BackupFiles::new(state, module);
         files.write(ATTEMPT_FILE, &attempt)?;
         Ok(AttemptRecord { files, attempt })
     }
@@ -103,5 +111,36 @@ impl AttemptRecord {
                 ..self.attempt
             },
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// Regression test: the failure counted as older than the success, and was not reported.
+    #[test]
+    fn failure_after_the_clock_was_set_back_replaces_the_last_result() {
+        let state = tempfile::tempdir().unwrap();
+        let files = BackupFiles::new(state.path(), "db");
+        let later = SystemTime::now() + Duration::from_secs(600);
+        let mut history = BackupHistory::default();
+        history.add_attempt(BackupAttempt {
+            node: "a".into(),
+            started: format_rfc3339(later),
+            finished: Some(format_rfc3339(later)),
+            error: None,
+            sequence: later.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64,
+        });
+        files.write_history(&history).unwrap();
+        let mut peer = history.clone();
+
+        let record = AttemptRecord::begin(state.path(), "db", "b").unwrap();
+        record.finish(Some("failed".into())).unwrap();
+        history.add_attempt(files.read_attempt().unwrap());
+        history.merge(&peer);
+        peer.merge(&history);
+        assert_eq!((history.failures, peer.failures), (1, 1));
     }
 }
