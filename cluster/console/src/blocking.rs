@@ -20,7 +20,8 @@ pub enum Workload {
     Preview,
     /// A query or a test, which may wait for engines, disks or other hosts.
     Read,
-    /// A query for the replication lag. Pages send them automatically, and an engine may hang.
+    /// A query for the replication lag or its history. Pages send them automatically, and an engine
+    /// may hang.
     Lag,
     /// A password check. They are serialised, which also slows down guessing.
     Login,

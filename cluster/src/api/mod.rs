@@ -9,6 +9,7 @@
 pub mod apply;
 pub mod backup;
 pub mod codes;
+pub mod history;
 pub mod keys;
 pub mod maintenance;
 pub mod setup;
@@ -76,6 +77,11 @@ pub enum Request {
     Status {
         #[serde(default)]
         module: Option<String>,
+    },
+    /// Returns the measurements that the receiving node has taken of a mirror, as
+    /// [`history::LocalHistory`]. Sent between daemons.
+    LocalHistory {
+        module: String,
     },
     /// Forwards a request to an engine. Returns [`EngineResponse`].
     Engine(EngineRequest),

@@ -5,6 +5,7 @@
 
 use crate::api::backup::{BackupStatus, RestoreState};
 use crate::api::codes::{FailoverReason, FindingCode, HealthCode};
+use crate::api::history::Space;
 use cluster_config::changes::{Activation, ChangeKind};
 use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{LastFailure, Readiness, ReasonCode, State};
@@ -222,6 +223,9 @@ pub struct ModuleStatus {
     /// The state of each directory, if the module has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub directory_states: Vec<Directory>,
+    /// The space of the directories and volumes on the responding node, while its engine is running.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub space: Vec<Space>,
     /// The replication lag with `ack = "fsync"` or `"async"`. Only an in-sync primary reports it,
     /// and only in its own response.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -9,6 +9,7 @@ use super::auxiliary::AuxiliaryFaults;
 use super::node::Node;
 use super::operator;
 use crate::api::Request;
+use crate::api::history::History;
 use crate::api::setup::{ModuleCheckResult, NewModule};
 use crate::api::status::ClusterStatus;
 use crate::module::events::LogEvent;
@@ -191,6 +192,14 @@ impl DaemonHandle {
     /// Returns the replication lag of a module, or `None` unless an in-sync primary responds.
     pub fn query_primary_lag(&self, module: &str) -> Option<Lag> {
         operator::status::query_primary_lag(&self.node, module)
+    }
+
+    /// Returns the last hour of a mirror, from both of its nodes.
+    ///
+    /// # Errors
+    /// Fails if this node has no such mirror.
+    pub fn collect_history(&self, module: &str) -> Result<History, Failure> {
+        operator::history::collect_history(&self.node, module)
     }
 
     /// Returns the status without querying engines or other nodes. Secrets are masked.

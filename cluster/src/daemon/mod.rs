@@ -10,6 +10,7 @@
 //! - `console`: the interface to the web console
 //! - `status_store`: observed, desired and advertised state
 //! - `evidence_expiry`: withdraws the OK status of a module whose thread is blocked
+//! - `sampler`: the history and the free space of each mirror
 //! - `registry`: loading, starting and stopping modules
 //! - `boot_setting`: applies the `boot` setting of a module once per boot
 //! - `pending_changes` and `config_monitor`: differences between the files and what is running
@@ -53,6 +54,7 @@ mod reconciler;
 mod registry;
 mod replaced;
 mod rpc;
+mod sampler;
 mod session_renewal;
 mod standalone;
 pub mod status_store;

@@ -3,7 +3,7 @@
 use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::mirror::{self, Mirror};
 use super::node::{LocalConfig, ModuleHandle, Modules, Node};
-use super::{boot_setting, standalone};
+use super::{boot_setting, sampler, standalone};
 use crate::engine::{Engine, EnginePaths};
 use crate::module::unit_guard::DropIns;
 use cluster_config::changes::{KeyChange, list_module_changes};
@@ -118,7 +118,17 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
         module: module.clone(),
         inputs: inputs.clone(),
         status_query_lock: Arc::default(),
+        measurements: Arc::default(),
     };
+    if module.kind == ModuleKind::Mirror
+        && let Err(err) = sampler::spawn(node, &handle)
+    {
+        tracing::warn!(
+            module = name,
+            %err,
+            "failed to start the thread that measures the history and the free space"
+        );
+    }
     // Register the module before its thread starts, so that messages from other nodes find it.
     node.modules.handles.write().insert(name.to_owned(), handle);
     let thread = std::thread::Builder::new().name(format!("m-{name}"));
@@ -202,8 +212,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
             name,
             ModuleHandle {
                 module: module.clone(),
-                inputs: handle.inputs.clone(),
-                status_query_lock: handle.status_query_lock.clone(),
+                ..handle.clone()
             },
         );
         let _ = handle

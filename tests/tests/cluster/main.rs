@@ -42,6 +42,7 @@ mod first_start;
 mod flapping;
 mod guests;
 mod health_summary;
+mod history;
 mod holder;
 mod host_gone;
 mod isolated;

@@ -97,6 +97,13 @@ pub fn build_api_routes() -> ApiRouter<Console> {
         )
         .add_route(
             &Method::GET,
+            "/api/v1/modules/{module}/history",
+            viewer,
+            "Returns the last hour of a mirror's replication, and its free space on both nodes",
+            modules::get_history,
+        )
+        .add_route(
+            &Method::GET,
             "/api/v1/modules/{module}/whose",
             viewer,
             "Returns the farm server to which a client is assigned",

@@ -11,6 +11,7 @@ use crate::response::{HttpFailure, decode_response};
 use crate::router::Call;
 use crate::session::require_role;
 use crate::users::Role;
+use cluster::api::history::History;
 use cluster::api::setup::{ModuleCheckResult, NewModule, Templates};
 use cluster::api::status::ClusterStatus;
 use cluster::api::{self, Request, SCHEMA};
@@ -136,6 +137,17 @@ pub async fn get_replication_lag(
         ahead,
         lag,
     })
+}
+
+pub async fn get_history(
+    Call {
+        console,
+        path_params,
+        ..
+    }: ConsoleCall<ModuleParam, NoParams>,
+) -> Result<History, HttpFailure> {
+    let query = move |daemon: &DaemonHandle| daemon.collect_history(&path_params.module);
+    Ok(console.run_blocking(Workload::Lag, query).await??)
 }
 
 pub async fn find_server_assigned_to_client(

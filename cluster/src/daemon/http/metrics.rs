@@ -1,6 +1,7 @@
 //! Encodes metrics in the text format that Prometheus reads. `docs/http.md` lists every metric.
 
 use crate::api::backup::BackupStatus;
+use crate::api::history::Space;
 use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleSnapshot;
 use cluster_core::failover::{Readiness, State};
@@ -46,6 +47,7 @@ impl Collector for MetricsCollector {
         write_resync_metrics(&mut out, modules)?;
         write_engine_metrics(&mut out, modules)?;
         write_conflict_copy_metrics(&mut out, modules)?;
+        write_space_metrics(&mut out, modules)?;
         write_backup_metrics(&mut out, modules)?;
         write_farm_metrics(&mut out, modules)?;
         write_peer_metrics(&mut out, &self.0)
@@ -171,6 +173,28 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
         "http_connections_refused",
         "Connections refused because the connection limit was reached",
         refused,
+    )
+}
+
+fn write_space_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let all = |bytes: fn(&Space) -> u64| {
+        modules.iter().flat_map(move |module| {
+            module.space.iter().map(move |space| {
+                let labels = with_label(build_module_labels(module), "name", &space.name);
+                let labels = with_label(labels, "kind", space.kind.as_str());
+                (labels, bytes(space) as f64)
+            })
+        })
+    };
+    out.write_gauge(
+        "space_free_bytes",
+        "Free space for a replicated directory or a volume on this node",
+        all(|space| space.free_bytes),
+    )?;
+    out.write_gauge(
+        "space_size_bytes",
+        "Total space for a replicated directory or a volume on this node",
+        all(|space| space.total_bytes),
     )
 }
 
@@ -728,6 +752,8 @@ pub struct ModuleMetrics {
     pub replicates: bool,
     /// The engine's status, or `None` if it did not respond in time.
     pub engine: Option<Status>,
+    /// The space of the directories and volumes on this node.
+    pub space: Vec<Space>,
     /// The farm's status as in `status --json` (farms only).
     pub farm: Option<FarmOnNode>,
 }

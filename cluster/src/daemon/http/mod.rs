@@ -48,7 +48,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 use supervise::{Serving, bind_listener, spawn_listener, spawn_refresher};
 use tls::SharedToken;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -590,6 +590,7 @@ fn collect_module_metrics(
         addresses: held.map_or_else(Vec::new, |held| collect_address_metrics(handle, held)),
         replicates: handle.module.kind == ModuleKind::Mirror,
         engine,
+        space: handle.measurements.list_space(Instant::now()),
         farm: node.modules.farm_status(name),
         snapshot,
     })

@@ -1,5 +1,6 @@
 //! The modules that run on this node.
 
+use super::measurements::Measurements;
 use crate::api::status::FarmOnNode;
 use crate::daemon::mailbox::ModuleMessage;
 use cluster_config::{Module, ModuleKind};
@@ -27,6 +28,8 @@ pub struct ModuleHandle {
     /// Held while a status request queries the engine or the disk, so that a hung disk blocks at
     /// most one thread for this module.
     pub status_query_lock: Arc<Mutex<()>>,
+    /// The history and the free space of a mirror.
+    pub measurements: Arc<Measurements>,
 }
 
 impl ModuleHandle {

@@ -9,6 +9,7 @@ pub mod create;
 mod engine;
 mod farm_checks;
 mod first_start;
+pub mod history;
 mod key_rotation;
 mod keys;
 mod maintenance;
@@ -154,6 +155,9 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
     }
     match request {
         Request::Status { module } => to_json(status::query_full_status(node, module.as_deref())),
+        Request::LocalHistory { module } => {
+            to_json(history::read_local_history(&find_module(node, &module)?))
+        }
         Request::Engine(to) => send_request_to_local_engine(node, &to),
         Request::RestoreSnapshot {
             module, dry_run, ..

@@ -58,7 +58,7 @@ pub struct StatusFingerprint {
     nodes: Vec<api::NodeStatus>,
     farms: Vec<api::FarmOnNode>,
     warnings: Vec<api::Warning>,
-    /// The current minute, because some messages depend on the clock.
+    /// The current minute, because some messages depend on the clock and the free space changes.
     minute: u64,
 }
 
@@ -383,6 +383,7 @@ fn build_module_status(
                 configured.map(|one| one.directory.clone()).collect()
             }),
         directory_states: snapshot.directories.clone(),
+        space: handle.measurements.list_space(Instant::now()),
         farm: node.modules.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };

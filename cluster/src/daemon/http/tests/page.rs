@@ -70,6 +70,10 @@ fn build_mirror_metrics() -> ModuleMetrics {
                 "dirty_log_flushes": 3, "dirty_log_hot_hits": 4, "dirty_log_slots": 5,
             },
         }))),
+        space: vec![from_json(&json!({
+            "name": "data", "kind": "directory", "path": "/var/lib/secret",
+            "free_bytes": 300, "total_bytes": 1000,
+        }))],
         farm: None,
     }
 }
@@ -92,6 +96,7 @@ fn build_farm_metrics() -> ModuleMetrics {
         addresses: vec![],
         replicates: false,
         engine: None,
+        space: vec![],
         farm: Some(from_json(&farm)),
     }
 }
@@ -154,6 +159,8 @@ fn every_metric_is_exported() {
         r#"understudy_engine_dirty_log_flushes_total{module="pg"} 3"#,
         r#"understudy_kept_trees{module="pg"} 2"#,
         r#"understudy_kept_bytes{module="pg"} 15"#,
+        r#"understudy_space_free_bytes{module="pg",name="data",kind="directory"} 300"#,
+        r#"understudy_space_size_bytes{module="pg",name="data",kind="directory"} 1000"#,
         r#"understudy_farm_drained{module="web"} 1"#,
         r#"understudy_farm_share_ratio{module="web",server="node1"} 0.25"#,
         r#"understudy_peer_heard{peer="node2"} 1"#,
