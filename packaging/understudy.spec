@@ -37,6 +37,7 @@ cp -a %{symbols}/. %{buildroot}
 /usr/share/bash-completion/completions/*
 /usr/share/zsh/site-functions/*
 /usr/share/fish/vendor_completions.d/*
+/usr/share/understudy
 %doc /usr/share/man/man?/*
 %doc /usr/share/doc/understudy
 

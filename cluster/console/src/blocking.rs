@@ -18,6 +18,8 @@ pub enum Workload {
     Command,
     /// A dry run. The page offers a command only after it.
     Preview,
+    /// A scrape. It must not wait behind slow reads, because its failure raises an alert.
+    Metrics,
     /// A query or a test, which may wait for engines, disks or other hosts.
     Read,
     /// A query for the replication lag or its history. Pages send them automatically, and an engine
@@ -30,7 +32,7 @@ pub enum Workload {
 }
 
 /// The number of concurrent requests of each [`Workload`], in the order of its variants.
-const CAPACITIES: [usize; 6] = [4, 2, 4, 1, 1, 2];
+const CAPACITIES: [usize; 7] = [4, 2, 1, 4, 1, 1, 2];
 
 /// The permits of all workloads.
 pub struct WorkerPools([Arc<Semaphore>; CAPACITIES.len()]);
@@ -124,7 +126,7 @@ mod tests {
 
     #[test]
     fn command_runs_while_all_other_workloads_are_blocked() {
-        use Workload::{Command, Lag, Login, Logout, Preview, Read};
+        use Workload::{Command, Lag, Login, Logout, Metrics, Preview, Read};
         /// The status feed, the update of other nodes, and the two certificate tasks.
         const BACKGROUND_TASKS: usize = 4;
         let threads = CAPACITIES.iter().sum::<usize>() + BACKGROUND_TASKS;
@@ -132,7 +134,7 @@ mod tests {
 
         let (runtime, pools) = (http::build_runtime().unwrap(), WorkerPools::default());
         let (release, blocked) = crossbeam::channel::bounded::<()>(0);
-        for workload in [Preview, Read, Lag, Login, Logout] {
+        for workload in [Preview, Metrics, Read, Lag, Login, Logout] {
             let permits = pools.permits(workload);
             for _ in 0..2 * http::limits::BLOCKING_THREADS {
                 let (permits, blocked) = (permits.clone(), blocked.clone());

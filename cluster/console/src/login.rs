@@ -44,6 +44,8 @@ const FAILURE_EXPIRY: Duration = Duration::from_secs(900);
 const MAX_TRACKED_ADDRESSES: usize = 4096;
 /// The key derivation context of session MACs.
 const MAC_CONTEXT: &str = "understudy console session 1";
+/// The key derivation context of metrics tokens.
+const METRICS_CONTEXT: &str = "understudy console metrics token 1";
 
 fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH)
@@ -209,6 +211,32 @@ pub fn verify_session(
     Some(Session { user, id })
 }
 
+/// Returns the token with which `user` can read the metrics, and nothing else (ADR 105).
+pub fn create_metrics_token(user: &User) -> String {
+    format!("{}:{}", user.name, derive_metrics_secret(user).to_hex())
+}
+
+/// The random salt in the password hash makes the result unguessable, and useless for guessing the
+/// password.
+fn derive_metrics_secret(user: &User) -> blake3::Hash {
+    let material = format!("{}\n{}", user.name, user.password);
+    blake3::derive_key(METRICS_CONTEXT, material.as_bytes()).into()
+}
+
+/// Returns true if `token` is the current metrics token of a user.
+pub fn is_valid_metrics_token(users: &Users, token: &str) -> bool {
+    let verify = || {
+        let (name, given) = token.split_once(':')?;
+        let given = blake3::Hash::from_hex(given).ok()?;
+        // A hand-edited file may have a user without a valid hash, and so without a secret.
+        let user = (users.find_user(name)).filter(|user| {
+            PasswordHash::new(&user.password).is_ok_and(|hash| hash.salt.is_some())
+        })?;
+        Some(derive_metrics_secret(user) == given)
+    };
+    verify() == Some(true)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -286,6 +314,22 @@ mod tests {
             None,
             "removed"
         );
+    }
+
+    #[test]
+    fn metrics_token_needs_the_current_password_hash() {
+        let mut users = sample_users();
+        let token = create_metrics_token(&users.user[0]);
+        assert!(is_valid_metrics_token(&users, &token));
+        assert!(!is_valid_metrics_token(&users, "anna:"));
+        assert!(!is_valid_metrics_token(&Users::default(), &token));
+        assert!(
+            !is_valid_metrics_token(&sample_users(), &token),
+            "the same password with another salt"
+        );
+        users.user[0].password = "!".into();
+        let guessed = create_metrics_token(&users.user[0]);
+        assert!(!is_valid_metrics_token(&users, &guessed));
     }
 
     #[test]

@@ -26,10 +26,7 @@ pub trait SessionAuth: Send + Sync + 'static {
         from: IpAddr,
         role: Role,
     ) -> Result<Session, HttpFailure> {
-        let token = headers
-            .get(header::AUTHORIZATION)
-            .and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
-        let session = token.and_then(|token| self.authenticate(token));
+        let session = find_bearer_token(headers).and_then(|token| self.authenticate(token));
         let hint = "log in; running `understudy console` as root creates a login link";
         let session = session.ok_or_else(|| {
             build_http_failure(
@@ -43,6 +40,12 @@ pub trait SessionAuth: Send + Sync + 'static {
         require_role(&session.user, role)?;
         Ok(session)
     }
+}
+
+/// Returns the token in the `Authorization` header.
+pub fn find_bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let value = headers.get(header::AUTHORIZATION)?;
+    value.to_str().ok()?.strip_prefix("Bearer ")
 }
 
 /// Fails with status 403 unless `principal` has at least `role`.

@@ -18,8 +18,9 @@ use crate::redaction::{mask_failure, mask_json};
 use cluster_config::{Cluster, Module, NodeConfig};
 use cluster_core::NodeId;
 use fsrepl::engine::control::api::{Confirmed, Lag};
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::Value;
+use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -37,16 +38,20 @@ pub trait ConsoleService: ConsoleHooks {
     fn start(&self, daemon: DaemonHandle, addresses: &[SocketAddr]);
 }
 
+/// Collects and encodes the metrics. It is passed in because `http` depends on this module.
+pub(super) type MetricsRenderer = Arc<dyn Fn() -> Result<String, fmt::Error> + Send + Sync>;
+
 /// The console's access to a running daemon. Clones refer to the same daemon.
 #[derive(Clone)]
 pub struct DaemonHandle {
     node: Arc<Node>,
+    metrics: MetricsRenderer,
 }
 
 /// Queries that return immediately.
 impl DaemonHandle {
-    pub(super) fn new(node: Arc<Node>) -> DaemonHandle {
-        DaemonHandle { node }
+    pub(super) fn new(node: Arc<Node>, metrics: MetricsRenderer) -> DaemonHandle {
+        DaemonHandle { node, metrics }
     }
 
     /// Returns the cluster configuration with which the daemon started.
@@ -200,6 +205,17 @@ impl DaemonHandle {
     /// Fails if this node has no such mirror.
     pub fn collect_history(&self, module: &str) -> Result<History, Failure> {
         operator::history::collect_history(&self.node, module)
+    }
+
+    /// Returns this node's metrics as OpenMetrics text.
+    ///
+    /// # Errors
+    /// Fails if they cannot be encoded.
+    pub fn render_metrics(&self) -> Result<String, Failure> {
+        (self.metrics)().map_err(|err| {
+            let (operation, hint) = ("cannot encode the metrics", "report this bug");
+            Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
+        })
     }
 
     /// Returns the status without querying engines or other nodes. Secrets are masked.

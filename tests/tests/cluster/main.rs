@@ -54,6 +54,7 @@ mod lossy_network;
 mod maintenance;
 mod many_modules;
 mod mapped_writes;
+mod monitoring;
 mod nfs;
 mod node_health;
 mod node_replaced;

@@ -2,6 +2,7 @@
 
 mod access;
 mod diagnostics;
+mod metrics;
 mod modules;
 
 use crate::router::{ApiRouter, Call};
@@ -19,6 +20,7 @@ pub fn build_router() -> Router<Arc<Console>> {
     build_api_routes()
         .routes
         .route("/authority.pem", get(access::get_authority_certificate))
+        .route("/metrics", get(metrics::get_metrics))
 }
 
 /// Declares the console's API.
@@ -38,6 +40,13 @@ pub fn build_api_routes() -> ApiRouter<Console> {
             viewer,
             "Revokes the request's session token on all nodes",
             access::log_out,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/metrics-token",
+            viewer,
+            "Returns the current user's permanent token for `/metrics`",
+            metrics::get_metrics_token,
         )
         .add_route(
             &Method::GET,

@@ -2,7 +2,7 @@
 
 use crate::api::backup::BackupStatus;
 use crate::api::history::Space;
-use crate::api::status::FarmOnNode;
+use crate::api::status::{FarmOnNode, Finding, HealthSummary, Level};
 use crate::daemon::mailbox::ModuleSnapshot;
 use cluster_core::failover::{Readiness, State};
 use cluster_core::heartbeat::{LinkState, Presence};
@@ -13,6 +13,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
 use strum::VariantNames;
@@ -42,6 +43,7 @@ impl Collector for MetricsCollector {
         let mut out = MetricWriter(encoder);
         write_node_metrics(&mut out, &self.0)?;
         let modules = &self.0.modules;
+        write_summary_metrics(&mut out, &self.0)?;
         write_state_metrics(&mut out, modules)?;
         write_application_health_metrics(&mut out, modules)?;
         write_resync_metrics(&mut out, modules)?;
@@ -173,6 +175,44 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
         "http_connections_refused",
         "Connections refused because the connection limit was reached",
         refused,
+    )
+}
+
+/// Writes the health summaries and the findings, so that alerts agree with `status`.
+fn write_summary_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
+    let summaries = || {
+        (metrics.modules.iter())
+            .filter_map(|module| Some((build_module_labels(module), module.health.as_ref()?)))
+    };
+    let to_number = |level| match level {
+        Level::Ok => 0.0,
+        Level::Warning => 1.0,
+        Level::Critical => 2.0,
+    };
+    out.write_gauge(
+        "module_health_level",
+        "Level of the health summary: 0 OK, 1 warning, 2 critical",
+        summaries().map(|(labels, health)| (labels, to_number(health.level))),
+    )?;
+    out.write_gauge(
+        "module_health_info",
+        "Reason code of the health summary; always 1",
+        summaries().map(|(labels, health)| (with_label(labels, "code", health.code.as_str()), 1.0)),
+    )?;
+    // Several findings can have the same labels, but a series may appear only once.
+    let findings: BTreeSet<Labels> = (metrics.findings.iter())
+        .map(|finding| {
+            vec![
+                ("module", finding.module.clone()),
+                ("code", finding.code.as_str().to_owned()),
+                ("level", finding.level.to_string().to_lowercase()),
+            ]
+        })
+        .collect();
+    out.write_gauge(
+        "finding",
+        "An issue that needs attention; always 1",
+        findings.into_iter().map(|labels| (labels, 1.0)),
     )
 }
 
@@ -729,6 +769,8 @@ pub struct Metrics {
     pub quorum: String,
     /// The modules of this node.
     pub modules: Vec<ModuleMetrics>,
+    /// The issues that need attention, as in `status`.
+    pub findings: Vec<Finding>,
     /// The other nodes.
     pub peers: Vec<PeerMetrics>,
     /// The connection counts of the HTTP ports.
@@ -740,6 +782,8 @@ pub struct Metrics {
 pub struct ModuleMetrics {
     pub name: String,
     pub snapshot: ModuleSnapshot,
+    /// The health summary, or `None` if the module was loaded during the scrape.
+    pub health: Option<HealthSummary>,
     /// The time since the module's state or the reason for it changed.
     pub age: Option<Duration>,
     /// On a primary, the time since a write was last flushed on both nodes.

@@ -27,6 +27,7 @@ use super::auxiliary::{AuxiliaryFaults, Feature};
 use super::console::{ConsoleService, DaemonHandle};
 use super::node::{ModuleHandle, Node};
 use super::operator;
+use crate::api::status::ClusterStatus;
 use axum::extract::ConnectInfo;
 use axum::{Extension, Router};
 use axum_server::Server;
@@ -123,11 +124,11 @@ pub(super) fn start_http_server(
     ips.dedup();
     let addresses = |port| -> Vec<_> { ips.iter().map(|&ip| SocketAddr::new(ip, port)).collect() };
     let slots = ConnectionSlots::default();
-    let source = NodeSource {
+    let source = Arc::new(NodeSource {
         node: node.clone(),
         port_slots: slots.clone(),
-    };
-    let endpoints = Endpoints::new(Arc::new(source), &slots);
+    });
+    let endpoints = Endpoints::new(source.clone(), &slots);
     let runtime = build_runtime()?;
     let entered = runtime.enter();
     for address in addresses(cluster.ports.http) {
@@ -152,8 +153,9 @@ pub(super) fn start_http_server(
         );
     }
     if cluster.ports.console != 0 {
+        let render = move || metrics::render_metrics(source.collect_metrics());
         console.start(
-            DaemonHandle::new(node.clone()),
+            DaemonHandle::new(node.clone(), Arc::new(render)),
             &addresses(cluster.ports.console),
         );
     }
@@ -522,19 +524,21 @@ impl ResponseSource for NodeSource {
 
     fn collect_metrics(&self) -> Metrics {
         let node = &self.node;
+        let status = operator::status::cached_status(node);
         Metrics {
             version: node.config.version.clone(),
             cluster: node.config.cluster.name.clone(),
             node: node.name().to_owned(),
             quorum: node.config.quorum().backend().to_string(),
-            modules: collect_all_module_metrics(node),
+            modules: collect_all_module_metrics(node, &status),
+            findings: status.findings.unwrap_or_default(),
             peers: collect_peer_metrics(node),
             connections: self.port_slots.connection_stats().to_vec(),
         }
     }
 }
 
-fn collect_all_module_metrics(node: &Arc<Node>) -> Vec<ModuleMetrics> {
+fn collect_all_module_metrics(node: &Arc<Node>, status: &ClusterStatus) -> Vec<ModuleMetrics> {
     let handles: Vec<ModuleHandle> = node.modules.list();
     let held = node.addresses.held_addresses().ok();
     let held = held.as_deref();
@@ -546,7 +550,7 @@ fn collect_all_module_metrics(node: &Arc<Node>) -> Vec<ModuleMetrics> {
             .collect();
         let gathered = queries.into_iter().filter_map(|(handle, query)| {
             let engine = query.and_then(|thread| thread.join().ok().flatten());
-            collect_module_metrics(node, handle, held, engine)
+            collect_module_metrics(node, handle, status, held, engine)
         });
         gathered.collect()
     })
@@ -577,6 +581,7 @@ fn spawn_engine_query<'scope, 'env>(
 fn collect_module_metrics(
     node: &Node,
     handle: &ModuleHandle,
+    status: &ClusterStatus,
     held: Option<&[AddressStatus]>,
     engine: Option<Status>,
 ) -> Option<ModuleMetrics> {
@@ -584,6 +589,9 @@ fn collect_module_metrics(
     let snapshot = node.status_store.local_module_status(name)?;
     Some(ModuleMetrics {
         name: name.clone(),
+        health: status
+            .module(name)
+            .and_then(|module| module.verdict.clone()),
         age: snapshot.since.as_deref().and_then(elapsed_since_rfc3339),
         flush_age: node.status_store.flush_age(name),
         restarts: node.status_store.restart_count(name),

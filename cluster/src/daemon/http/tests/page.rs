@@ -70,6 +70,9 @@ fn build_mirror_metrics() -> ModuleMetrics {
                 "dirty_log_flushes": 3, "dirty_log_hot_hits": 4, "dirty_log_slots": 5,
             },
         }))),
+        health: Some(from_json(&json!({
+            "level": "warning", "code": "failover_off", "what": "secret", "lost": "", "todo": "",
+        }))),
         space: vec![from_json(&json!({
             "name": "data", "kind": "directory", "path": "/var/lib/secret",
             "free_bytes": 300, "total_bytes": 1000,
@@ -96,6 +99,7 @@ fn build_farm_metrics() -> ModuleMetrics {
         addresses: vec![],
         replicates: false,
         engine: None,
+        health: None,
         space: vec![],
         farm: Some(from_json(&farm)),
     }
@@ -108,6 +112,12 @@ fn build_sample_metrics() -> Metrics {
         node: "node1".into(),
         quorum: "witness".into(),
         modules: vec![build_mirror_metrics(), build_farm_metrics()],
+        findings: vec![
+            from_json(
+                &json!({"level": "warning", "code": "network", "module": "", "text": "secret"})
+            );
+            2
+        ],
         peers: vec![PeerMetrics {
             name: "node2".into(),
             presence: Presence::Reachable,
@@ -131,6 +141,9 @@ fn every_metric_is_exported() {
         r#"understudy_build_info{version="1.2.3"} 1"#,
         r#"understudy_node_info{cluster="demo",node="node1",quorum="witness"} 1"#,
         r#"understudy_http_connections_refused_total{port="public"} 6"#,
+        r#"understudy_module_health_level{module="pg"} 1"#,
+        r#"understudy_module_health_info{module="pg",code="failover_off"} 1"#,
+        r#"understudy_finding{module="",code="network",level="warning"} 1"#,
         r#"understudy_module_state{module="pg",state="PRIM"} 1"#,
         r#"understudy_module_state{module="pg",state="ALONE"} 0"#,
         r#"understudy_module_info{module="pg",kind="mirror",reason_code="in_sync"} 1"#,
@@ -172,6 +185,7 @@ fn every_metric_is_exported() {
             .any(|found| found == line || found == format!("{line}.0"));
         assert!(found, "{line}\nin\n{page}");
     }
+    assert_eq!(page.matches("understudy_finding{").count(), 1);
     assert!(page.ends_with("# EOF\n"));
     assert!(
         !page.contains('/') && !page.contains("secret"),

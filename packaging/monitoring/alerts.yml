@@ -1,0 +1,164 @@
+# Prometheus alerting rules for understudy. See docs/monitoring.md.
+#
+# Scrape each cluster in a job of its own, whose name begins with "understudy". Rules aggregate over
+# the nodes of a job where possible, so that the restart of one daemon does not reset their timers.
+groups:
+  - name: understudy-availability
+    rules:
+      - alert: UnderstudyClusterDown
+        expr: max by (job) (up{job=~"understudy.*"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of {{ $labels.job }} can be scraped"
+          description: "Check the nodes, and the error on the Targets page of Prometheus."
+
+      - alert: UnderstudyNodeDown
+        expr: up{job=~"understudy.*"} == 0 and on (job) up == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped"
+          description: "Check the node's power, network and daemon."
+
+      - alert: UnderstudyNotMonitored
+        expr: absent(up{job=~"understudy.*"})
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus has no understudy targets"
+          description: "Add a scrape job whose name begins with `understudy`."
+
+      # An isolated node reports a critical level although its peer is serving, hence the minimum.
+      - alert: UnderstudyModuleCritical
+        expr: min by (job, module) (understudy_module_health_level) == 2
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.module }} is not available to its clients"
+          description: "`understudy status {{ $labels.module }}` shows the cause and the next step."
+
+      # Two primaries that cannot reach each other each report only a warning.
+      - alert: UnderstudySplitBrain
+        expr: sum by (job, module) (understudy_module_role{role="primary"}) > 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Both nodes are primary for {{ $labels.module }}"
+          description: "The copies are diverging. Stop the module on one node, and repair the network."
+
+      - alert: UnderstudyApplicationRestarted
+        expr: sum by (job, module) (increase(understudy_application_restarts_total[15m])) > 0
+        labels: { severity: info }
+        annotations:
+          summary: "The application of {{ $labels.module }} was restarted"
+          description: "`understudy log {{ $labels.module }}` shows the cause."
+
+  - name: understudy-protection
+    rules:
+      # States that an operator has requested have longer delays below.
+      - alert: UnderstudyModuleDegraded
+        expr: |
+          max by (job, module) (
+            understudy_module_health_level > 0
+            unless on (job, instance, module)
+            understudy_module_health_info{code=~"failover_off|checks_off|maintenance|node_maintenance"}
+          )
+          unless min by (job, module) (understudy_module_health_level) == 2
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.module }} is stopped or not fully protected"
+          description: "`understudy status {{ $labels.module }}` shows the cause and the next step."
+
+      - alert: UnderstudyFailoverOff
+        expr: min by (job, module) (understudy_module_failover_enabled) == 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Automatic failover of {{ $labels.module }} has been off for an hour"
+          description: "Run `understudy failover on {{ $labels.module }}`."
+
+      - alert: UnderstudyChecksOff
+        expr: min by (job, module) (understudy_module_checks_enabled) == 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The health checks of {{ $labels.module }} have been off for an hour"
+          description: "Run `understudy checks on {{ $labels.module }}`."
+
+      - alert: UnderstudyModuleInMaintenance
+        expr: max by (job, module) (understudy_module_maintenance) == 1
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.module }} has been in maintenance for two hours"
+          description: "Run `understudy maintenance off {{ $labels.module }}` when the work is done."
+
+      - alert: UnderstudyNodeInMaintenance
+        expr: max by (job) (understudy_finding{code="node_maintenance"})
+        for: 2h
+        labels: { severity: warning }
+        annotations:
+          summary: "A node of {{ $labels.job }} has been in maintenance for two hours"
+          description: "Run `understudy maintenance off --node NODE` when the work is done."
+
+      - alert: UnderstudyBackupFailed
+        expr: max by (job, module) (understudy_backup_failures) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last scheduled backup of {{ $labels.module }} has failed"
+          description: "`understudy status {{ $labels.module }}` shows the error."
+
+      - alert: UnderstudyBackupOverdue
+        expr: max by (job, module) (understudy_backup_overdue) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A scheduled backup of {{ $labels.module }} has not started"
+          description: "A scheduled backup needs a secondary that is in sync."
+
+      - alert: UnderstudyConfigurationDrift
+        expr: |
+          max by (job, module, code) (
+            understudy_finding{code=~"cluster_file_differs|files_differ|config_invalid|config_not_applied|farm_settings_pending|not_alike"}
+          )
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The configuration of {{ $labels.job }} differs or is not in effect ({{ $labels.code }})"
+          description: "`understudy status` and `understudy config diff` show the differences."
+
+      # A thick image is allocated in advance, so its disk may be nearly full.
+      - alert: UnderstudySpaceLow
+        expr: understudy_space_free_bytes{kind!="thick_image"} / understudy_space_size_bytes < 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.module }}/{{ $labels.name }} has {{ $value | humanizePercentage }} free on {{ $labels.instance }}"
+          description: "Free space, or grow the file system or the volume."
+
+      - alert: UnderstudySpaceExhausted
+        expr: understudy_space_free_bytes{kind!="thick_image"} / understudy_space_size_bytes < 0.02
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.module }}/{{ $labels.name }} has {{ $value | humanizePercentage }} free on {{ $labels.instance }}"
+          description: "Free space now. Writes or replication fail when the file system is full."
+
+      # Every warning of `understudy status` that has no rule of its own, including future ones.
+      - alert: UnderstudyNeedsAttention
+        expr: |
+          max by (job, module, code) (
+            understudy_finding{
+              level!="ok",
+              code!~"checks_off|maintenance|node_maintenance|backup_failed|backup_overdue",
+              code!~"cluster_file_differs|files_differ|config_invalid|config_not_applied|farm_settings_pending|not_alike"
+            }
+          )
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }} reports the warning {{ $labels.code }}"
+          description: "`understudy status` shows the details and the next step."
