@@ -2,6 +2,7 @@
 //!
 //! These tests are in this crate because it already depends on every crate that defines a format.
 
+mod frozen;
 mod names;
 mod samples;
 

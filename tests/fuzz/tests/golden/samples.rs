@@ -17,7 +17,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 type RoundTrip = fn(&str) -> Result<String>;
 
 /// The files in `tests/golden/samples`, without their extension.
-const FORMATS: &[(&str, RoundTrip)] = &[
+pub const FORMATS: &[(&str, RoundTrip)] = &[
     (
         "replication-hello",
         reencode_compact_msgpack::<replica::Hello>,
@@ -190,7 +190,7 @@ fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn from_hex(text: &str) -> Result<Vec<u8>> {
+pub fn from_hex(text: &str) -> Result<Vec<u8>> {
     let parse = |pair| Ok(u8::from_str_radix(str::from_utf8(pair)?, 16)?);
     text.as_bytes().chunks(2).map(parse).collect()
 }
