@@ -57,6 +57,7 @@ pub enum HealthCode {
     BothServe,
     Split,
     Moving,
+    /// Only a warning if both nodes are reachable and neither has data.
     FirstStart,
     GaveUp,
     Exhausted,

@@ -81,6 +81,7 @@ cases! {
     CannotStart
     DirectoryUnavailable
     CheckWaits
+    NoInitialData
     FirstStart
     Outdated
     MayBeOutdated
@@ -455,6 +456,14 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{complete}",
             "Fix the cause of the failing check, and {module} starts automatically. To start it \
              regardless, run `understudy checks off {module}`.",
+        ),
+        Case::NoInitialData => (
+            Warning,
+            HealthCode::FirstStart,
+            "{module} has not started yet, because its initial data has not been chosen.",
+            "",
+            "Run `understudy promote {module} --accept first` on the node that has the correct \
+             data; the other node's directory becomes a copy of it.",
         ),
         Case::FirstStart => (
             Critical,

@@ -257,6 +257,12 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
                 }
                 Some(ReasonCode::Exhausted) => pair(Case::Exhausted, node_status),
                 Some(ReasonCode::CheckWaits) => pair(Case::CheckWaits, node_status),
+                // An unreachable node may have data, in which case the service is down.
+                Some(ReasonCode::FirstStart)
+                    if !unreachable && module.is_mirror_before_first_sync() =>
+                {
+                    pair(Case::NoInitialData, node_status)
+                }
                 Some(ReasonCode::FirstStart) => pair(Case::FirstStart, node_status),
                 Some(ReasonCode::Split | ReasonCode::Unrelated) => pair(Case::Split, node_status),
                 Some(ReasonCode::Outdated | ReasonCode::Refused) if unreachable => {

@@ -305,6 +305,26 @@ fn each_reason_preventing_failover_has_its_own_health_code() {
     );
 }
 
+#[test]
+fn first_start_is_critical_only_if_a_node_may_have_data() {
+    let new = json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": "first_start", "data": null });
+    let both_new = (0..2).fold(make_healthy_status(), |module, index| {
+        override_node_status_fields(module, index, &new)
+    });
+    for (peer, level) in [
+        (json!({}), Level::Warning),
+        (json!({ "reachable": false }), Level::Critical),
+        (json!({ "data": "outdated" }), Level::Critical),
+    ] {
+        let health = evaluate_status_json(&override_node_status_fields(both_new.clone(), 1, &peer));
+        assert_eq!(
+            (health.level, health.code.as_str()),
+            (level, "first_start"),
+            "{peer}"
+        );
+    }
+}
+
 /// The node with the missing disk may have the only current copy, so the summary must name that
 /// disk whatever the other node is waiting for.
 #[test]
