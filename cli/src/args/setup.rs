@@ -41,6 +41,9 @@ pub struct ConfigApplyArgs {
     /// Replace this node's files with those of NODE, and apply them only here
     #[arg(long, value_name = "NODE")]
     pub from: Option<String>,
+    /// Apply the files with the edit that the web console has written to FILE
+    #[arg(long, hide = true, value_name = "FILE", conflicts_with = "from")]
+    pub edit: Option<PathBuf>,
     #[command(flatten)]
     pub options: ApplyOptions,
 }

@@ -8,6 +8,7 @@ use cluster::api::codes::FailureCode;
 use cluster::apply::plan::{Interruption, InterruptionKind, Plan, PlannedChange, Purpose};
 use cluster::apply::{Coordinator, Event, Transport};
 use cluster_config::push::{compute_revision, find_previous_dir, pack_config_dir};
+use cluster_console::change::read_edit;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
@@ -21,7 +22,10 @@ use std::time::Instant;
 pub fn run_config_apply(args: &ConfigApplyArgs, global: &Global) -> EngineResult {
     let (source, purpose) = match &args.from {
         Some(node) => (Source::Node(node.clone()), Purpose::CatchUp),
-        None => (Source::LocalFiles, Purpose::Change),
+        None => match &args.edit {
+            Some(file) => (Source::Edited(read_edit(file)?), Purpose::Change),
+            None => (Source::LocalFiles, Purpose::Change),
+        },
     };
     apply_config(source, purpose, &args.options, global).map(drop)
 }

@@ -21,7 +21,6 @@ mod status;
 mod support;
 mod switch;
 mod topology;
-mod unit;
 mod verify;
 mod volume;
 

@@ -3,6 +3,7 @@
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
 use cluster::api::codes::FailureCode;
+use cluster::module::unit_inspection::propose_module_for_service;
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
 use cluster_config::templates::{self, RenderedFile, Template, Values};
 use cluster_config::{ModuleKind, Problem};
@@ -127,7 +128,7 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
     let proposal = args
         .from_unit
         .as_deref()
-        .map(|unit| super::unit::propose_module_for_service(unit, &mut values))
+        .map(|unit| propose_module_for_service(unit, &mut values))
         .transpose()?;
     let template = find_template(
         args.from

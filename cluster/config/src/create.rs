@@ -82,9 +82,8 @@ fn choose_default_nodes(template: &Template, directory: &Path) -> Result<Option<
     }
 }
 
-/// Detects the directory for `key` from an application that is installed on this machine. Fails if
-/// there are several candidates.
-fn detect_application_directory(key: &Key) -> Result<Option<String>, Failure> {
+/// Returns the directories on this machine that are candidates for the value of `key`.
+pub fn list_application_directories(key: &Key) -> Vec<PathBuf> {
     let mut found: Vec<PathBuf> = key
         .beside
         .iter()
@@ -93,7 +92,13 @@ fn detect_application_directory(key: &Key) -> Result<Option<String>, Failure> {
         .collect();
     found.sort();
     found.dedup();
-    match found.as_slice() {
+    found
+}
+
+/// Detects the directory for `key` from an application that is installed on this machine. Fails if
+/// there are several candidates.
+fn detect_application_directory(key: &Key) -> Result<Option<String>, Failure> {
+    match list_application_directories(key).as_slice() {
         [] => Ok(None),
         [path] => Ok(Some(path.display().to_string())),
         several => {

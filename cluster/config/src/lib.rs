@@ -26,6 +26,7 @@ pub mod push;
 mod read;
 pub mod reload;
 pub mod secrets;
+pub mod settings;
 mod system;
 pub mod templates;
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The edits with which commands remove a node or a module, or move a module to another node.
+//! The edits with which commands remove a node or a module, or move a module to another node, and
+//! with which the console replaces a file.
 //!
 //! They are made to a copy of the files, which is then applied like any other configuration. Each
 //! preserves comments, and changes nothing if it has been made already.
@@ -23,6 +24,18 @@ pub enum TopologyEdit {
         from: String,
         to: String,
     },
+    /// Replaces the text of an existing file.
+    ReplaceFile {
+        path: String,
+        /// The [`compute_text_digest`] of the text on which the new one is based.
+        base: String,
+        text: String,
+    },
+}
+
+/// Returns the digest that identifies one version of a file.
+pub fn compute_text_digest(text: &[u8]) -> String {
+    blake3::hash(text).to_hex().to_string()
 }
 
 /// The reason why an edit is not possible.
@@ -43,6 +56,8 @@ pub enum TopologyError {
     NotOnNode { node: String, module: String },
     #[error("{module} is already configured on {node}")]
     AlreadyOnNode { node: String, module: String },
+    #[error("{0} has been changed or removed since it was opened; open it again")]
+    Outdated(String),
 }
 
 impl TopologyEdit {
@@ -55,6 +70,15 @@ impl TopologyEdit {
                 Ok(())
             }
             TopologyEdit::MoveModule { module, from, to } => move_module(files, module, from, to),
+            TopologyEdit::ReplaceFile { path, base, text } => {
+                let is_expected =
+                    |bytes: &[u8]| bytes == text.as_bytes() || compute_text_digest(bytes) == *base;
+                let file = (files.iter_mut())
+                    .find(|file| file.path == *path && is_expected(&file.bytes))
+                    .ok_or_else(|| TopologyError::Outdated(path.clone()))?;
+                file.bytes = text.clone().into_bytes();
+                Ok(())
+            }
         }
     }
 }
@@ -240,6 +264,21 @@ mod tests {
             text,
             CLUSTER.replace("# first\n", "# first\nremoved = true\n")
         );
+    }
+
+    #[test]
+    fn file_is_replaced_only_if_it_is_unchanged() {
+        let replace_with = |text: &str| TopologyEdit::ReplaceFile {
+            path: "modules/db/module.toml".into(),
+            base: compute_text_digest(MODULE.as_bytes()),
+            text: text.into(),
+        };
+        let mut files = create_files();
+        assert_eq!(apply_twice(&mut files, &replace_with("first"), 1), "first");
+        assert!(matches!(
+            replace_with("second").apply(&mut files),
+            Err(TopologyError::Outdated(_))
+        ));
     }
 
     #[test]

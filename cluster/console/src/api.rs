@@ -4,9 +4,13 @@
 use crate::login::AuthenticatedUser;
 use crate::users::Role;
 use cluster::api::{SupportBundle, status};
+use cluster::module::discovery::Application;
 use cluster::module::events::Entry;
+use cluster_config::settings::Setting;
+use cluster_config::templates::Values;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// A request without parameters.
@@ -40,6 +44,7 @@ pub enum Verb {
     Checks,
     Drain,
     Guard,
+    Maintenance,
 }
 
 /// A path parameter that names a user.
@@ -234,6 +239,226 @@ pub struct ChannelResult {
 pub struct SupportResponse {
     pub schema: u32,
     pub nodes: Vec<SupportBundle>,
+}
+
+/// A path parameter that names a node.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct NodeParam {
+    pub node: String,
+}
+
+/// Begins or ends the maintenance of a node.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct MaintenanceCommand {
+    pub on: bool,
+    /// Reports the effect on each module without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Begins the maintenance even if a service goes down.
+    #[serde(default)]
+    pub accept_outage: bool,
+}
+
+/// Selects a conflict copy.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct ConflictCopyParam {
+    /// The node that holds the copy.
+    pub node: String,
+    pub id: String,
+}
+
+/// The data that a removed conflict copy contained.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ConflictCopyRemoved {
+    pub schema: u32,
+    pub files: u64,
+    pub bytes: u64,
+}
+
+/// The block volumes of a module.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct VolumeList {
+    pub schema: u32,
+    pub volumes: Vec<Volume>,
+}
+
+/// A block volume.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct Volume {
+    pub name: String,
+    /// The device node on the primary.
+    pub device: PathBuf,
+    /// The directory of the image.
+    pub directory: PathBuf,
+    /// The node that has attached the volume. If null, `size` is the configured initial size.
+    pub node: Option<String>,
+    /// The size in bytes.
+    pub size: u64,
+    pub thin: bool,
+    pub filesystem: Option<String>,
+    pub mount: Option<PathBuf>,
+    /// The free space in the volume's file system, while it is mounted.
+    pub free_bytes: Option<u64>,
+}
+
+/// The applications on the responding node that a module could protect.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ApplicationList {
+    pub schema: u32,
+    pub applications: Vec<Application>,
+}
+
+/// Selects a systemd service on the responding node.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct UnitQuery {
+    pub unit: String,
+    /// The data directory. If absent, it is detected.
+    pub directory: Option<String>,
+}
+
+/// A module for a systemd service, as `module create --from-unit` proposes it.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct UnitProposal {
+    pub schema: u32,
+    pub template: String,
+    pub values: Values,
+    /// Further tables for `module.toml`.
+    pub tables: String,
+    /// The units that must be disabled on both nodes.
+    pub units: Vec<String>,
+    /// The observations and the conclusions drawn from them.
+    pub reasons: Vec<String>,
+    /// The questions that the administrator must check.
+    pub unknown: Vec<String>,
+}
+
+/// Selects a configuration file.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct ConfigQuery {
+    /// The module whose `module.toml` is meant. If absent, `cluster.toml`.
+    pub module: Option<String>,
+}
+
+/// A configuration file of the responding node.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ConfigFile {
+    pub schema: u32,
+    /// The path within the configuration directory.
+    pub path: String,
+    /// Identifies this version of the file.
+    pub digest: String,
+    /// The parsed file. Values that may be secret are replaced by `(removed)`, and URLs lack their
+    /// credentials and query. It is empty if the file is not valid TOML.
+    pub settings: serde_json::Value,
+}
+
+/// A change of one configuration file.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct ConfigEdit {
+    /// The module whose `module.toml` is changed. If absent, `cluster.toml`.
+    pub module: Option<String>,
+    /// The `digest` of the file on which the change is based.
+    pub digest: String,
+    /// The keys to set or remove, in order. Comments and all other keys are preserved.
+    pub settings: Vec<Setting>,
+    /// The `id` of the plan that was confirmed. If absent, nothing is changed.
+    pub confirm: Option<String>,
+}
+
+/// The plan of a configuration change.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ConfigPlanResponse {
+    pub schema: u32,
+    /// Identifies the resulting configuration and the effects of applying it.
+    pub id: String,
+    pub plan: ConfigPlan,
+}
+
+/// A plan, as `config apply --json` prints it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ConfigPlan {
+    pub revision: String,
+    /// False if the configuration is already in effect.
+    pub changed: bool,
+    pub changes: Vec<PlannedChange>,
+    pub interruptions: Vec<PlannedInterruption>,
+    pub steps: Vec<PlannedStep>,
+    pub warnings: Vec<String>,
+    /// The nodes that are unreachable. They catch up when they return.
+    pub absent: Vec<String>,
+    /// The nodes whose files have other changes, which are discarded.
+    pub overwritten: Vec<String>,
+}
+
+/// A key that changes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PlannedChange {
+    /// The affected module, or null for `cluster.toml`.
+    pub module: Option<String>,
+    pub key: String,
+    /// `added`, `removed` or `changed`.
+    pub change: String,
+}
+
+/// An effect of a change that the clients of a module notice.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PlannedInterruption {
+    pub module: String,
+    /// `switchover`, `restart`, `rolling_restart`, `dependency` or `stop`.
+    pub kind: String,
+    /// The nodes on which the application stops.
+    pub nodes: Vec<String>,
+}
+
+/// A step of a plan. The action determines which other fields are set.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PlannedStep {
+    pub action: String,
+    pub module: Option<String>,
+    pub nodes: Vec<String>,
+    pub node: Option<String>,
+    pub from: Option<String>,
+    pub to: Option<String>,
+}
+
+/// The latest configuration change that was started in the responding node's console.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ConfigTaskResponse {
+    pub schema: u32,
+    /// It is null if there has been none since the node booted.
+    pub task: Option<ConfigTask>,
+}
+
+/// The progress of a configuration change.
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ConfigTask {
+    /// The affected module, or null for `cluster.toml`.
+    pub module: Option<String>,
+    pub user: String,
+    /// The start time (RFC 3339).
+    pub started: String,
+    pub state: TaskState,
+    /// The number of steps in the plan.
+    pub planned_steps: usize,
+    /// The steps that have begun, including those of a rollback.
+    pub steps: Vec<PlannedStep>,
+    /// Warnings, and the reason for a rollback.
+    pub notes: Vec<String>,
+    /// The error of a failed task.
+    pub error: Option<String>,
+}
+
+/// The state of a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TaskState {
+    Running,
+    Done,
+    Failed,
 }
 
 /// An error response.

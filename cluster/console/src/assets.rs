@@ -12,30 +12,57 @@ use axum::routing::get;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// The path, content type and content of each static file. The page loads nothing from other
-/// origins.
-const STATIC_FILES: [(&str, &str, &str); 4] = [
-    (
-        "/",
-        "text/html; charset=utf-8",
-        include_str!("../web/index.html"),
-    ),
-    (
-        "/app.js",
-        "text/javascript; charset=utf-8",
-        include_str!("../web/app.js"),
-    ),
-    (
-        "/texts.js",
-        "text/javascript; charset=utf-8",
-        include_str!("../web/texts.js"),
-    ),
-    (
-        "/style.css",
-        "text/css; charset=utf-8",
-        include_str!("../web/style.css"),
-    ),
+macro_rules! embed {
+    ($($path:literal,)*) => {
+        &[$(($path, include_str!(concat!("../web/", $path)))),*]
+    };
+}
+
+/// The path and content of each static file. The page loads nothing from other origins.
+const STATIC_FILES: &[(&str, &str)] = embed![
+    "api.js",
+    "app.js",
+    "commands.js",
+    "dialog.js",
+    "dom.js",
+    "format.js",
+    "i18n.js",
+    "index.html",
+    "locales/de.json",
+    "locales/en.json",
+    "logo.svg",
+    "model.js",
+    "router.js",
+    "session.js",
+    "state.js",
+    "style.css",
+    "tasks.js",
+    "views/activity.js",
+    "views/chart.js",
+    "views/config-fields.js",
+    "views/config.js",
+    "views/farm.js",
+    "views/login.js",
+    "views/module.js",
+    "views/new-module.js",
+    "views/overview.js",
+    "views/settings.js",
+    "views/setup.js",
+    "views/storage.js",
+    "views/summary.js",
+    "views/topology.js",
+    "views/widgets.js",
 ];
+
+fn select_content_type(path: &str) -> &'static str {
+    match path.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("json") => "application/json",
+        Some("svg") => "image/svg+xml",
+        _ => "text/javascript; charset=utf-8",
+    }
+}
 
 /// Completes `routes` with the static files, the OpenAPI `description` and the fallbacks.
 pub fn add_static_page_routes<S: SessionAuth>(
@@ -50,9 +77,10 @@ pub fn add_static_page_routes<S: SessionAuth>(
             json_response(&description)
         }),
     );
-    for (path, kind, text) in STATIC_FILES {
+    for &(path, text) in STATIC_FILES {
+        let kind = select_content_type(path);
         routes = routes.route(
-            path,
+            &format!("/{}", path.trim_end_matches("index.html")),
             get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }),
         );
     }
@@ -81,4 +109,42 @@ async fn add_security_headers(mut response: Response) -> Response {
         drop(headers.insert(name, axum::http::HeaderValue::from_static(value)))
     });
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::STATIC_FILES;
+    use std::collections::{BTreeMap, BTreeSet};
+
+    #[test]
+    fn every_script_and_language_is_embedded() {
+        for (dir, extension) in [("", ".js"), ("views/", ".js"), ("locales/", ".json")] {
+            let location = format!("{}/web/{dir}", env!("CARGO_MANIFEST_DIR"));
+            for entry in std::fs::read_dir(location).unwrap() {
+                let path = format!("{dir}{}", entry.unwrap().file_name().display());
+                let is_embedded = STATIC_FILES.iter().any(|(other, _)| *other == path);
+                assert!(is_embedded || !path.ends_with(extension), "{path}");
+            }
+        }
+    }
+
+    #[test]
+    fn all_languages_have_the_same_keys_and_placeholders() {
+        let list_placeholders = |json: &str| -> BTreeSet<(String, BTreeSet<String>)> {
+            let texts: BTreeMap<String, String> = serde_json::from_str(json).unwrap();
+            let names = |text: &str| {
+                let parts = text.split(['{', '}']).skip(1).step_by(2);
+                parts.map(str::to_owned).collect()
+            };
+            (texts.iter().map(|(key, text)| (key.clone(), names(text)))).collect()
+        };
+        let english = list_placeholders(include_str!("../web/locales/en.json"));
+        for (path, json) in STATIC_FILES {
+            if path.starts_with("locales/") {
+                let other = list_placeholders(json);
+                let differences: Vec<_> = english.symmetric_difference(&other).collect();
+                assert!(differences.is_empty(), "{path}: {differences:?}");
+            }
+        }
+    }
 }

@@ -22,13 +22,24 @@ pub enum Workload {
     Metrics,
     /// A query or a test, which may wait for engines, disks or other hosts.
     Read,
-    /// A query for the replication lag or its history. Pages send them automatically, and an engine
-    /// may hang.
+    /// A query for the replication lag, its history or the volumes. Pages send them automatically,
+    /// and an engine may hang.
     Lag,
     /// A password check. They are serialised, which also slows down guessing.
     Login,
     /// A logout, which any user may request.
     Logout,
+}
+
+impl Workload {
+    /// Returns the workload of a command or of its dry run.
+    pub fn for_command(is_dry_run: bool) -> Workload {
+        if is_dry_run {
+            Workload::Preview
+        } else {
+            Workload::Command
+        }
+    }
 }
 
 /// The number of concurrent requests of each [`Workload`], in the order of its variants.

@@ -2,6 +2,7 @@
 //! import only that. It can sign only server certificates for the cluster's own names and addresses.
 
 use crate::authority::AuthorityKey;
+use crate::limits;
 use axum_server::tls_rustls::RustlsConfig;
 use cluster::daemon::http;
 use parking_lot::RwLock;
@@ -9,12 +10,17 @@ use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SerialNumber,
 };
-use rustls::pki_types::{CertificateDer, DnsName, PrivatePkcs8KeyDer};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::num::ParseIntError;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -27,6 +33,8 @@ pub enum CertificateError {
     Generation(#[from] rcgen::Error),
     #[error(transparent)]
     Tls(#[from] rustls::Error),
+    #[error(transparent)]
+    Pem(#[from] rustls::pki_types::pem::Error),
 }
 
 type CertResult<T> = Result<T, CertificateError>;
@@ -86,6 +94,8 @@ pub struct AuthorityCertificate {
 /// The cluster's certificate authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
+    /// Identifies the key and the name of the issuer, which all its certificates depend on.
+    identity: blake3::Hash,
     pub certificate: AuthorityCertificate,
 }
 
@@ -96,6 +106,7 @@ impl Authority {
         let key = key.to_key_pair()?;
         let mut params = CertificateParams::default();
         let name = format!("understudy {}", scope.cluster);
+        let identity = blake3::hash(&[key.public_key_raw(), name.as_bytes()].concat());
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -110,6 +121,7 @@ impl Authority {
         let signed = params.self_signed(&key)?;
         Ok(Authority {
             issuer: Issuer::new(params, key),
+            identity,
             certificate: AuthorityCertificate {
                 pem: signed.pem(),
                 fingerprint: format_fingerprint(signed.der()),
@@ -117,29 +129,77 @@ impl Authority {
         })
     }
 
+    /// Returns the certificate for `names` that is stored in `dir`, or issues and stores a new one.
+    /// `config apply` restarts the daemon, and a new certificate would disconnect the pages in
+    /// browsers where the user has accepted the previous one manually.
+    fn reuse_or_issue(
+        &self,
+        dir: &Path,
+        node: &str,
+        names: Vec<String>,
+    ) -> CertResult<Arc<CertifiedKey>> {
+        let subject = format!("{} {node} {}", self.identity, names.join(" "));
+        let file = dir.join(format!("{}.pem", blake3::hash(subject.as_bytes())));
+        if let Some(stored) = load_unless_due(&file) {
+            return Ok(stored);
+        }
+        let pem = generate_pem(Some(self), node, names)?;
+        if let Err(err) = store_privately(dir, &file, &pem) {
+            tracing::warn!(%err, "failed to store a console certificate: a restart will replace it");
+        }
+        parse_pem(&pem)
+    }
+
     /// Issues a certificate for the node's own `addresses` and for loopback.
     pub fn issue_for_node(
         &self,
+        dir: &Path,
         node: &str,
         addresses: impl Iterator<Item = IpAddr>,
     ) -> CertResult<Arc<CertifiedKey>> {
         let names = addresses.chain(LOOPBACK).map(|ip| ip.to_string());
-        issue(Some(self), node, names.chain([LOCALHOST.into()]).collect())
+        self.reuse_or_issue(dir, node, names.chain([LOCALHOST.into()]).collect())
     }
 
     /// Issues a certificate for the node's name. Returns `None` if that is not a valid host name.
-    pub fn issue_for_name(&self, node: &str) -> CertResult<Option<(String, Arc<CertifiedKey>)>> {
+    pub fn issue_for_name(
+        &self,
+        dir: &Path,
+        node: &str,
+    ) -> CertResult<Option<(String, Arc<CertifiedKey>)>> {
         let Some(name) = to_valid_host_name(node) else {
             return Ok(None);
         };
-        Ok(Some((name.clone(), issue(Some(self), node, vec![name])?)))
+        Ok(Some((
+            name.clone(),
+            self.reuse_or_issue(dir, node, vec![name])?,
+        )))
     }
 
     /// Issues a certificate for one virtual IP.
-    pub fn issue_for_virtual_ip(&self, node: &str, ip: IpAddr) -> CertResult<Arc<CertifiedKey>> {
+    pub fn issue_for_virtual_ip(
+        &self,
+        dir: &Path,
+        node: &str,
+        ip: IpAddr,
+    ) -> CertResult<Arc<CertifiedKey>> {
         // Without any host name, some clients apply the name constraints to the common name.
-        issue(Some(self), node, vec![ip.to_string(), LOCALHOST.into()])
+        self.reuse_or_issue(dir, node, vec![ip.to_string(), LOCALHOST.into()])
     }
+}
+
+/// Returns `None` if the file is missing or damaged, or if its certificate is due for renewal.
+fn load_unless_due(file: &Path) -> Option<Arc<CertifiedKey>> {
+    let age = fs::metadata(file).ok()?.modified().ok()?.elapsed().ok()?;
+    let stored = parse_pem(&fs::read_to_string(file).ok()?).ok()?;
+    (age < limits::CERTIFICATE_RENEWAL_AGE).then_some(stored)
+}
+
+fn store_privately(dir: &Path, file: &Path, pem: &str) -> io::Result<()> {
+    (fs::DirBuilder::new().recursive(true).mode(0o700)).create(dir)?;
+    let mut options = fs::File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    options.open(file)?.write_all(pem.as_bytes())
 }
 
 fn build_name_constraints(scope: &Scope) -> NameConstraints {
@@ -171,6 +231,15 @@ pub fn issue(
     node: &str,
     names: Vec<String>,
 ) -> CertResult<Arc<CertifiedKey>> {
+    parse_pem(&generate_pem(authority, node, names)?)
+}
+
+/// Returns a new server certificate, followed by its key.
+fn generate_pem(
+    authority: Option<&Authority>,
+    node: &str,
+    names: Vec<String>,
+) -> CertResult<String> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, node);
@@ -184,9 +253,14 @@ pub fn issue(
         Some(authority) => params.signed_by(&key, &authority.issuer)?,
         None => params.self_signed(&key)?,
     };
-    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+    Ok(certificate.pem() + &key.serialize_pem())
+}
+
+fn parse_pem(pem: &str) -> CertResult<Arc<CertifiedKey>> {
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes())?;
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())?;
     let provider = rustls::crypto::aws_lc_rs::default_provider();
-    let certified = CertifiedKey::from_der(vec![certificate.into()], key.into(), &provider)?;
+    let certified = CertifiedKey::from_der(vec![certificate], key, &provider)?;
     Ok(Arc::new(certified))
 }
 
@@ -258,7 +332,34 @@ impl ResolvesServerCert for Resolver {
 mod tests {
     use super::*;
     use rustls::client::{WebPkiServerVerifier, danger::ServerCertVerifier};
-    use rustls::pki_types::{UnixTime, pem::PemObject};
+    use rustls::pki_types::UnixTime;
+
+    #[test]
+    fn stored_certificate_is_reused_until_it_is_due_or_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let [key, other_key] = [(); 2].map(|()| AuthorityKey::generate().unwrap());
+        let scope = Scope {
+            cluster: "c".into(),
+            nodes: BTreeSet::new(),
+            addresses: BTreeSet::new(),
+        };
+        let issue_with = |key| {
+            let authority = Authority::new(key, &scope).unwrap();
+            let issued = authority.issue_for_node(dir.path(), "a", std::iter::empty());
+            issued.unwrap().cert.clone()
+        };
+        let first = issue_with(&key);
+        assert_eq!(issue_with(&key), first);
+        let entry = fs::read_dir(dir.path()).unwrap().next().unwrap().unwrap();
+        let file = fs::File::options().write(true).open(entry.path()).unwrap();
+        let due = SystemTime::now() - limits::CERTIFICATE_RENEWAL_AGE;
+        file.set_modified(due).unwrap();
+        let renewed = issue_with(&key);
+        assert_ne!(renewed, first);
+        assert_ne!(issue_with(&other_key), renewed);
+        file.set_len(100).unwrap();
+        assert_ne!(issue_with(&key), renewed);
+    }
 
     #[test]
     fn imported_authority_is_valid_only_for_its_names_and_addresses() {

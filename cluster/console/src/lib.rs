@@ -16,6 +16,7 @@
 //! users.rs        users and revoked sessions; user_store.rs holds this node's copy
 //! shared.rs       the distribution of state to the other nodes
 //! feed.rs         the status for long polls
+//! change.rs       configuration changes, which run in a separate process
 //! certificate.rs  TLS certificates; the key that signs them is in authority.rs
 //! assets.rs       the static page in ../web/
 //! setup.rs        the same page on a server that has no cluster or daemon yet
@@ -26,6 +27,7 @@ mod assets;
 mod authority;
 mod blocking;
 mod certificate;
+pub mod change;
 mod feed;
 mod limits;
 pub mod login;

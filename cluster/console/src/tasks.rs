@@ -147,6 +147,7 @@ impl CertificateIssuer {
         }
         let (key, scope, virtual_ips) = &inputs;
         let (authority, node) = (Authority::new(key, scope)?, daemon.node_name());
+        let dir = daemon.paths().run.join(".certificates");
         let mut issued = if is_due {
             let addresses = daemon
                 .local_node()
@@ -154,8 +155,8 @@ impl CertificateIssuer {
                 .iter()
                 .map(|network| network.advertise);
             IssuedCertificates {
-                node: Some(authority.issue_for_node(node, addresses)?),
-                named: authority.issue_for_name(node)?,
+                node: Some(authority.issue_for_node(&dir, node, addresses)?),
+                named: authority.issue_for_name(&dir, node)?,
                 ..IssuedCertificates::default()
             }
         } else {
@@ -164,7 +165,7 @@ impl CertificateIssuer {
         issued.virtual_ips.retain(|ip, _| virtual_ips.contains(ip));
         for &ip in virtual_ips {
             if let Entry::Vacant(missing) = issued.virtual_ips.entry(ip) {
-                missing.insert(authority.issue_for_virtual_ip(node, ip)?);
+                missing.insert(authority.issue_for_virtual_ip(&dir, node, ip)?);
             }
         }
         issued.authority = authority.certificate;

@@ -1,6 +1,7 @@
 //! The effect of a node's maintenance on each of its modules (ADR 98). The transitions during
 //! maintenance are part of the [failover table](crate::failover::table).
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The role of a module on the node that enters maintenance.
@@ -26,7 +27,7 @@ pub struct OtherNodes {
 }
 
 /// The effect on a module when a node enters maintenance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Impact {
     /// The module is already stopped on the node.

@@ -1,6 +1,7 @@
 //! The request and response for the maintenance of a node (ADR 98).
 
 pub use cluster_core::maintenance::Impact;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Begins, ends or inspects the maintenance of a node.
@@ -16,7 +17,7 @@ pub struct NodeMaintenanceRequest {
 }
 
 /// The maintenance of a node, after the request.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct NodeMaintenance {
     pub schema: u32,
@@ -28,7 +29,7 @@ pub struct NodeMaintenance {
 }
 
 /// One module of a node that enters or leaves maintenance.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ModuleMaintenance {
     pub module: String,
     /// The effect of beginning the maintenance, in the state before the request.

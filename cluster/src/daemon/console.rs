@@ -12,6 +12,7 @@ use crate::api::Request;
 use crate::api::history::History;
 use crate::api::setup::{ModuleCheckResult, NewModule};
 use crate::api::status::ClusterStatus;
+use crate::engine::EnginePaths;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;
 use crate::redaction::{mask_failure, mask_json};
@@ -77,6 +78,11 @@ impl DaemonHandle {
     /// Returns the configuration directory.
     pub fn config_dir(&self) -> &Path {
         &self.node.config.dir
+    }
+
+    /// Returns the daemon's program, and its state and run directories.
+    pub fn paths(&self) -> &EnginePaths {
+        &self.node.config.paths
     }
 
     /// Returns the record of faults that the status reports as warnings.

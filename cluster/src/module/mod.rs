@@ -12,6 +12,7 @@
 
 pub mod application;
 pub mod checks;
+pub mod discovery;
 pub mod events;
 pub mod limits;
 pub mod output;
@@ -23,6 +24,7 @@ pub mod systemd;
 #[cfg(test)]
 mod test_script;
 pub mod unit_guard;
+pub mod unit_inspection;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;

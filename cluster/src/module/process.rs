@@ -155,7 +155,7 @@ pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
 /// Fence agents that log in through a pseudo-terminal run their client in a session of its own. If
 /// it survived, it could power the peer off long after the attempt was reported as failed. A
 /// process that has left its session and whose parent has already exited cannot be found.
-fn kill_process_tree(leader: ProcessIdentity) {
+pub fn kill_process_tree(leader: ProcessIdentity) {
     /// Bounds the search if processes are created faster than they are stopped.
     const MAX_DEPTH: usize = 16;
     let mut leaders = vec![leader];

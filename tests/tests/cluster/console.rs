@@ -5,11 +5,12 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::hosts::Host;
-use tests::lab::{run_scenario, understudy_binary};
+use tests::lab::{Lab, run_scenario, understudy_binary};
 
 /// Runs `curl` with the common options and `arguments`. Returns the HTTP status and the JSON body.
 pub fn run_curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
@@ -448,7 +449,7 @@ impl Browser<'_> {
     }
 
     /// Sends key presses to the focused element.
-    fn send_keys(&self, text: &str) {
+    pub fn send_keys(&self, text: &str) {
         let strokes: Vec<Value> = text
             .chars()
             .flat_map(|key| {
@@ -540,7 +541,7 @@ impl Browser<'_> {
         self.act_on_element(&field, "value", &json!({ "text": text }));
     }
 
-    fn execute_script(&self, script: &str) -> Value {
+    pub fn execute_script(&self, script: &str) -> Value {
         self.call_webdriver("/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
@@ -619,7 +620,7 @@ impl Browser<'_> {
     }
 
     /// Asserts that every interactive element has an accessible name and that the page fits a
-    /// phone's width. With `UNDERSTUDY_PICTURES=DIR`, also saves screenshots at three widths.
+    /// phone's width. With `UNDERSTUDY_PICTURES=DIR`, also saves screenshots at two widths.
     pub fn assert_accessible_and_fits_phone(&self, name: &str) {
         for node in self.read_accessibility_tree() {
             let is_interactive = [
@@ -642,7 +643,7 @@ impl Browser<'_> {
             )
         };
         let pictures = std::env::var("UNDERSTUDY_PICTURES").ok();
-        for width in [1280, 768, 360]
+        for width in [1280, 360]
             .into_iter()
             .filter(|width| *width == 360 || pictures.is_some())
         {
@@ -650,6 +651,13 @@ impl Browser<'_> {
                 "Emulation.setDeviceMetricsOverride",
                 json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false }),
             );
+            if pictures.is_some() {
+                let height = self.execute_script("return document.documentElement.scrollHeight");
+                chromium(
+                    "Emulation.setDeviceMetricsOverride",
+                    json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false }),
+                );
+            }
             assert_eq!(
                 self.execute_script(
                     "const all = document.documentElement; return all.scrollWidth - \
@@ -699,11 +707,44 @@ impl Browser<'_> {
         );
     }
 
-    fn page_text(&self) -> String {
+    pub fn page_text(&self) -> String {
         self.execute_script("return document.body.innerText")
             .as_str()
             .unwrap_or_default()
             .to_owned()
+    }
+
+    /// Waits until an element exists.
+    pub fn expect_element(&self, xpath: &str) {
+        self.wait_for_presence(xpath, true, WORK_TIMEOUT);
+    }
+
+    /// Waits until no such element exists.
+    pub fn expect_no_element(&self, xpath: &str) {
+        self.wait_for_presence(xpath, false, WORK_TIMEOUT);
+    }
+
+    /// Waits until a configuration change has succeeded. It restarts each daemon in turn.
+    pub fn expect_applied_change(&self) {
+        let done = "//*[@id='config-task']//span[.='Done']";
+        self.wait_for_presence(done, true, SCENARIO_TIMEOUT);
+    }
+
+    fn wait_for_presence(&self, xpath: &str, is_expected: bool, timeout: Duration) {
+        let query = json!({ "using": "xpath", "value": xpath });
+        let is_present = || self.call_webdriver("/elements", &query) != json!([]);
+        let reached = poll_until_some(timeout, || (is_present() == is_expected).then_some(()));
+        assert!(
+            reached.is_some(),
+            "presence of {xpath} is not {is_expected}: {}",
+            self.page_text()
+        );
+    }
+
+    /// Confirms the dialog with the button `label`, and waits until it has closed.
+    pub fn confirm(&self, label: &str) {
+        self.click(&format!("//dialog//button[@id='confirm'][.='{label}']"));
+        self.expect_no_element("//dialog[@open]");
     }
 
     pub fn expect_text(&self, text: &str) {
@@ -758,11 +799,9 @@ fn switchover_works_in_a_browser() {
             site.nodes[0].module_state() == "PRIM",
             "the preview must not change anything"
         );
-        browser.click("//dialog//button[text()='Switch over']");
-        browser.expect_text("Command accepted.");
+        browser.confirm("Switch over");
         site.wait_in_sync_with_primary(1);
         browser.expect_screen_reader_announcement("is running on b");
-        browser.click("//button[text()='Close']");
         browser.expect_text("is running on b");
         // A status update arrives between the press and the release of a click.
         browser.click("//a[.='Overview']");
@@ -801,6 +840,8 @@ fn switchover_works_in_a_browser() {
         // Regression test: the page kept showing a green OK for a status that was no longer
         // current.
         browser.expect_text("last known, may be outdated");
+        browser.expect_no_element("//main//button[not(@class='copy')]");
+        browser.assert_accessible_and_fits_phone("stale");
     });
 }
 
@@ -821,6 +862,7 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
         site.wait_in_sync_with_primary(0);
         let browser = Browser::open_as_root(&site, 1);
         browser.click(&format!("//main//a[.='{MODULE}']"));
+        browser.click("//a[.='Storage']");
         browser.expect_text("<b>`old?\n8 B");
         browser.assert_accessible_and_fits_phone("kept");
         assert!(site.nodes[0].run_cli(["kept"]).contains("8 B  <b>`old?\n"));
@@ -829,25 +871,25 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
             serde_json::from_str(&site.nodes[1].run_cli(["--json", "console"])).expect("JSON");
         browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
         for (name, role) in [("vera", "viewer"), ("otto", "operator")] {
+            browser.click("//button[.='Add a user']");
             browser.fill_field("Name", name);
             browser.click(&format!("//option[@value='{role}']"));
             browser.fill_field("Password", &format!("long enough{ENTER}"));
-            browser.expect_text(&format!("Remove: {name}"));
+            browser.expect_element(&format!("//button[@aria-label='Remove: {name}']"));
         }
-        browser.click("//option[.='de']");
-        browser.expect_text("Entfernen: vera");
+        browser.click("//option[@value='de']");
+        browser.expect_element("//button[@aria-label='Entfernen: vera']");
         browser.assert_accessible_and_fits_phone("settings");
-        browser.click("//option[.='en']");
+        browser.click("//option[@value='en']");
 
         browser.log_in_as_other_user("vera");
         browser.tab_to_and_press_enter("Overview", "");
         browser.tab_to_and_press_enter(MODULE, "");
-        browser.expect_text("well on a: passing");
-        browser.click("//*[@class='sides']/section[h3='b'][contains(., 'files: 1,')]");
-        assert_eq!(
-            browser.execute_script("return document.querySelectorAll('main button').length"),
-            0
-        );
+        browser.expect_element("//tr[td='well'][td='a'][td='Passing']");
+        browser.expect_no_element("//main//button[not(@class='copy')] | //a[.='Configuration']");
+        browser.tab_to_and_press_enter("Storage", "");
+        browser.expect_element("//section[h3='b'][contains(., 'files: 1,')]");
+        browser.expect_no_element("//main//button[not(@class='copy')]");
         browser.assert_accessible_and_fits_phone("viewer");
         std::fs::write(site.nodes[0].mounted_dir().join("`older"), "").expect("written");
         for path in [
@@ -866,6 +908,10 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
         browser.tab_to_and_press_enter("Switch over to b", "");
         browser.expect_text("a becomes the secondary of b");
         browser.tab_to_and_press_enter("Cancel", "");
+        poll_until_some(WORK_TIMEOUT, || {
+            (browser.focused_element_label() == "Switch over to b").then_some(())
+        })
+        .expect("the focus returns to the button");
         browser.tab_to_and_press_enter(MODULE, "");
         browser.tab_to_and_press_enter("Switch over", "");
         browser.expect_text("a becomes the secondary of b");
@@ -876,12 +922,7 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
             "holding a key down must not confirm the command"
         );
         browser.tab_to_and_press_enter("Switch over", "");
-        browser.expect_text("well on b: passing");
-        browser.tab_to_and_press_enter("Close", "");
-        poll_until_some(WORK_TIMEOUT, || {
-            (browser.focused_element_label() == "Switch over").then_some(())
-        })
-        .expect("the focus returns to the button");
+        browser.expect_element("//tr[td='well'][td='b'][td='Passing']");
         site.wait_in_sync_with_primary(1);
 
         let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
@@ -890,7 +931,7 @@ fn console_is_usable_by_keyboard_as_viewer_and_operator() {
             &json!({ "cmd": "Emulation.setEmulatedMedia", "params": dark }),
         );
         browser.click("//a[.='Settings']");
-        browser.click("//option[.='de']");
+        browser.click("//option[@value='de']");
         browser.call_webdriver("/back", &json!({}));
         browser.click("//button[.='Umschalten']");
         browser.expect_text("the service was unavailable for");
@@ -936,145 +977,161 @@ fn start_setup_console(host: &Host, address: &str) -> String {
         .expect("valid UTF-8")
 }
 
+/// The data directory of PostgreSQL, in a location where the console detects it.
+const POSTGRESQL_DATA: &str = "/var/lib/postgresql/15/shop";
+
+/// Creates two servers without a cluster. The first has a PostgreSQL database.
+pub fn create_postgresql_servers(lab: &Arc<Lab>) -> Site {
+    let data = lab.dir.join("db").display().to_string();
+    let fresh_run =
+        |host: &Host| drop(host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]));
+    let site = Site::create_without_module(
+        lab,
+        Setup {
+            witness: false,
+            ..Setup::default()
+        },
+        vec![data.clone().into()],
+        Box::new(fresh_run),
+    );
+    let data_dir = POSTGRESQL_DATA;
+    let install = format!(
+        "chown postgres: {data}; mount -t tmpfs -o mode=755 tmpfs /var/lib/postgresql; \
+             mkdir -p {data_dir}; mount --bind {data} {data_dir}"
+    );
+    for node in &site.nodes {
+        node.host.run(["sh", "-ec", &install]);
+    }
+    let initdb = format!("$(ls /usr/lib/postgresql/*/bin/initdb | tail -1) -N -A trust {data}");
+    site.nodes[0].host.run([
+        "su",
+        "postgres",
+        "-c",
+        &format!("{initdb} && echo host all all all trust >> {data}/pg_hba.conf"),
+    ]);
+    site
+}
+
+/// Runs a statement through the virtual IP.
+pub fn run_sql(site: &Site, statement: &str) -> String {
+    let address = site.virtual_address().to_string();
+    let command = ["psql", "-XAtw", "-U", "postgres", "-h", &address];
+    site.hub.run(command.into_iter().chain(["-c", statement]))
+}
+
+/// Completes the setup in the console of `a`. Afterwards `b` is primary, and has the table `proof`.
+pub fn protect_postgresql_in_browser(site: &Site) -> Browser<'_> {
+    let (hub, [a, b]) = (&site.hub, &site.nodes);
+    let [first, second, third] = [1, 2, 9].map(|host| site.host_address(host).to_string());
+    let url = start_setup_console(&a.host, &first);
+    let browser = Browser::open(hub, &url);
+    browser.fill_field("Cluster name", "shop");
+
+    let (base, token_from_link) = url.split_once("/#").expect("the link contains a token");
+    let url_for = |path: &str| format!("{base}/api/v1/{path}");
+    assert_eq!(
+        ["me", "setup"].map(|path| run_curl(hub, &[&url_for(path)]).0),
+        [401; 2]
+    );
+    for path in [
+        "login",
+        "setup/init",
+        "setup/invite",
+        "setup/join",
+        "setup/start",
+    ] {
+        assert_eq!(
+            run_curl(
+                hub,
+                &[
+                    "-d",
+                    &json!({ "link": token_from_link }).to_string(),
+                    &url_for(path)
+                ]
+            )
+            .0,
+            401,
+            "{path}"
+        );
+    }
+
+    browser.act_on_element("//*[@id='first-name']", "clear", &json!({}));
+    browser.act_on_element("//*[@id='first-name']", "value", &json!({ "text": "a" }));
+    browser.assert_accessible_and_fits_phone("server");
+    browser.click("//button[.='Create cluster']");
+    browser.expect_text("causes a split brain");
+    for (button, host, address, end) in [
+        ("a witness", hub, third, "is the witness"),
+        ("the other node", &b.host, second, "now form a cluster"),
+    ] {
+        browser.click(&format!("//button[.='Invite {button}']"));
+        browser.expect_text("The code is valid");
+        browser.assert_accessible_and_fits_phone("invitation");
+        let code = browser.execute_script("return document.getElementById('code').innerText");
+        browser.run_in_new_tab(&start_setup_console(host, &address), || {
+            browser.fill_field("Address of the first", &first);
+            browser.fill_field("Code", code.as_str().expect("a code"));
+            browser.fill_field("Name of this node", &format!("{}{ENTER}", host.name));
+            browser.expect_text(end);
+        });
+    }
+    let mut again = hub.command(understudy_binary());
+    let again = again
+        .arg("--config")
+        .arg(hub.dir.join("config"))
+        .arg("--run")
+        .arg(hub.dir.join("run"))
+        .arg("console")
+        .output()
+        .expect("run the console command");
+    assert!(
+        String::from_utf8_lossy(&again.stderr).contains("it is a witness"),
+        "{again:?}"
+    );
+    browser.expect_text("will warn once more");
+    let daemon: Value = serde_json::from_str(&a.run_cli(["--json", "console"])).expect("JSON");
+    browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
+    browser.assert_accessible_and_fits_phone("cluster");
+    browser.click("//button[.='Continue']");
+    browser.accept_certificate();
+
+    browser.expect_text("Found on this node");
+    browser.assert_accessible_and_fits_phone("applications");
+    browser.click(&format!(
+        "//*[@id='detected']/button[strong='postgresql'][small='{POSTGRESQL_DATA}']"
+    ));
+    browser.fill_field("Module name", MODULE);
+    browser.fill_field("Client network", &format!("{}/24", site.host_address(0)));
+    browser.fill_field("Virtual IP", &format!("192.0.2.1/24{ENTER}"));
+    browser.click("//*[@id='found-address']/p[contains(., 'b: no interface')]");
+    browser.assert_accessible_and_fits_phone("findings");
+    browser.fill_field(
+        "Virtual IP",
+        &format!("{}/24{ENTER}", site.virtual_address()),
+    );
+    browser.confirm("Create module");
+    browser.click("//button[.='Choose the initial data']");
+    browser.expect_text("b has no files, but a does");
+    browser.expect_text("Most recently modified:\n\npg_hba.conf");
+    browser.assert_accessible_and_fits_phone("sides");
+    browser.click("//button[.='Use the data on a']");
+    browser.confirm("Promote");
+    browser.expect_text("Test a switchover now");
+    run_sql(site, "CREATE TABLE proof AS SELECT 42");
+    browser.click("//button[.='Switch over']");
+    browser.confirm("Switch over");
+    browser.expect_text("has moved from a to b");
+    browser.assert_accessible_and_fits_phone("proof");
+    browser
+}
+
 #[test]
 fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
     run_scenario("c-console-set-up", SCENARIO_TIMEOUT, |lab| {
-        let data = lab.dir.join("db").display().to_string();
-        let fresh_run = |host: &Host| {
-            drop(host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]))
-        };
-        let site = Site::create_without_module(
-            lab,
-            Setup {
-                witness: false,
-                ..Setup::default()
-            },
-            vec![data.clone().into()],
-            Box::new(fresh_run),
-        );
+        let site = create_postgresql_servers(lab);
+        let _browser = protect_postgresql_in_browser(&site);
         let (hub, [a, b]) = (&site.hub, &site.nodes);
-        site.nodes
-            .iter()
-            .for_each(|node| drop(node.host.run(["chown", "postgres:", &data])));
-        let initdb = format!("$(ls /usr/lib/postgresql/*/bin/initdb | tail -1) -N -A trust {data}");
-        a.host.run([
-            "su",
-            "postgres",
-            "-c",
-            &format!("{initdb} && echo host all all all trust >> {data}/pg_hba.conf"),
-        ]);
-        let [first, second, third] = [1, 2, 9].map(|host| site.host_address(host).to_string());
-        let url = start_setup_console(&a.host, &first);
-        let browser = Browser::open(hub, &url);
-        browser.fill_field("Cluster name", "shop");
-
-        let (base, token_from_link) = url.split_once("/#").expect("the link contains a token");
-        let url_for = |path: &str| format!("{base}/api/v1/{path}");
-        assert_eq!(
-            ["me", "setup"].map(|path| run_curl(hub, &[&url_for(path)]).0),
-            [401; 2]
-        );
-        for path in [
-            "login",
-            "setup/init",
-            "setup/invite",
-            "setup/join",
-            "setup/start",
-        ] {
-            assert_eq!(
-                run_curl(
-                    hub,
-                    &[
-                        "-d",
-                        &json!({ "link": token_from_link }).to_string(),
-                        &url_for(path)
-                    ]
-                )
-                .0,
-                401,
-                "{path}"
-            );
-        }
-
-        browser.act_on_element("//*[@id='first-name']", "clear", &json!({}));
-        browser.act_on_element("//*[@id='first-name']", "value", &json!({ "text": "a" }));
-        browser.assert_accessible_and_fits_phone("server");
-        browser.click("//button[.='Create cluster']");
-        browser.expect_text("causes a split brain");
-        for (button, host, address, end) in [
-            ("a witness", hub, third, "is the witness"),
-            ("the other node", &b.host, second, "now form a cluster"),
-        ] {
-            browser.click(&format!("//button[.='Invite {button}']"));
-            browser.expect_text("The code is valid");
-            browser.assert_accessible_and_fits_phone("invitation");
-            let code = browser.execute_script("return document.getElementById('code').innerText");
-            browser.run_in_new_tab(&start_setup_console(host, &address), || {
-                browser.fill_field("Address of the first", &first);
-                browser.fill_field("Code", code.as_str().expect("a code"));
-                browser.fill_field("Name of this node", &format!("{}{ENTER}", host.name));
-                browser.expect_text(end);
-            });
-        }
-        let mut again = hub.command(understudy_binary());
-        let again = again
-            .arg("--config")
-            .arg(hub.dir.join("config"))
-            .arg("--run")
-            .arg(hub.dir.join("run"))
-            .arg("console")
-            .output()
-            .expect("run the console command");
-        assert!(
-            String::from_utf8_lossy(&again.stderr).contains("it is a witness"),
-            "{again:?}"
-        );
-        browser.expect_text("will warn once more");
-        let daemon: Value = serde_json::from_str(&a.run_cli(["--json", "console"])).expect("JSON");
-        browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
-        browser.assert_accessible_and_fits_phone("cluster");
-        browser.click("//button[.='Continue']");
-        browser.accept_certificate();
-
-        browser.click("//option[.='postgresql']");
-        browser.fill_field("Module name", MODULE);
-        browser.fill_field("data_directory", &data);
-        browser.fill_field("clients", &format!("{}/24", site.host_address(0)));
-        browser.fill_field("address", &format!("192.0.2.1/24{ENTER}"));
-        browser.click("//*[@id='found-address']/p[contains(., 'b: no interface')]");
-        browser.assert_accessible_and_fits_phone("findings");
-        browser.fill_field("address", &format!("{}/24{ENTER}", site.virtual_address()));
-        browser.click("//button[.='Create module']");
-        browser.click("//button[.='Choose the initial data']");
-        browser.expect_text("b has no files, but a does");
-        browser.expect_text("Most recently modified:\n\npg_hba.conf");
-        browser.assert_accessible_and_fits_phone("sides");
-        browser.click("//button[.='Use the data on a']");
-        let confirm = || {
-            browser.expect_text("Preview");
-            browser.click("//dialog//button[@class='main']");
-            browser.expect_text("Command accepted.");
-            browser.click("//button[.='Close']");
-        };
-        confirm();
-        browser.expect_text("Test a switchover now");
-        let sql = |text| {
-            hub.run([
-                "psql",
-                "-XAtw",
-                "-U",
-                "postgres",
-                "-h",
-                &site.virtual_address().to_string(),
-                "-c",
-                text,
-            ])
-        };
-        sql("CREATE TABLE proof AS SELECT 42");
-        browser.click("//button[.='Switch over']");
-        confirm();
-        browser.expect_text("has moved from a to b");
-        browser.assert_accessible_and_fits_phone("proof");
+        let base = format!("https://{}:7482", site.host_address(1));
         // One node's certificate authority also validates the other node: by its address, by an
         // address added after its start, and by its name.
         let authority = hub.dir.join("authority.pem").display().to_string();
@@ -1095,7 +1152,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
                 &format!("https://{host}:7482/"),
             ]);
         }
-        assert_eq!(sql("TABLE proof"), "42\n");
+        assert_eq!(run_sql(&site, "TABLE proof"), "42\n");
         assert_eq!(
             b.send_daemon_request("status", &json!({}))
                 .expect("the daemon responds")["quorum"]["kind"],

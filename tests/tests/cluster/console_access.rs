@@ -16,7 +16,7 @@ pub struct Session {
 }
 
 impl Session {
-    fn log_in(site: &Site, node_index: usize, credentials: &Value) -> Session {
+    pub fn log_in(site: &Site, node_index: usize, credentials: &Value) -> Session {
         let url = format_api_url(site, node_index, "login");
         let (status, response) = run_curl(&site.hub, &["-d", &credentials.to_string(), &url]);
         assert_eq!(status, 200, "{response}");
@@ -121,6 +121,7 @@ fn every_route_rejects_unknown_input() {
             let path = (path.trim_start_matches("/api/v1/"))
                 .replace("{module}", MODULE)
                 .replace("{verb}", "swap")
+                .replace("{node}", "a")
                 .replace("{name}", "anna");
             // A daemon does not serve the routes of the setup.
             if !path.starts_with("setup") {

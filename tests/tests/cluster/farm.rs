@@ -257,8 +257,7 @@ fn console_drains_a_server_and_shows_which_server_serves_a_client() {
         browser.expect_text("a: serving");
         browser.expect_text("b: serving");
         browser.click("//*[@id='drain-a']");
-        browser.click("//dialog//button[.='Drain']");
-        browser.click("//button[.='Close']");
+        browser.confirm("Drain");
         browser.expect_text("b: serving, 100 %");
         browser.assert_accessible_and_fits_phone("farm");
         browser.click("//button[.='Find the server for a client']");
@@ -270,7 +269,7 @@ fn console_drains_a_server_and_shows_which_server_serves_a_client() {
         browser.assert_accessible_and_fits_phone("whose");
         browser.click("//button[.='Close']");
         browser.click("//section[contains(., 'understudy undrain web --node a')]/button");
-        browser.click("//dialog//button[.='Undrain']");
+        browser.confirm("Undrain");
         browser.expect_text("web is running on a, b.");
     });
 }

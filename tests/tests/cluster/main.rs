@@ -25,6 +25,7 @@ mod conflict_copy;
 mod connection_flood;
 mod console;
 mod console_access;
+mod console_changes;
 mod containers;
 mod daemon_killed;
 mod databases;

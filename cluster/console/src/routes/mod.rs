@@ -1,9 +1,13 @@
 //! The routes of the daemon's console, and the roles that they require.
 
 mod access;
+mod audit;
+mod config;
 mod diagnostics;
 mod metrics;
 mod modules;
+mod nodes;
+mod storage;
 
 use crate::router::{ApiRouter, Call};
 use crate::state::Console;
@@ -131,6 +135,63 @@ pub fn build_api_routes() -> ApiRouter<Console> {
             admin,
             "Validates a module from a template on all nodes, and creates it",
             modules::create_module,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/applications",
+            admin,
+            "Lists the applications on this node that a module could protect",
+            config::list_applications,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/applications/proposal",
+            admin,
+            "Inspects a systemd service on this node, and proposes a module for it",
+            config::propose_module,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/modules/{module}/volumes",
+            viewer,
+            "Lists the block volumes",
+            storage::list_volumes,
+        )
+        .add_route(
+            &Method::DELETE,
+            "/api/v1/modules/{module}/kept",
+            admin,
+            "Permanently deletes a conflict copy",
+            storage::remove_conflict_copy,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/nodes/{node}/maintenance",
+            operator,
+            "Begins or ends the maintenance of a node",
+            nodes::switch_maintenance,
+        )
+        // The configuration names commands that run as root, so only administrators may change it.
+        .add_route(
+            &Method::GET,
+            "/api/v1/config",
+            admin,
+            "Returns the settings in `cluster.toml` or a `module.toml`, without secrets",
+            config::get_file,
+        )
+        .add_route(
+            &Method::POST,
+            "/api/v1/config",
+            admin,
+            "Plans a change of a configuration file; with `confirm`, also starts to apply it",
+            config::change_file,
+        )
+        .add_route(
+            &Method::GET,
+            "/api/v1/config/task",
+            admin,
+            "Returns the progress of the latest configuration change started on this node",
+            config::get_task,
         )
         // Only administrators may see the differences, because configuration files contain secrets.
         .add_route(

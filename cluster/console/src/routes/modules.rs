@@ -1,12 +1,12 @@
 //! Handlers that query, create and control a module.
 
 use super::ConsoleCall;
+use super::audit::log_command;
 use crate::api::{
     ClientParam, ConflictCopyList, LagResponse, ModuleCommandParams, ModuleParam, NoParams,
     SourceParam, Verb,
 };
 use crate::blocking::Workload;
-use crate::login::AuthenticatedUser;
 use crate::response::{HttpFailure, decode_response};
 use crate::router::Call;
 use crate::session::require_role;
@@ -16,12 +16,9 @@ use cluster::api::setup::{ModuleCheckResult, NewModule, Templates};
 use cluster::api::status::ClusterStatus;
 use cluster::api::{self, Request, SCHEMA};
 use cluster::daemon::console::DaemonHandle;
-use cluster::module::events::{EventKind, LogEvent};
-use cluster_core::failover::ReasonCode;
 use fsrepl::engine::control::{self, api as engine};
 use fsrepl::engine::options::Ack;
 use serde_json::json;
-use std::net::IpAddr;
 
 /// Describes each node's data before the module's first start. File names are application data, so
 /// they are shown only to administrators, who have root-equivalent access anyway.
@@ -182,7 +179,7 @@ pub async fn create_module(
         ..
     }: ConsoleCall<NoParams, NewModule>,
 ) -> Result<ModuleCheckResult, HttpFailure> {
-    let created = console.run_blocking(select_workload(new.dry_run), move |daemon| {
+    let created = console.run_blocking(Workload::for_command(new.dry_run), move |daemon| {
         if new.dry_run {
             return daemon.create_module(new);
         }
@@ -236,7 +233,7 @@ pub async fn run_module_command(
     let request: Request = control::parse_request(json!({ "verb": verb, "args": command }))?;
     let verb = request.command_name();
     let switched = command.on.map_or("", |on| if on { " on" } else { " off" });
-    let response = console.run_blocking(select_workload(command.dry_run), move |daemon| {
+    let response = console.run_blocking(Workload::for_command(command.dry_run), move |daemon| {
         if !command.dry_run {
             log_command(
                 daemon,
@@ -249,37 +246,4 @@ pub async fn run_module_command(
         daemon.execute(request)
     });
     decode_response(response.await??)
-}
-
-fn select_workload(is_dry_run: bool) -> Workload {
-    if is_dry_run {
-        Workload::Preview
-    } else {
-        Workload::Command
-    }
-}
-
-fn log_command(
-    daemon: &DaemonHandle,
-    module: &str,
-    principal: &AuthenticatedUser,
-    command: &str,
-    from: IpAddr,
-) {
-    let reason = format!(
-        "console user {} requested {command}, from {}",
-        principal.name,
-        from.to_canonical()
-    );
-    let (state, consequence) = (None, String::new());
-    daemon.append_event(
-        module,
-        LogEvent {
-            kind: EventKind::Command,
-            state,
-            reason,
-            reason_code: ReasonCode::ConsoleCommand.into(),
-            consequence,
-        },
-    );
 }

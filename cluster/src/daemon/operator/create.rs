@@ -14,7 +14,7 @@ use cluster_config::compare::{
 };
 use cluster_config::create::{detect_template_values, validate_module_name, write_module};
 use cluster_config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_as_if_installed};
-use cluster_config::templates::{self, Template, Values};
+use cluster_config::templates::{self, RenderedFile, Template, Values};
 use cluster_config::{Module, Problem};
 use fsrepl::engine::control;
 use fsrepl::engine::mount::holders::find_processes_using_dir;
@@ -30,6 +30,17 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn template_error_to_failure(err: templates::Error) -> Failure {
     build_usage_failure(FAILED_OPERATION, err.to_string(), "")
+}
+
+fn render_module(
+    template: &Template,
+    new: &NewModule,
+) -> Result<Vec<RenderedFile>, templates::Error> {
+    let mut files = templates::render_template(template, &new.values)?;
+    if let Some(file) = files.iter_mut().find(|file| file.path == MODULE_FILE) {
+        file.bytes.extend(new.tables.as_bytes());
+    }
+    Ok(files)
 }
 
 /// Validates the module on all nodes. Unless this is a dry run, writes it, pushes it to the other
@@ -51,7 +62,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         values: new.values.clone(),
         ..ModuleCheckResult::default()
     };
-    let files = match templates::render_template(template, &new.values) {
+    let files = match render_module(template, &new) {
         Err(templates::Error::BadValue {
             key,
             expected,
@@ -203,8 +214,7 @@ pub fn prepare_module_on_node(
             "choose another name",
         ));
     }
-    let files =
-        templates::render_template(template, &new.values).map_err(template_error_to_failure)?;
+    let files = render_module(template, new).map_err(template_error_to_failure)?;
     let trial_dir = config
         .paths
         .run
@@ -214,7 +224,7 @@ pub fn prepare_module_on_node(
         validate_module_on_node(
             config,
             template,
-            &new.values,
+            new,
             load_module_as_if_installed(&config.dir, &module_dir.join(MODULE_FILE)),
         )
     });
@@ -231,7 +241,7 @@ fn disable_application_services(
     let checked = validate_module_on_node(
         config,
         template,
-        &new.values,
+        new,
         load_module(&config.dir, &new.name, &config.cluster),
     );
     let failed = |unit: &str, err: SystemdError| {
@@ -300,9 +310,10 @@ fn build_validation_finding_for_form_field(
 fn validate_module_on_node(
     config: &LocalConfig,
     template: &Template,
-    values: &Values,
+    new: &NewModule,
     loaded: Result<Module, Vec<Problem>>,
 ) -> ModuleCheckResult {
+    let values = &new.values;
     let mut checked = ModuleCheckResult::default();
     let mut add = |severity, text| {
         checked
@@ -344,6 +355,17 @@ fn validate_module_on_node(
             ),
         );
     }
+    // A failed query also means that there is nothing to stop: the unit or systemd is missing.
+    let is_in_use = |unit: &&String| {
+        (["is-active", "is-enabled"].iter())
+            .any(|query| run_systemctl(&[query, "--quiet"], unit).is_ok())
+    };
+    for unit in new.units.iter().filter(is_in_use) {
+        checked.services.push(NodeService {
+            node: config.node_name().to_owned(),
+            unit: unit.clone(),
+        });
+    }
     for directory in module
         .replicate
         .iter()
@@ -356,7 +378,10 @@ fn validate_module_on_node(
             let unit = template
                 .service
                 .as_ref()
-                .and_then(|service| find_application_unit(&cgroups, service));
+                .and_then(|service| find_application_unit(&cgroups, service))
+                .or_else(|| {
+                    find_unit(&cgroups).filter(|unit| new.units.iter().any(|one| one == unit))
+                });
             match unit.map(|unit| NodeService {
                 node: config.node_name().to_owned(),
                 unit: unit.to_owned(),
@@ -403,17 +428,22 @@ fn find_template_key_mentioned_in(text: &str, values: &Values) -> Option<String>
         .map(|(key, _)| key.clone())
 }
 
-/// Returns the systemd unit named in a process's `cgroups` if that unit belongs to the application.
-/// Other units are ignored: for example, cron must not be disabled because a backup job reads the
-/// files.
-fn find_application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
+/// Returns the systemd unit named in a process's `cgroups`.
+fn find_unit(cgroups: &str) -> Option<&str> {
     let path = cgroups.lines().find_map(|line| {
         line.splitn(3, ':')
             .nth(2)?
             .strip_prefix("/system.slice/")
             .filter(|path| path.contains(".service"))
     })?;
-    let unit = path.split('/').find(|part| !part.ends_with(".slice"))?;
+    path.split('/').find(|part| !part.ends_with(".slice"))
+}
+
+/// Returns the systemd unit named in a process's `cgroups` if that unit belongs to the application.
+/// Other units are ignored: for example, cron must not be disabled because a backup job reads the
+/// files.
+fn find_application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
+    let unit = find_unit(cgroups)?;
     // Matches names such as `mysqld`, `postgresql@15-main` and `postgresql-16`.
     let is_application = matches!(
         unit.strip_suffix(".service")?

@@ -1,7 +1,7 @@
 //! Proposes a module for an existing systemd service (`understudy module create --from-unit`), with
 //! an explanation of each choice.
 //!
-//! This module performs no I/O; `commands/unit.rs` inspects the machine.
+//! This module performs no I/O; `cluster::module::unit_inspection` inspects the machine.
 //!
 //! When in doubt, more is replicated rather than less. Data that is missing after a failover is
 //! lost, whereas extra data only costs a little work.

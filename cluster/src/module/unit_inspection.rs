@@ -4,7 +4,7 @@
 //! input. All reads are bounded, symbolic links that they control are not followed, and nothing is
 //! executed.
 
-use cluster::module::process;
+use super::process;
 use cluster_config::import::unit::{
     self, Evidence, LocalKind, PROPERTIES, PathClass, Port, Proposal, Reach, ServiceFacts, Unit,
     classify_directory, is_printable_path,

@@ -1,0 +1,162 @@
+//! Sets single keys in the text of a configuration file, for the console's forms. Comments and all
+//! other keys are preserved. The result is validated when it is applied.
+
+use crate::secrets::REMOVED;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, TableLike, Value};
+
+/// A new value for one key, or the removal of a table.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Setting {
+    /// The table that has the key. It is created if necessary. If absent, the top level.
+    pub table: Option<String>,
+    /// The position of the table in an array of tables, such as `[[check]]`, counted from 0. The
+    /// position after the last table appends one.
+    pub index: Option<usize>,
+    /// The key. If absent, the whole table is removed.
+    pub key: Option<String>,
+    /// The value. If null, the key is removed, so that its default applies.
+    pub value: Option<SettingValue>,
+}
+
+/// The value of a key.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(untagged)]
+pub enum SettingValue {
+    Boolean(bool),
+    Integer(i64),
+    Text(String),
+    List(Vec<String>),
+}
+
+/// The reason why a key cannot be set.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SettingError {
+    /// The parser's message is omitted, because it quotes a line that may contain a secret.
+    #[error("the file is not valid TOML; see `understudy config check`")]
+    InvalidFile,
+    #[error("setting {0} does not refer to a table or key of the file")]
+    InvalidTarget(usize),
+    #[error("setting {0} contains the placeholder {REMOVED}; enter the complete value")]
+    Placeholder(usize),
+}
+
+/// Returns `text` with `settings` applied in order. Errors count the settings from 1.
+pub fn apply_settings(text: &str, settings: &[Setting]) -> Result<String, SettingError> {
+    let mut document: DocumentMut = text.parse().map_err(|_| SettingError::InvalidFile)?;
+    for (setting, number) in settings.iter().zip(1..) {
+        let value = setting.value.as_ref().map(|value| match value {
+            SettingValue::Boolean(value) => Value::from(*value),
+            SettingValue::Integer(value) => Value::from(*value),
+            SettingValue::Text(value) => Value::from(value),
+            SettingValue::List(items) => Value::from_iter(items),
+        });
+        // A client that writes back what it has read must not overwrite a secret.
+        if (value.as_ref()).is_some_and(|value| value.to_string().contains(REMOVED)) {
+            return Err(SettingError::Placeholder(number));
+        }
+        let root = document.as_table_mut();
+        match (&setting.key, value) {
+            (Some(key), value) => find_table(root, setting).map(|table| set_key(table, key, value)),
+            (None, None) => remove_table(root, setting),
+            (None, Some(_)) => None,
+        }
+        .ok_or(SettingError::InvalidTarget(number))?;
+    }
+    Ok(document.to_string())
+}
+
+fn set_key(table: &mut dyn TableLike, key: &str, value: Option<Value>) {
+    match (table.get_mut(key).and_then(Item::as_value_mut), value) {
+        (Some(previous), Some(mut value)) => {
+            *value.decor_mut() = previous.decor().clone();
+            *previous = value;
+        }
+        (None, Some(value)) => drop(table.insert(key, value.into())),
+        (_, None) => drop(table.remove(key)),
+    }
+}
+
+/// Returns the table of `setting`, which is created if necessary.
+fn find_table<'a>(root: &'a mut Table, setting: &Setting) -> Option<&'a mut dyn TableLike> {
+    let Some(name) = &setting.table else {
+        return Some(root);
+    };
+    let Some(index) = setting.index else {
+        let item = root.entry(name).or_insert_with(toml_edit::table);
+        return item.as_table_like_mut();
+    };
+    let item = (root.entry(name)).or_insert_with(|| ArrayOfTables::new().into());
+    if let Some(tables) = (item.as_array_of_tables_mut()).filter(|tables| tables.len() == index) {
+        tables.push(Table::new());
+    }
+    item.get_mut(index)?.as_table_like_mut()
+}
+
+fn remove_table(root: &mut Table, setting: &Setting) -> Option<()> {
+    let name = setting.table.as_deref()?;
+    let Some(index) = setting.index else {
+        return root.remove(name).map(drop);
+    };
+    let tables = root.get_mut(name)?.as_array_of_tables_mut()?;
+    (index < tables.len()).then(|| {
+        tables.remove(index);
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn apply(settings: serde_json::Value) -> Result<String, SettingError> {
+        let text = "boot = \"on\"\n\n[[check]]\nfall = 1\n\n[[check]]\n# Slow.\nfall = 2 # twice\n";
+        apply_settings(text, &serde_json::from_value::<Vec<_>>(settings).unwrap())
+    }
+
+    #[test]
+    fn only_the_named_keys_change() {
+        let changed = apply(json!([
+            { "key": "boot", "value": null },
+            { "key": "failback", "value": true },
+            { "table": "check", "index": 1, "key": "fall", "value": 3 },
+            { "table": "check", "index": 1, "key": "interval", "value": "9s" },
+        ]));
+        assert_eq!(
+            changed.unwrap(),
+            "failback = true\n\n[[check]]\nfall = 1\n\n[[check]]\n# Slow.\nfall = 3 # twice\n\
+             interval = \"9s\"\n"
+        );
+    }
+
+    #[test]
+    fn tables_are_added_and_removed() {
+        let changed = apply(json!([
+            { "table": "check", "index": 2, "key": "fall", "value": 5 },
+            { "table": "check", "index": 1 },
+            { "table": "backup", "key": "command", "value": ["save", "all"] },
+        ]));
+        assert_eq!(
+            changed.unwrap(),
+            "boot = \"on\"\n\n[[check]]\nfall = 1\n\n[[check]]\nfall = 5\n\n[backup]\n\
+             command = [\"save\", \"all\"]\n"
+        );
+    }
+
+    #[test]
+    fn invalid_targets_and_placeholders_are_rejected() {
+        for setting in [
+            json!({ "table": "check", "index": 3, "key": "fall" }),
+            json!({ "table": "check", "index": 2 }),
+            json!({ "table": "check", "value": 1 }),
+            json!({ "table": "boot", "key": "fall" }),
+            json!({}),
+        ] {
+            assert_eq!(apply(json!([setting])), Err(SettingError::InvalidTarget(1)));
+        }
+        let hidden = apply(json!([{ "key": "command", "value": ["save", REMOVED] }]));
+        assert_eq!(hidden, Err(SettingError::Placeholder(1)));
+    }
+}

@@ -1,0 +1,150 @@
+//! Handlers that show and change configuration files, and that propose new modules. No response
+//! contains a secret of the configuration (ADR 103).
+
+use super::ConsoleCall;
+use super::audit::log_command;
+use crate::api::{
+    ApplicationList, ConfigEdit, ConfigFile, ConfigPlanResponse, ConfigQuery, ConfigTaskResponse,
+    NoParams, UnitProposal, UnitQuery,
+};
+use crate::blocking::Workload;
+use crate::change::{self, Confirmation};
+use crate::response::HttpFailure;
+use crate::router::Call;
+use cluster::api::SCHEMA;
+use cluster::daemon::console::DaemonHandle;
+use cluster::module::discovery::discover_applications;
+use cluster::module::unit_inspection::propose_module_for_service;
+use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
+use cluster_config::secrets::redact_config;
+use cluster_config::settings::apply_settings;
+use cluster_config::templates::Values;
+use cluster_config::topology::{TopologyEdit, compute_text_digest};
+use fsrepl_types::report::{Failure, FailureKind};
+use serde_json::json;
+
+/// Returns the path and the text of a module's file, or of `cluster.toml`.
+fn read_file(daemon: &DaemonHandle, module: Option<&str>) -> Result<(String, String), Failure> {
+    let dir = daemon.config_dir();
+    let exists = |name| (list_module_names(dir).iter().flatten()).any(|other| other == name);
+    let path = match module {
+        Some(name) if exists(name) => format!("{MODULES_DIR}/{name}/{MODULE_FILE}"),
+        Some(name) => return Err(daemon.build_unknown_module_failure(name)),
+        None => CLUSTER_FILE.to_owned(),
+    };
+    let text = change::read_bounded(&dir.join(&path))
+        .map_err(|err| Failure::from_io(format!("cannot read {path}"), &err, ""))?;
+    Ok((path, text))
+}
+
+pub async fn get_file(
+    Call { console, input, .. }: ConsoleCall<NoParams, ConfigQuery>,
+) -> Result<ConfigFile, HttpFailure> {
+    let read = move |daemon: &DaemonHandle| read_file(daemon, input.module.as_deref());
+    let (path, text) = console.run_blocking(Workload::Read, read).await??;
+    Ok(ConfigFile {
+        schema: SCHEMA,
+        path,
+        digest: compute_text_digest(text.as_bytes()),
+        settings: json!(toml::from_str::<toml::Table>(&redact_config(&text)).ok()),
+    })
+}
+
+pub async fn change_file(
+    Call {
+        console,
+        principal,
+        from,
+        input,
+        ..
+    }: ConsoleCall<NoParams, ConfigEdit>,
+) -> Result<ConfigPlanResponse, HttpFailure> {
+    let workload = Workload::for_command(input.confirm.is_none());
+    let work = move |daemon: &DaemonHandle| {
+        let (path, current) = read_file(daemon, input.module.as_deref())?;
+        let operation = format!("cannot change {path}");
+        // Settings refer to positions in the version that was opened, so a newer one must not be
+        // edited even if the result looks plausible.
+        if compute_text_digest(current.as_bytes()) != input.digest {
+            let (reason, hint) = ("it has changed since it was opened", "open it again");
+            return Err(Failure::new(FailureKind::Refused, operation, reason, hint));
+        }
+        let text = apply_settings(&current, &input.settings)
+            .map_err(|err| Failure::new(FailureKind::Usage, operation, err.to_string(), ""))?;
+        let edit = TopologyEdit::ReplaceFile {
+            path: path.clone(),
+            base: input.digest,
+            text,
+        };
+        let confirmation = input.confirm.as_deref().map(|plan_id| Confirmation {
+            plan_id,
+            module: input.module.clone(),
+            user: &principal.name,
+        });
+        let mask = |text: &mut String| *text = daemon.mask_secrets(text);
+        let mut plan = change::plan_and_start(daemon, &edit, confirmation).map_err(|mut err| {
+            mask(&mut err.reason);
+            mask(&mut err.hint);
+            err
+        })?;
+        plan.warnings.iter_mut().for_each(mask);
+        if input.confirm.is_some() {
+            tracing::info!(by = principal.name, %from, path, "configuration change requested");
+            if let Some(module) = &input.module {
+                let command = "a change of the configuration";
+                log_command(daemon, module, &principal, command, from);
+            }
+        }
+        Ok(plan)
+    };
+    let plan = console.run_blocking(workload, work).await??;
+    Ok(ConfigPlanResponse {
+        schema: SCHEMA,
+        id: change::compute_plan_id(&plan),
+        plan,
+    })
+}
+
+pub async fn get_task(
+    Call { console, .. }: ConsoleCall<NoParams, NoParams>,
+) -> Result<ConfigTaskResponse, HttpFailure> {
+    let read = |daemon: &DaemonHandle| {
+        let mut task = change::read_task(daemon)?;
+        for text in task.notes.iter_mut().chain(&mut task.error) {
+            *text = daemon.mask_secrets(text);
+        }
+        Some(task)
+    };
+    Ok(ConfigTaskResponse {
+        schema: SCHEMA,
+        task: console.run_blocking(Workload::Read, read).await?,
+    })
+}
+
+pub async fn list_applications(
+    Call { console, .. }: ConsoleCall<NoParams, NoParams>,
+) -> Result<ApplicationList, HttpFailure> {
+    let discover = |daemon: &DaemonHandle| discover_applications(&daemon.modules());
+    Ok(ApplicationList {
+        schema: SCHEMA,
+        applications: console.run_blocking(Workload::Read, discover).await?,
+    })
+}
+
+pub async fn propose_module(
+    Call { console, input, .. }: ConsoleCall<NoParams, UnitQuery>,
+) -> Result<UnitProposal, HttpFailure> {
+    let inspect = move |_: &DaemonHandle| {
+        let mut values = Values::from_iter(input.directory.map(|path| ("directory".into(), path)));
+        propose_module_for_service(&input.unit, &mut values).map(|proposal| UnitProposal {
+            schema: SCHEMA,
+            template: cluster_config::import::unit::TEMPLATE.to_owned(),
+            values,
+            tables: proposal.tables,
+            units: proposal.units,
+            reasons: proposal.reasons,
+            unknown: proposal.unknown,
+        })
+    };
+    Ok(console.run_blocking(Workload::Read, inspect).await??)
+}

@@ -1,0 +1,59 @@
+// Tests of the modules that need no browser. `tests/lint web` runs them.
+import assert from "node:assert/strict";
+import test from "node:test";
+import { formatTime } from "./format.js";
+import { isValidCommand, rateMember } from "./model.js";
+import { groupEvents } from "./tasks.js";
+
+const member = (state, fields) => ({ node: state, state, reachable: true, readiness: "ready", data: "uptodate", ...fields });
+const listCommands = (...nodes) =>
+  ["start", "stop", "restart", "swap", "promote", "reset"].filter((verb) => isValidCommand({ kind: "mirror", nodes }, verb)).join(" ");
+
+test("only valid commands are offered", () => {
+  assert.equal(listCommands(member("PRIM"), member("SECOND")), "stop restart swap");
+  assert.equal(listCommands(member("PRIM"), member("SECOND", { reachable: false })), "stop restart");
+  assert.equal(listCommands(member("PRIM"), member("SECOND", { health: { level: "suspect" } })), "stop restart");
+  assert.equal(listCommands(member("ALONE"), member("SECOND", { readiness: "transient" })), "stop restart");
+  assert.equal(listCommands(member("PRIM", { reachable: false }), member("SECOND")), "stop promote");
+  assert.equal(listCommands(member("PRIM", { maintenance: true }), member("SECOND")), "stop");
+  assert.equal(listCommands(member("ALONE"), member("STOP")), "start stop restart");
+  assert.equal(listCommands(member("ALONE"), member("STOP", { node_maintenance: true })), "stop restart");
+});
+
+test("a primary without a secondary is a warning", () => {
+  assert.deepEqual([member("PRIM"), member("ALONE")].map(rateMember), ["ok", "warning"]);
+});
+
+const SWITCHOVER = [
+  "a PRIM swap", "a PRIM sealing", "a WAIT offered", "b WAIT promoting", "b ALONE starting_application", "b ALONE alone",
+  "a SECOND joining", "b PRIM in_sync", "a SECOND in_sync",
+];
+
+function summarize(lines, now = 0) {
+  const events = lines.map((line) => line.split(" ")).map(([node, state, reason_code]) =>
+    ({ module: "db", kind: state ? "state" : "check", node, state, reason_code, time: new Date(0).toISOString() }));
+  return groupEvents(events, now).map((item) => (item.events ? `${item.state} ${item.step} ${item.target}` : item.reason_code));
+}
+
+test("a switchover is one task", () => {
+  assert.deepEqual(summarize([...SWITCHOVER, "b PRIM restart"]), ["restart", "done 4 b"]);
+  assert.deepEqual(summarize(SWITCHOVER.slice(0, 5)), ["running 3 b"]);
+  assert.deepEqual(summarize([...SWITCHOVER, "b  check_passed"]), ["done 4 b"]);
+});
+
+test("a task hides no later failover if the events of one node are missing", () => {
+  const local = SWITCHOVER.filter((line) => line.startsWith("a "));
+  assert.deepEqual(summarize([...local, "a WAIT asking"]), ["asking", "done 2 undefined"]);
+  assert.deepEqual(summarize([...local.slice(0, 3), "a WAIT promoting", "a ALONE alone"]), ["alone", "incomplete 2 undefined"]);
+});
+
+test("a switchover that fails or stalls is never shown as done", () => {
+  const aborted = [...SWITCHOVER.slice(0, 3), "a WAIT handover_given_up", "a PRIM in_sync", "b SECOND in_sync"];
+  assert.deepEqual(summarize(aborted), ["in_sync", "in_sync", "incomplete 2 undefined"]);
+  assert.deepEqual(summarize(SWITCHOVER.slice(0, 6), 3600 * 1000), ["incomplete 4 b"]);
+  assert.deepEqual(summarize([...SWITCHOVER.slice(0, 6), "b  check_failed"]), ["check_failed", "running 4 b"]);
+});
+
+test("times have the format of the daemon's messages", () => {
+  assert.equal(formatTime("2020-01-02T04:04:05.678+01:00"), "2020-01-02 03:04:05 UTC");
+});

@@ -1,0 +1,124 @@
+// Derives levels and valid actions from the status. The daemon validates every command again.
+
+/** @typedef {Api.Level | "neutral"} Tone */
+
+/** @type {Api.Level[]} */
+const LEVELS_BY_SEVERITY = ["critical", "warning", "ok"];
+
+/**
+ * @param {Api.Module} module
+ * @returns {Api.HealthSummary}
+ */
+export const getHealth = (module) => module.verdict ?? { level: "warning", code: "", what: "", lost: "", todo: "" };
+
+/** @param {Api.Module[]} modules */
+export const sortBySeverity = (modules) =>
+  LEVELS_BY_SEVERITY.flatMap((level) => modules.filter((module) => getHealth(module).level === level));
+
+/** @param {Api.Level[]} levels */
+export const selectWorstLevel = (levels) => LEVELS_BY_SEVERITY.find((level) => levels.includes(level)) ?? "ok";
+
+/**
+ * Returns true if the module is a mirror whose initial data has not been chosen.
+ * @param {Api.Module} module
+ */
+export const isUninitialized = (module) => module.kind === "mirror" && module.nodes.every((member) => !member.data);
+
+/** @param {Api.ModuleOnNode} member */
+export const isServing = (member) => member.reachable && ["PRIM", "ALONE", "UP"].includes(member.state);
+
+/** @param {Api.Module} module */
+export const isInMaintenance = (module) => module.nodes.some((member) => member.maintenance);
+
+/**
+ * @param {Api.Cluster} status
+ * @param {string} node
+ */
+export const isNodeInMaintenance = (status, node) =>
+  status.modules.some((module) => module.nodes.some((member) => member.node === node && member.node_maintenance));
+
+/**
+ * A primary without a secondary is ready, but its data is not protected.
+ * @param {Api.ModuleOnNode} member
+ * @returns {Tone}
+ */
+export function rateMember(member) {
+  if (!member.reachable) return "critical";
+  if (member.state === "STOP") return "neutral";
+  return member.readiness === "ready" && member.state !== "ALONE" ? "ok" : "warning";
+}
+
+/**
+ * Returns the node to which the module could be switched over now.
+ * @param {Api.Module} module
+ */
+export function findSwitchoverTarget(module) {
+  const hasPrimary = module.nodes.some((member) => member.reachable && member.state === "PRIM");
+  const secondary = module.nodes.find((member) => member.state === "SECOND" && rateMember(member) === "ok");
+  const isHealthy = (secondary?.health?.level ?? "healthy") === "healthy";
+  return hasPrimary && isHealthy && !isInMaintenance(module) ? secondary?.node : undefined;
+}
+
+/**
+ * Returns true if the command can have an effect in the module's current state.
+ * @param {Api.Module} module
+ * @param {Api.Verb} verb
+ */
+export function isValidCommand(module, verb) {
+  const available = module.nodes.filter((member) => member.reachable && !member.node_maintenance);
+  const { code } = getHealth(module);
+  switch (verb) {
+    case "start":
+      return !isUninitialized(module) && available.some((member) => member.state === "STOP");
+    case "stop":
+      return module.nodes.some((member) => member.reachable && member.state !== "STOP");
+    case "restart":
+      return module.nodes.some(isServing) && !isInMaintenance(module);
+    case "swap":
+      return findSwitchoverTarget(module) !== undefined;
+    case "promote": {
+      const isContested = ["split", "peer_split", "both_serve"].includes(code);
+      return module.kind === "mirror" && available.length > 0 && (isContested || !module.nodes.some(isServing));
+    }
+    case "reset":
+      return available.some((member) => member.trouble) || ["gave_up", "peer_gave_up", "exhausted", "failed_there"].includes(code);
+    case "failover":
+      return module.kind === "mirror";
+    case "checks":
+      return module.checks.length > 0 || !module.checks_on;
+    default:
+      return true;
+  }
+}
+
+/**
+ * Returns the state of a mirror's replication link.
+ * @param {Api.Module} module
+ * @returns {{ tone: Tone, label: "synced" | "lags" | "resync" | "disconnected" }}
+ */
+export function rateReplication(module) {
+  if (module.resync) return { tone: "warning", label: "resync" };
+  const secondary = module.nodes.find((member) => member.state === "SECOND");
+  if (!secondary?.session || !module.nodes.every((member) => member.reachable)) {
+    return { tone: isUninitialized(module) ? "neutral" : "warning", label: "disconnected" };
+  }
+  if (secondary.readiness !== "ready") return { tone: "warning", label: "resync" };
+  return module.nodes.some((member) => member.congestion) ? { tone: "warning", label: "lags" } : { tone: "ok", label: "synced" };
+}
+
+/**
+ * Returns the state of the quorum. The status reveals it only through mirrors that are in sync.
+ * @param {Api.Cluster} status
+ * @returns {{ tone: Tone, label: "quorum_unreachable" | "quorum_available" | "quorum_unknown" }}
+ */
+export function rateQuorum(status) {
+  const codes = status.modules.map((module) => module.can_fail_over.reason_code);
+  if (codes.includes("quorum_away") || codes.includes("cannot_ask")) return { tone: "warning", label: "quorum_unreachable" };
+  return codes.includes("in_sync") ? { tone: "ok", label: "quorum_available" } : { tone: "neutral", label: "quorum_unknown" };
+}
+
+/**
+ * Returns the state of a module's scheduled backups, or undefined without a schedule.
+ * @param {Api.Module} module
+ */
+export const findBackupStatus = (module) => module.backup ?? module.nodes.find((member) => member.backup)?.backup ?? undefined;

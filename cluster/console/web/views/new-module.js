@@ -1,0 +1,154 @@
+// The last steps of the setup: a new module, its initial data, and a test switchover.
+import { request } from "../api.js";
+import { attempt, confirmAction, describeError, onSubmit } from "../dialog.js";
+import { byId, h, keyedRegion, setContent } from "../dom.js";
+import { t, translateCode } from "../i18n.js";
+import { isUninitialized } from "../model.js";
+import { buildLink } from "../router.js";
+import { findModule } from "../state.js";
+import { runningTasks, withEvents } from "./activity.js";
+import { members } from "./module.js";
+import { commandButton, healthSummary, moduleRegion, remedyButton } from "./summary.js";
+import { card, field, prose, selectField, setupHeading } from "./widgets.js";
+
+const STEPS = ["module", "side", "proof"];
+
+/** The name of the form field for the module's name. Template keys contain no spaces. */
+const NAME_FIELD = "module name";
+
+/** @param {Api.FieldFinding} finding */
+const renderFinding = ({ severity, node, text }) =>
+  h("p", { class: `callout ${{ error: "critical", warning: "warning", note: "" }[severity]}` }, `${t(`severity.${severity}`)}, ${node}: `, prose(text));
+
+/**
+ * @param {Api.Template} template
+ * @param {{ name?: string, values?: Record<string, string>, proposal?: Api.UnitProposal }} detected
+ */
+function moduleForm(template, { name = template.name, values: initial = {}, proposal } = {}) {
+  const isDetected = (/** @type {Api.Key} */ key) => key.beside.length > 0 || ["node", "nodes"].includes(key.name);
+  const isCommon = (/** @type {Api.Key} */ key) => key.required || key.kind === "address" || isDetected(key) || key.name in initial;
+  const renderKey = (/** @type {Api.Key} */ key) => h("div", { class: "stack" },
+    field(translateCode("template_key.", key.name), {
+      name: key.name,
+      id: `key-${key.name}`,
+      value: initial[key.name],
+      required: key.required,
+      "aria-describedby": `found-${key.name}`,
+      placeholder: isDetected(key) ? t("detected") : key.default || t("example", key),
+    }, key.meaning),
+    h("div", { id: `found-${key.name}`, class: "live" }));
+  const more = h("details", {}, h("summary", {}, t("more")), h("div", { class: "fields" }, template.keys.filter((key) => !isCommon(key)).map(renderKey)));
+  const submit = onSubmit(async ({ [NAME_FIELD]: name, ...fields }, form) => {
+    const draft = { name, template: template.name, tables: proposal?.tables, units: proposal?.units };
+    const given = Object.fromEntries(Object.entries(fields).filter(([, value]) => value));
+    const { values, findings, services } = await request("POST /modules", {}, { ...draft, values: given, dry_run: true });
+    const errors = findings.filter(({ severity }) => severity === "error");
+    setContent(byId("findings"), findings.filter(({ key }) => !key).map(renderFinding));
+    for (const { name } of template.keys) {
+      setContent(byId(`found-${name}`), findings.filter(({ key }) => key === name).map(renderFinding));
+      Object.assign(byId(`key-${name}`), { value: values[name] ?? "", ariaInvalid: errors.some(({ key }) => key === name) });
+    }
+    more.open ||= more.querySelector(".callout") !== null;
+    if (errors.length > 0) return [...form.querySelectorAll("input")].find((input) => input.matches("[aria-invalid=true]"))?.focus();
+    confirmAction({ title: t("preview"), label: t("create") }, [
+      findings.map(renderFinding),
+      h("ul", {}, services.map((service) => h("li", {}, h("strong", {}, t("stops", service)))), h("li", {}, t("creates", { name }))),
+    ], async () => {
+      await request("POST /modules", {}, { ...draft, values, stop: services });
+      location.hash = buildLink(template.kind === "mirror" ? "setup" : "module", name);
+    });
+  });
+  return h("form", { class: "card", onsubmit: submit },
+    h("h2", {}, template.summary),
+    !template.proven && h("p", { class: "callout warning" }, t("unproven")),
+    proposal && [
+      h("ul", { lang: "en" }, proposal.reasons.map((reason) => h("li", {}, prose(reason)))),
+      proposal.unknown.map((question) => h("p", { class: "callout warning", lang: "en" }, prose(question))),
+      proposal.tables && h("pre", {}, proposal.tables.trim()),
+    ],
+    h("div", { class: "fields" }, field(t("module_name"), { name: NAME_FIELD, value: name }), template.keys.filter(isCommon).map(renderKey)),
+    more,
+    h("div", { id: "findings", class: "live", role: "alert" }),
+    h("button", { class: "primary" }, t("validate")));
+}
+
+/**
+ * @param {Api.Template[]} templates
+ * @param {Api.Application[]} applications
+ */
+function applicationChooser(templates, applications) {
+  const draft = h("div", { class: "region" });
+  /** @type {(name: string, detected?: Parameters<typeof moduleForm>[1]) => void} */
+  const showForm = (name, detected) => {
+    const template = templates.find((one) => one.name === name);
+    setContent(draft, template && moduleForm(template, detected));
+    draft.querySelector("input")?.focus();
+  };
+  /** @type {(unit: string, directory?: string) => Promise<void>} */
+  const showProposal = async (unit, directory) => {
+    const proposal = await request("GET /applications/proposal", {}, { unit, directory: directory || null });
+    showForm(proposal.template, { name: unit.replace(/\.service$/, "").replace(/[^\w.-]/g, "-"), values: proposal.values, proposal });
+  };
+  const choice = (/** @type {Api.Application} */ { template, values, unit }) => h("button",
+    { class: "choice", onclick: () => (template ? showForm(template, { values }) : attempt(() => showProposal(`${unit}`))) },
+    h("strong", {}, template ?? unit),
+    h("small", {}, Object.values(values)[0] ?? (template ? unit : t("systemd_service"))));
+  const selectTemplate = (/** @type {{ target: HTMLSelectElement }} */ { target }) => {
+    setContent(draft, templates.filter(({ name }) => name === target.value).map((template) => moduleForm(template)));
+  };
+  return [
+    card(t("detected_applications"),
+      h("p", { class: "quiet" }, t(applications.length > 0 ? "detected_hint" : "nothing_detected")),
+      h("div", { class: "choices", id: "detected" }, applications.map(choice))),
+    h("div", { class: "columns" },
+      card(t("from_template"),
+        selectField(t("application"), { id: "template", onchange: selectTemplate }, [["", "…"], ...templates.map(({ name }) => [name, name])])),
+      h("form", { class: "card", onsubmit: onSubmit(({ unit, directory }) => showProposal(unit, directory)) },
+        h("h2", {}, t("from_unit")),
+        h("div", { class: "fields" },
+          field(t("service_name"), { name: "unit", placeholder: t("example", { example: "gitea.service" }) }),
+          field(t("service_directory"), { name: "directory", required: false, placeholder: t("detected") })),
+        h("button", {}, t("inspect")))),
+    draft,
+  ];
+}
+
+export function newModuleScreen() {
+  const content = h("div", { class: "region" }, h("p", { class: "empty" }, t("waiting")));
+  // The templates are usable even if the detection fails.
+  Promise.all([request("GET /templates"), request("GET /applications").catch(() => null)]).then(
+    ([{ templates }, detected]) => setContent(content, applicationChooser(templates, detected?.applications ?? [])),
+    (error) => setContent(content, describeError(error)));
+  return [setupHeading("module", STEPS), content];
+}
+
+/** @param {string} name */
+export function firstStartScreen(name) {
+  /** @type {string | undefined} The primary before the test switchover. */
+  let from;
+  const renderTest = (/** @type {Api.Module} */ module) => {
+    const to = module.nodes.find((member) => member.state === "PRIM" && member.readiness === "ready")?.node;
+    if (!to || !module.can_fail_over.now) return null;
+    from ??= to;
+    if (from === to) return h("section", { class: "card" }, h("p", {}, t("proof_how")), commandButton(module, "swap", { style: "primary" }));
+    return h("section", { class: "card" },
+      h("p", { role: "status" }, h("strong", {}, t("proved", { name, from, to }))),
+      h("div", { class: "row" },
+        h("a", { class: "button primary", href: buildLink("settings") }, t("create_user")),
+        h("a", { class: "button", href: buildLink("module", name) }, t("open_module", { name }))));
+  };
+  const selectStep = () => {
+    const module = findModule(name);
+    return !module ? null : isUninitialized(module) ? "side" : "proof";
+  };
+  return keyedRegion(selectStep, (step) => {
+    if (!step) return h("p", { class: "empty" }, t("waiting"));
+    return [
+      setupHeading(step, STEPS),
+      step === "side"
+        ? h("section", { class: "card" }, h("p", {}, t("side_how")),
+          moduleRegion(name, (module) => remedyButton(module, "first_start") || healthSummary(module)))
+        : withEvents(name, [moduleRegion(name, renderTest), moduleRegion(name, healthSummary), runningTasks(name), card(t("nodes"), moduleRegion(name, members))]),
+    ];
+  });
+}
