@@ -12,6 +12,8 @@
 mod apt;
 #[path = "systemd/coming_from.rs"]
 mod coming_from;
+#[path = "systemd/console_unit.rs"]
+mod console_unit;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
 #[path = "systemd/upgrades.rs"]
@@ -58,6 +60,13 @@ fn readme_quick_start_cluster_survives_upgrade_and_reboots() {
 fn console_setup_converts_running_postgresql_to_module() {
     if SLOW.should_run() {
         run_with_image("systemd-console", "base", run_console_setup);
+    }
+}
+
+#[test]
+fn console_converts_a_detected_service_to_a_module() {
+    if SLOW.should_run() {
+        run_with_image("systemd-console-unit", "base", console_unit::run_scenario);
     }
 }
 

@@ -24,6 +24,7 @@ mod config_pending;
 mod conflict_copy;
 mod connection_flood;
 mod console;
+mod console_acceptance;
 mod console_access;
 mod console_changes;
 mod containers;

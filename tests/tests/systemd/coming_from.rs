@@ -11,7 +11,7 @@ use tests::lab::Lab;
 
 /// Installs a vendor application that records each line it receives and responds with its host name
 /// and all recorded lines.
-const INSTALL: &str = r#"set -e; systemctl disable --now postgresql
+pub const INSTALL: &str = r#"set -e; systemctl disable --now postgresql
 useradd --system --uid 777 shop; install -d -o shop /srv/shop /var/log/shop; mkdir /opt/shop
 cat > /opt/shop/serve <<'END'
 use IO::Socket::INET; use Sys::Hostname;
@@ -85,7 +85,12 @@ fn send_line_to_sample_application(pair: &Pair, address: &str, order: &str) -> S
 }
 
 /// Waits until a client gets the response `expected`, and then submits `order`.
-fn wait_for_response_then_submit_order(pair: &Pair, address: &str, expected: &str, order: &str) {
+pub fn wait_for_response_then_submit_order(
+    pair: &Pair,
+    address: &str,
+    expected: &str,
+    order: &str,
+) {
     let response = || send_line_to_sample_application(pair, address, "");
     assert!(
         poll_until_some(REACTION_TIMEOUT, || (response() == expected).then_some(())).is_some(),

@@ -1,6 +1,7 @@
 //! Block volumes. `lifecycle` runs the procedures of `docs/volumes.md`. `faults` runs in guests,
 //! because a deadlock between a loop device and its engine would hang the kernel.
 
+mod console;
 mod disk_errors;
 mod faults;
 mod lifecycle;
