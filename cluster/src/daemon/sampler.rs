@@ -10,7 +10,6 @@ use fsrepl::engine::control::ControlClient;
 use fsrepl::engine::control::api::{
     AddressedRequest, Confirmed, FreeSpace, Request, Status, VolumeStatus,
 };
-use fsrepl::engine::mount::scratch;
 use fsrepl::wakeup::align_delay;
 use fsrepl_types::identity::Role;
 use fsrepl_types::report::State;
@@ -37,7 +36,6 @@ pub(super) fn spawn(node: &Arc<Node>, handle: &ModuleHandle) -> io::Result<()> {
             module: &module,
             engine: ControlClient::new(&run, &module.name),
             previous: None,
-            space: Vec::new(),
         };
         sampler.run(&node, &measurements);
     };
@@ -78,8 +76,6 @@ struct Sampler<'a> {
     module: &'a Module,
     engine: ControlClient<'a>,
     previous: Option<Reading>,
-    /// The latest measurement of the space.
-    space: Vec<Space>,
 }
 
 impl Sampler<'_> {
@@ -132,7 +128,6 @@ impl Sampler<'_> {
             .collect();
         let volumes = status.iter().flat_map(|status| &status.volumes);
         space.extend(volumes.filter_map(|volume| self.describe_volume(volume)));
-        self.space.clone_from(&space);
         measurements.set_space(started_at, space);
     }
 
@@ -154,37 +149,27 @@ impl Sampler<'_> {
         is_valid.then(|| elapsed.min(PROBE_TIMEOUT).as_secs_f64())
     }
 
-    /// Measures the file system that holds a replicated directory.
+    /// Measures the file system that holds a replicated directory. The engine does so, because a call
+    /// on its mount could delay an unmount, or keep the daemon from exiting while the engine hangs.
     fn measure_disk(&mut self, replicate: &ReplicateConfig) -> Option<Space> {
         let request = AddressedRequest {
             request: Request::FreeSpace {},
             directory: Some(replicate.name.clone()),
         };
         let free: FreeSpace = self.engine.call(&request, ENGINE_TIMEOUT).ok()?;
-        // On a primary, this is a FUSE request. The response above has just shown that the engine
-        // can serve it.
-        let usage = rustix::fs::statvfs(&replicate.directory).ok()?;
-        let mut total_bytes = usage.f_blocks.saturating_mul(usage.f_frsize);
         let kind = match &replicate.volume {
             None => SpaceKind::Directory,
             Some(volume) if volume.thin => SpaceKind::ThinImage,
             Some(_) => SpaceKind::ThickImage,
         };
-        let previous_total = (self.space.iter())
-            .find(|space| space.name == replicate.name && space.kind == kind)
-            .map(|space| space.total_bytes);
-        // A scratch layer has the size of another file system. Reading the mount table is expensive.
-        if previous_total != Some(total_bytes) && scratch::is_mounted(&replicate.directory) {
-            total_bytes = previous_total?;
-        }
         // A file system without a limit reports a size of 0.
-        (total_bytes > 0).then(|| Space {
+        (free.total_bytes > 0).then(|| Space {
             node: self.node_name.clone(),
             name: replicate.name.clone(),
             kind: kind.into(),
             path: replicate.directory.clone(),
             free_bytes: free.bytes,
-            total_bytes,
+            total_bytes: free.total_bytes,
         })
     }
 

@@ -168,6 +168,9 @@ pub struct GrowResponse {
 pub struct FreeSpace {
     pub schema: u32,
     pub bytes: u64,
+    /// The size of the file system, or 0 if it has no limit.
+    #[serde(default)]
+    pub total_bytes: u64,
 }
 
 /// The state of a block volume.

@@ -100,10 +100,12 @@ pub(crate) fn build_metadata_update_error(reason: &str) -> Failure {
 
 /// Returns the free space of the file system that contains `directory`.
 pub(crate) fn measure_free_space(directory: impl std::os::fd::AsFd) -> Result<FreeSpace, Failure> {
-    let bytes = measure_free_bytes(directory)
-        .map_err(|err| Failure::from_io("cannot measure the free space", &err.into(), ""))?;
+    let fail =
+        |err: rustix::io::Errno| Failure::from_io("cannot measure the free space", &err.into(), "");
+    let usage = rustix::fs::fstatvfs(&directory).map_err(fail)?;
     Ok(FreeSpace {
         schema: SCHEMA,
-        bytes,
+        bytes: measure_free_bytes(directory).map_err(fail)?,
+        total_bytes: usage.f_blocks.saturating_mul(usage.f_frsize),
     })
 }
