@@ -497,6 +497,22 @@ unit_pid() {
     [ "${unit_main:-0}" = 0 ] || printf '%s\n' "$unit_main"
 }
 
+# disable_sockets_of UNIT: stops and disables the socket units that start UNIT for a client.
+disable_sockets_of() {
+    for socket_unit in $(systemctl show --property=TriggeredBy --value "$1" 2> /dev/null); do
+        case $socket_unit in
+            *.socket)
+                # During a shutdown, this job waits for understudy to stop, so waiting for it would
+                # deadlock. Once the job is queued, no client can start UNIT, and systemd completes
+                # the job before it starts UNIT.
+                systemctl stop --no-block "$socket_unit" ||
+                    warn "could not stop $socket_unit: a client may start $1; run: systemctl stop $socket_unit"
+                is_forced_stop || disable_units "$socket_unit"
+                ;;
+        esac
+    done
+}
+
 # start_unit UNIT: starts the unit without waiting, so that the caller can report progress.
 start_unit() {
     systemctl reset-failed "$1" 2> /dev/null || :

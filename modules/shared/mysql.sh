@@ -255,6 +255,9 @@ start_server() {
     find_server
     # shellcheck disable=SC2086
     disable_units $UNITS
+    # The server would inherit a socket unit's listener instead of creating the socket file that
+    # clear_leftovers removes, and no local client could connect.
+    [ -z "$UNIT_USED" ] || disable_sockets_of "$UNIT_USED"
     if [ -z "$(processes)" ]; then
         prepare_run_directory
         clear_leftovers
@@ -297,6 +300,8 @@ stop_server() {
 
 stop_and_report() {
     find_server
+    # Otherwise the next client would start the server again.
+    [ -z "$UNIT_USED" ] || disable_sockets_of "$UNIT_USED"
     if [ -z "$(processes)" ]; then
         [ -z "$UNIT_USED" ] || stop_unit "$UNIT_USED"
         print_line "$PRODUCT is not running on $MYSQL_DATA"

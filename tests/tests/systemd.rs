@@ -16,6 +16,8 @@ mod coming_from;
 mod console_unit;
 #[path = "systemd/stale_redis.rs"]
 mod stale_redis;
+#[path = "systemd/templates.rs"]
+mod templates;
 #[path = "systemd/upgrades.rs"]
 mod upgrades;
 
@@ -107,6 +109,27 @@ fn postgresql_is_upgraded_with_and_without_maintenance() {
 fn redis_is_upgraded_with_and_without_maintenance() {
     if SLOW.should_run() {
         run_with_image("systemd-upgrade-redis", "upgrades", upgrades::upgrade_redis);
+    }
+}
+
+#[test]
+fn mariadb_template_survives_swap_reboot_and_host_loss() {
+    if SLOW.should_run() {
+        run_with_image("systemd-mariadb", "templates", templates::fail_over_mariadb);
+    }
+}
+
+#[test]
+fn samba_template_survives_swap_reboot_and_host_loss() {
+    if SLOW.should_run() {
+        run_with_image("systemd-samba", "templates", templates::fail_over_samba);
+    }
+}
+
+#[test]
+fn docker_template_survives_swap_reboot_and_host_loss() {
+    if SLOW.should_run() {
+        run_with_image("systemd-docker", "templates", templates::fail_over_docker);
     }
 }
 
@@ -442,21 +465,11 @@ impl Pair {
             "forward_delay",
             "0",
         ]);
+        // A bridge otherwise takes the address of a port, which disappears with a lost host.
+        hub.run(["ip", "link", "set", "br0", "address", "02:00:00:00:00:09"]);
         hub.run(["ip", "address", "add", "10.0.0.9/24", "dev", "br0"]);
         hub.run(["ip", "link", "set", "br0", "up"]);
-        let nodes = [("node1", "10.0.0.1/24"), ("node2", "10.0.0.2/24")].map(|(name, address)| {
-            let host = lab.start_host(name);
-            let [port, interface] = lab.create_veth_pair(&hub, &host).map(interface_name);
-            hub.run(["ip", "link", "set", &port, "master", "br0", "up"]);
-            host.run(["ip", "address", "add", address, "dev", &interface]);
-            host.run(["ip", "link", "set", &interface, "up"]);
-            Machine {
-                name,
-                image: image.to_owned(),
-                host,
-                container: None,
-            }
-        });
+        let nodes = [0, 1].map(|index| Machine::connect(lab, &hub, image, index));
         let mut pair = Pair { hub, nodes };
         pair.nodes.iter_mut().for_each(Machine::power_on);
         for node in &pair.nodes {
@@ -497,6 +510,13 @@ impl Pair {
         pair
     }
 
+    /// Boots node `index` after [`Machine::cut_power`], on a new host with the same disk.
+    fn restore_power(&mut self, lab: &Arc<Lab>, index: usize) {
+        self.nodes[index] = Machine::connect(lab, &self.hub, &self.nodes[index].image, index);
+        self.nodes[index].power_on();
+        self.nodes[index].wait_until_booted();
+    }
+
     /// Waits until node `primary` is serving and the other node could take over.
     fn wait_in_sync(&self, primary: usize) {
         let node = &self.nodes[primary];
@@ -530,6 +550,31 @@ struct Machine {
 }
 
 impl Machine {
+    /// Creates the host of node `index` and connects it to the hub. The machine is still off.
+    fn connect(lab: &Arc<Lab>, hub: &Host, image: &Path, index: usize) -> Machine {
+        let (name, address) = [("node1", "10.0.0.1/24"), ("node2", "10.0.0.2/24")][index];
+        let host = lab.start_host(name);
+        let [port, interface] = lab.create_veth_pair(hub, &host).map(interface_name);
+        hub.run(["ip", "link", "set", &port, "master", "br0", "up"]);
+        host.run(["ip", "address", "add", address, "dev", &interface]);
+        host.run(["ip", "link", "set", &interface, "up"]);
+        Machine {
+            name,
+            image: image.to_owned(),
+            host,
+            container: None,
+        }
+    }
+
+    /// Kills the machine together with its host, so that its addresses disappear too.
+    fn cut_power(&mut self) {
+        // Otherwise the kernel would close the connections of the killed processes.
+        self.host.set_link_up(0, false);
+        self.host.power_off();
+        let mut container = self.container.take().expect("the machine is powered on");
+        container.wait().expect("wait for the machine");
+    }
+
     fn power_on(&mut self) {
         let log = File::options()
             .create(true)
