@@ -77,7 +77,7 @@ fn describe_whether_template_is_tested(template: &Template) -> String {
     if template.proven {
         format!(" (tested with {})", template.proven_on)
     } else {
-        " (not tested with the application)".into()
+        " (unproven: not tested with the application)".into()
     }
 }
 

@@ -8,6 +8,7 @@ mod attacker;
 mod containers;
 mod firebird;
 mod generic;
+mod labels;
 mod machines;
 mod mysql;
 mod postgresql;
