@@ -97,7 +97,8 @@ fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
     let handle_fields = [(id >> 32) as u32, id as u32, 0].map(u32::to_ne_bytes);
     let handle =
         Handle::from_parts(FUSE_HANDLE_TYPE, handle_fields.as_flattened()).ok_or(Errno::INVAL)?;
-    let file = match sys::open_by_handle(root, &handle, libc::O_RDONLY) {
+    let open = || sys::open_by_handle(root, &handle, libc::O_RDONLY);
+    let file = match open() {
         // The file has been deleted.
         Err(Errno::STALE | Errno::NOENT) => return Ok(()),
         file => file?,
@@ -105,5 +106,9 @@ fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
     // Before Linux 6.16, a page counts as written once it has been copied into a request. Only
     // `close` waits until the engine has replied to those FUSE requests.
     let written = sys::write_back_and_wait(&file);
-    written.and(sys::close(file))
+    written.and(sys::close(file)).inspect_err(|_| {
+        // `close` does not mark an error as reported, so the next flush would fail with it again.
+        // Descriptors that are already open, such as the application's, still receive the error.
+        let _ = open().and_then(sys::write_back_and_wait);
+    })
 }
