@@ -267,11 +267,18 @@ pub fn helper_binary() -> PathBuf {
         .map_or_else(|| cargo_profile_dir().join("hand"), PathBuf::from)
 }
 
+/// Returns the directory of the tools that `tests/setup` has built. A guest has it under another
+/// path, which `UNDERSTUDY_TOOLS` contains.
+pub(crate) fn tools_dir() -> PathBuf {
+    std::env::var_os("UNDERSTUDY_TOOLS").map_or_else(
+        || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/bin"),
+        PathBuf::from,
+    )
+}
+
 /// Returns the path of a tool that `tests/setup` has built.
 pub fn tool_path(name: &str) -> PathBuf {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../target/tools/bin")
-        .join(name);
+    let path = tools_dir().join(name);
     assert!(path.exists(), "{name} is missing: run tests/setup");
     path
 }

@@ -8,7 +8,7 @@
 
 use super::initrd::{self, Content, Kernel};
 use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
-use crate::lab::{Lab, helper_binary, run_scenario, understudy_binary};
+use crate::lab::{Lab, helper_binary, run_scenario, tools_dir, understudy_binary};
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +93,22 @@ pub fn run_volume_scenario_in_guest(
     run_in_guest(name, guest, limit, body);
 }
 
+/// Like [`run_scenario_in_guest`], but the guest runs `kernel` and has loop devices instead of NFS.
+pub fn run_scenario_on_kernel(
+    name: &str,
+    kernel: Kernel,
+    limit: Duration,
+    body: impl FnOnce(&Arc<Lab>) + Send + 'static,
+) {
+    let guest = GuestOptions {
+        kernel,
+        memory_mib: 1536,
+        modules: &["base", "scenario", "ramdisk", "loop"],
+        scratch_disk: ScratchDisk::Memory,
+    };
+    run_in_guest(name, guest, limit, body);
+}
+
 fn run_in_guest(
     name: &str,
     guest: GuestOptions,
@@ -100,6 +116,9 @@ fn run_in_guest(
     body: impl FnOnce(&Arc<Lab>) + Send + 'static,
 ) {
     if std::env::var_os("UNDERSTUDY_IN_GUEST").is_some() {
+        let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("read the release");
+        let expected = format!("{}.", guest.kernel.version());
+        assert!(release.starts_with(&expected), "the guest runs {release}");
         return run_scenario(name, limit, body);
     }
     if !super::GUESTS.should_run() {
@@ -115,6 +134,7 @@ fn run_in_guest(
             ("PROGRAM", test_executable),
             ("UNDERSTUDY_BIN", understudy_binary().to_owned()),
             ("UNDERSTUDY_HAND", helper_binary()),
+            ("UNDERSTUDY_TOOLS", tools_dir()),
         ]
         .map(|(name, path)| {
             format!(

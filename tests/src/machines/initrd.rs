@@ -59,12 +59,16 @@ impl Kernel {
         self.locate_file("kernel")
     }
 
-    fn locate_file(self, name: &str) -> PathBuf {
-        let version = match self {
+    /// Returns the major and minor version.
+    pub(super) fn version(self) -> &'static str {
+        match self {
             Kernel::Linux6_1 => "6.1",
             Kernel::Linux6_12 => "6.12",
-        };
-        locate_guest_file(&format!("{version}/{name}"))
+        }
+    }
+
+    fn locate_file(self, name: &str) -> PathBuf {
+        locate_guest_file(&format!("{}/{name}", self.version()))
     }
 }
 

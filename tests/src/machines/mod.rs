@@ -24,7 +24,9 @@ mod resync_scope;
 mod volume;
 
 pub use disk::{CacheLoss, Disk};
-pub use guest_scenario::{run_scenario_in_guest, run_volume_scenario_in_guest};
+pub use guest_scenario::{
+    run_scenario_in_guest, run_scenario_on_kernel, run_volume_scenario_in_guest,
+};
 pub use initrd::Kernel;
 pub use machine::{Clock, GUEST_TIMEOUT, Hardware, Machine, Storage};
 pub use nbd::serve_nbd;

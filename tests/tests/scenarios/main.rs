@@ -25,6 +25,7 @@ mod fs_limits;
 mod histories;
 mod idmap;
 mod initial_copy;
+mod kernels;
 mod kill9_primary;
 mod kill9_secondary;
 mod link_cut_both;

@@ -1,16 +1,14 @@
 //! Stores to shared mappings reach the secondary without `msync`: periodically, with `understudy
 //! sync`, and when the engine stops. The kernel's writeback behaviour differs between versions, so
-//! the full test tier repeats these cases on Linux 6.1.
+//! `kernels.rs` repeats these cases in guests.
 
 use crate::LIMIT;
 use rustix::process::Signal;
 use std::fs;
 use std::sync::Arc;
-use std::time::Duration;
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
-use tests::machines::run_scenario_in_guest;
 use tests::mapping::{
     MappedWriter, RECORDS, count_records_filled_with_byte, wait_for_writeback_helpers,
 };
@@ -66,7 +64,7 @@ fn wait_for_primary_log_text(pair: &Pair, text: &str) {
         .unwrap_or_else(|| panic!("the engine did not report {text:?}"));
 }
 
-fn check_sync_replicates_mapped_writes(lab: &Arc<Lab>) {
+pub fn check_sync_replicates_mapped_writes(lab: &Arc<Lab>) {
     let mut pair = start_pair_with_slow_secondary_fsync(lab);
     suspend_periodic_writeback(&pair);
     let mut writer = MappedWriter::start_in_container(&pair.a, &pair.dir_a);
@@ -92,7 +90,7 @@ fn check_sync_replicates_mapped_writes(lab: &Arc<Lab>) {
     writer.exit();
 }
 
-fn check_periodic_writeback(lab: &Arc<Lab>) {
+pub fn check_periodic_writeback(lab: &Arc<Lab>) {
     let mut pair = Pair::start_in_sync(lab);
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
     writer.fill_mapped_records_with_byte(1);
@@ -117,7 +115,7 @@ fn check_periodic_writeback(lab: &Arc<Lab>) {
     writer.exit();
 }
 
-fn check_stop_with_dirty_pages(lab: &Arc<Lab>) {
+pub fn check_stop_with_dirty_pages(lab: &Arc<Lab>) {
     let mut pair = start_pair_with_slow_secondary_fsync(lab);
     // The application exits before the engine is stopped.
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
@@ -146,7 +144,7 @@ fn check_stop_with_dirty_pages(lab: &Arc<Lab>) {
     );
 }
 
-fn check_forced_stop_with_dirty_pages(lab: &Arc<Lab>) {
+pub fn check_forced_stop_with_dirty_pages(lab: &Arc<Lab>) {
     let mut pair = Pair::start_in_sync(lab);
     suspend_periodic_writeback(&pair);
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
@@ -184,58 +182,39 @@ fn mapped_writes_survive_forced_engine_stop() {
     run_scenario("mapped-forced", LIMIT, check_forced_stop_with_dirty_pages);
 }
 
+pub fn check_sync_fails_on_full_disk(lab: &Arc<Lab>) {
+    let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+    let disk = a.create_small_disk("disk", "ext4", 64);
+    let (filler, dir_b) = (
+        a.path_from_test_process(&disk.join("filler")),
+        b.dir.join("data"),
+    );
+    let mut pair = Pair::create_on_hosts(lab, a, b, disk.join("data"), dir_b);
+    pair.start();
+    let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
+    fs::write(&filler, vec![1; 64 << 20]).expect_err("the disk becomes full");
+    writer.fill_mapped_records_with_byte(1);
+    let sync = understudy_command(&pair.a).args(["sync", "pair"]).output();
+    let sync = sync.expect("run understudy sync");
+    let stderr = String::from_utf8_lossy(&sync.stderr);
+    assert_eq!(sync.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("memory-mapped"), "{stderr}");
+
+    // Follow the recovery procedure that the error message recommends: free some disk space,
+    // write to the mapping again and run `sync`.
+    fs::remove_file(&filler).expect("free the space");
+    writer.fill_mapped_records_with_byte(2);
+    pair.wait_in_sync();
+    pair.flush_both_nodes();
+    assert_eq!(
+        count_records_filled_with_byte(&pair.replica_path(), 2),
+        RECORDS
+    );
+    writer.exit();
+    pair.stop_and_compare();
+}
+
 #[test]
 fn sync_fails_if_mapped_writes_cannot_be_stored() {
-    run_scenario("mapped-full", LIMIT, |lab| {
-        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
-        let disk = a.create_small_disk("disk", "ext4", 64);
-        let (filler, dir_b) = (
-            a.path_from_test_process(&disk.join("filler")),
-            b.dir.join("data"),
-        );
-        let mut pair = Pair::create_on_hosts(lab, a, b, disk.join("data"), dir_b);
-        pair.start();
-        let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
-        fs::write(&filler, vec![1; 64 << 20]).expect_err("the disk becomes full");
-        writer.fill_mapped_records_with_byte(1);
-        let sync = understudy_command(&pair.a).args(["sync", "pair"]).output();
-        let sync = sync.expect("run understudy sync");
-        let stderr = String::from_utf8_lossy(&sync.stderr);
-        assert_eq!(sync.status.code(), Some(1), "{stderr}");
-        assert!(stderr.contains("memory-mapped"), "{stderr}");
-
-        // Follow the recovery procedure that the error message recommends: free some disk space,
-        // write to the mapping again and run `sync`.
-        fs::remove_file(&filler).expect("free the space");
-        writer.fill_mapped_records_with_byte(2);
-        pair.wait_in_sync();
-        pair.flush_both_nodes();
-        assert_eq!(
-            count_records_filled_with_byte(&pair.replica_path(), 2),
-            RECORDS
-        );
-        writer.exit();
-        pair.stop_and_compare();
-    });
-}
-
-const GUEST_LIMIT: Duration = Duration::from_secs(900);
-
-#[test]
-fn sync_replicates_mapped_writes_on_linux_6_1() {
-    run_scenario_in_guest(
-        "mapped-sync-6.1",
-        GUEST_LIMIT,
-        check_sync_replicates_mapped_writes,
-    );
-}
-
-#[test]
-fn mapped_writes_are_written_back_periodically_on_linux_6_1() {
-    run_scenario_in_guest("mapped-periodic-6.1", GUEST_LIMIT, check_periodic_writeback);
-}
-
-#[test]
-fn mapped_writes_survive_engine_stop_on_linux_6_1() {
-    run_scenario_in_guest("mapped-stop-6.1", GUEST_LIMIT, check_stop_with_dirty_pages);
+    run_scenario("mapped-full", LIMIT, check_sync_fails_on_full_disk);
 }

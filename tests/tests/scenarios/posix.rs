@@ -3,9 +3,10 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use tests::hosts::Host;
-use tests::lab::{run_scenario, tool_path};
+use tests::lab::{Lab, run_scenario, tool_path};
 use tests::pair::Pair;
 use tests::rng::choose_and_print_seed;
 
@@ -112,20 +113,24 @@ fn pjdfstest_and_fsx_pass_without_replication() {
     });
 }
 
+pub fn check_pjdfstest(lab: &Arc<Lab>) {
+    let pair = Pair::start_in_sync(lab);
+    run_pjdfstest(&pair.a, &pair.dir_a);
+    pair.stop_and_compare();
+}
+
 #[test]
 fn pjdfstest_passes_on_the_mount() {
-    run_scenario("pjdfstest", LIMIT, |lab| {
-        let pair = Pair::start_in_sync(lab);
-        run_pjdfstest(&pair.a, &pair.dir_a);
-        pair.stop_and_compare();
-    });
+    run_scenario("pjdfstest", LIMIT, check_pjdfstest);
+}
+
+pub fn check_fsx(lab: &Arc<Lab>) {
+    let pair = Pair::start_in_sync(lab);
+    run_fsx(&pair.a, &pair.dir_a, choose_and_print_seed("fsx"));
+    pair.stop_and_compare();
 }
 
 #[test]
 fn fsx_passes_on_the_mount() {
-    run_scenario("fsx", LIMIT, |lab| {
-        let pair = Pair::start_in_sync(lab);
-        run_fsx(&pair.a, &pair.dir_a, choose_and_print_seed("fsx"));
-        pair.stop_and_compare();
-    });
+    run_scenario("fsx", LIMIT, check_fsx);
 }
