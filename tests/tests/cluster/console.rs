@@ -805,11 +805,11 @@ fn switchover_works_in_a_browser() {
         browser.expect_text("is running on b");
         // A status update arrives between the press and the release of a click.
         browser.click("//a[.='Overview']");
-        poll_until_some(WORK_TIMEOUT, || {
-            (!browser.page_text().contains("Restart")).then_some(())
+        let find_link = format!("return document.getElementById('module-{MODULE}')");
+        let link = poll_until_some(WORK_TIMEOUT, || {
+            Some(browser.execute_script(&find_link)).filter(|link| !link.is_null())
         })
         .expect("the overview is shown");
-        let link = browser.execute_script("return document.querySelector('main a')");
         browser.send_mouse_actions(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerDown", "button": 0 }]));
         site.nodes[1].send_module_request("failover", json!({ "on": false }));
         browser.expect_screen_reader_announcement("warning: ");
