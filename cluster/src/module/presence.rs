@@ -4,7 +4,7 @@
 use super::application::StartRecord;
 use super::checks::probe::run_presence_probe;
 use super::limits;
-use super::process::{ProcessStat, list_session_members};
+use super::process::list_session_members;
 use super::stale::Inspector;
 use cluster_config::{Check, FailurePolicy, Launch};
 use std::path::Path;
@@ -26,13 +26,7 @@ pub fn find_application(inspector: &Inspector, record: &Path) -> ApplicationPres
     let running_or = |is_running: bool, otherwise| if is_running { Running } else { otherwise };
     let leader = (StartRecord::read(record).ok().flatten()).and_then(|record| record.leader);
     match (&inspector.application.launch, &inspector.context.systemd) {
-        (Launch::Run(_), _) => {
-            let is_alive = leader.is_some_and(|leader| {
-                ProcessStat::read(leader.pid)
-                    .is_some_and(|stat| stat.start == leader.start && !stat.has_exited())
-            });
-            running_or(is_alive, Stopped)
-        }
+        (Launch::Run(_), _) => running_or(leader.is_some_and(|one| one.is_alive()), Stopped),
         (Launch::Unit(unit), Some(systemd)) => systemd
             .query_unit_state(unit, limits::SYSTEMD_TIMEOUT)
             .map_or(Unconfirmed, |state| {

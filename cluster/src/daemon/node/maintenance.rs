@@ -1,6 +1,6 @@
 //! Whether this node is in maintenance, and whether a package manager is running on it (ADR 98).
 
-use crate::module::process::{ProcessIdentity, ProcessStat};
+use crate::module::process::ProcessIdentity;
 use fsrepl::durable;
 use parking_lot::Mutex;
 use std::fs::{self, File};
@@ -69,7 +69,7 @@ impl MaintenanceState {
     /// Returns true if any package manager is still running.
     pub fn record_package_run(&self, pid: u32, is_finished: bool) -> bool {
         let mut managers = self.package_managers.lock();
-        managers.retain(|process| process.pid != pid && is_alive(process));
+        managers.retain(|process| process.pid != pid && process.is_alive());
         managers.extend(ProcessIdentity::from_pid(pid).filter(|_| !is_finished));
         // Without the file, a restart of the daemon only removes the scratch layers early.
         let _ = match serde_json::to_vec(&*managers) {
@@ -84,12 +84,7 @@ impl MaintenanceState {
     /// Returns true while package scripts may run. A killed package manager counts as finished.
     pub fn expects_package_scripts(&self) -> bool {
         let mut managers = self.package_managers.lock();
-        managers.retain(is_alive);
+        managers.retain(|process| process.is_alive());
         self.is_on() || !managers.is_empty()
     }
-}
-
-fn is_alive(process: &ProcessIdentity) -> bool {
-    ProcessStat::read(process.pid)
-        .is_some_and(|stat| stat.start == process.start && !stat.has_exited())
 }
