@@ -51,8 +51,13 @@ pub(super) struct Placement {
 impl Record {
     /// Returns the [`fsrepl_types::identity::Member::id`] of the directory that holds this copy.
     pub(super) fn directory_id(&self) -> Uuid {
-        (self.placement.as_ref()).map_or(self.identity.node, |placement| placement.directory)
+        select_directory_id(&self.identity, self.placement.as_ref())
     }
+}
+
+/// A file without a placement belongs to a replica's only directory, which has the node's ID.
+fn select_directory_id(identity: &Identity, placement: Option<&Placement>) -> Uuid {
+    placement.map_or(identity.node, |placement| placement.directory)
 }
 
 /// Reads the identity file of the directory `root`, or returns `None` if it has none.
@@ -88,7 +93,7 @@ pub(crate) fn parse_identity(bytes: &[u8]) -> Option<Identity> {
 /// Returns the ID of the directory whose identity file has this content, or `None` if it is damaged.
 pub(crate) fn parse_directory_id(bytes: &[u8]) -> Option<Uuid> {
     let (identity, header) = decode(bytes).ok()?;
-    Some((header.placement).map_or(identity.node, |placement| placement.directory))
+    Some(select_directory_id(&identity, header.placement.as_ref()))
 }
 
 /// Writes the identity file atomically and durably. After a crash, either the old or the new file

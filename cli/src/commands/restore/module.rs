@@ -128,8 +128,9 @@ impl<'a> ModuleControl<'a> {
         let obstacle = if self.roots.contains(&target.root) {
             let exclude = self.find_exclusions(&target.root);
             // An unmounted volume looks empty.
-            (self.measure_local_disk(&target.root))
-                .and_then(|_| find_obstacle(&target.root, target, &exclude, incoming).ok()?)
+            (self.is_readable_here(&target.root))
+                .then(|| find_obstacle(&target.root, target, &exclude, incoming).ok()?)
+                .flatten()
         } else {
             Some(Obstacle::RemovedRoot(target.root.clone()))
         };
@@ -425,21 +426,19 @@ impl<'a> ModuleControl<'a> {
         .map(drop)
     }
 
+    /// Returns false if `root` is the mount point of a volume that is not mounted here.
+    fn is_readable_here(&self, root: &Path) -> bool {
+        (self.module.replicate.iter()).any(|table| table.directory == root)
+            || (self.fetch_status())
+                .is_ok_and(|status| find_local(&status).is_some_and(ModuleOnNode::is_primary))
+    }
+
     /// Returns the size and the free space in bytes of the file system of `root`, or `None` for a volume
     /// that is not mounted here.
     pub fn measure_local_disk(&self, root: &Path) -> Option<(u64, u64)> {
-        let is_directory = self
-            .module
-            .replicate
-            .iter()
-            .any(|table| table.directory == root);
-        let is_mounted = || {
-            self.fetch_status()
-                .is_ok_and(|status| find_local(&status).is_some_and(ModuleOnNode::is_primary))
-        };
         let usage = rustix::fs::statvfs(root)
             .ok()
-            .filter(|_| is_directory || is_mounted())?;
+            .filter(|_| self.is_readable_here(root))?;
         Some((
             usage.f_blocks.saturating_mul(usage.f_frsize),
             usage.f_bavail.saturating_mul(usage.f_frsize),

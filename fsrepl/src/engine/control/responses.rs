@@ -2,7 +2,7 @@
 
 use super::api::{Directory, EngineView, FreeSpace, SCHEMA, Status};
 use crate::engine::options::DirectoryOptions;
-use crate::free_space::measure_free_bytes;
+use crate::free_space::count_free_bytes;
 use crate::limits::MAX_WATCH_TIMEOUT;
 use fsrepl_types::report::{Failure, FailureKind, StateLine};
 use std::time::{Duration, SystemTime};
@@ -100,12 +100,11 @@ pub(crate) fn build_metadata_update_error(reason: &str) -> Failure {
 
 /// Returns the free space of the file system that contains `directory`.
 pub(crate) fn measure_free_space(directory: impl std::os::fd::AsFd) -> Result<FreeSpace, Failure> {
-    let fail =
-        |err: rustix::io::Errno| Failure::from_io("cannot measure the free space", &err.into(), "");
-    let usage = rustix::fs::fstatvfs(&directory).map_err(fail)?;
+    let usage = rustix::fs::fstatvfs(directory)
+        .map_err(|err| Failure::from_io("cannot measure the free space", &err.into(), ""))?;
     Ok(FreeSpace {
         schema: SCHEMA,
-        bytes: measure_free_bytes(directory).map_err(fail)?,
+        bytes: count_free_bytes(&usage),
         total_bytes: usage.f_blocks.saturating_mul(usage.f_frsize),
     })
 }
