@@ -290,7 +290,9 @@ impl CertificateStore {
     /// Returns the certificate for a client that requests the host `name`, and has connected to
     /// `virtual_ip` or else to an address of the node.
     fn select(&self, name: Option<&str>, virtual_ip: Option<IpAddr>) -> Option<Arc<CertifiedKey>> {
-        let (custom, issued) = (self.custom.read().clone(), self.issued.read());
+        // Separate statements, so that the two locks are never held together.
+        let custom = self.custom.read().clone();
+        let issued = self.issued.read();
         match (&issued.named, virtual_ip) {
             _ if custom.is_some() => custom,
             (Some((host, named)), _) if name == Some(host.as_str()) => Some(named.clone()),

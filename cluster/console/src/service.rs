@@ -83,12 +83,13 @@ impl ConsoleHooks for WebConsole {
         let certificates = &self.access.certificates;
         let fingerprint = certificates.fingerprint()?;
         let token = self.access.login.create_login_link_token(self.access.now());
+        let authority_fingerprint = certificates.issued.read().authority.fingerprint.clone();
         Some(ConsoleLink {
             schema: SCHEMA,
             url: format!("https://{address}/#{token}"),
             fingerprint,
             authority: format!("https://{address}/authority.pem"),
-            authority_fingerprint: certificates.issued.read().authority.fingerprint.clone(),
+            authority_fingerprint,
             custom_certificate: certificates.custom.read().is_some(),
         })
     }

@@ -6,6 +6,7 @@ use crate::id::ObjectId;
 use crate::limits::{OBJECTS_IN_MEMORY, OBJECTS_PENDING, OBJECTS_PENDING_MAX};
 use crate::objects::Entry;
 use crate::objects::store::{Batch, Meta, Store};
+use parking_lot::MutexGuard;
 use std::io;
 use std::sync::atomic::{Ordering::Relaxed, Ordering::SeqCst};
 
@@ -204,29 +205,33 @@ impl Table {
     /// The table must not be used concurrently. This becomes durable with the next
     /// [`Table::commit`].
     pub fn remove_ids_above(&self, floor: ObjectId) -> io::Result<()> {
-        let _writer = self.write_lock.lock();
+        let writer = self.write_lock.lock();
         if let Some(store) = &self.store {
             store.remove_ids_above(floor)?;
             self.stored_count.store(store.len()? as i64, Relaxed);
         }
-        self.drop_matching_cached_entries(|id| id.0 > floor.0);
+        self.drop_matching_cached_entries(writer, |id| id.0 > floor.0);
         Ok(())
     }
 
     /// Removes all objects except the root, and resets the ID high-water mark. The table must not
     /// be used concurrently. This becomes durable with the next [`Table::commit`].
     pub fn clear(&self) -> io::Result<()> {
-        let _writer = self.write_lock.lock();
+        let writer = self.write_lock.lock();
         self.floor.store(0, SeqCst);
         if let Some(store) = &self.store {
             store.clear(&self.current_metadata())?;
             self.stored_count.store(0, Relaxed);
         }
-        self.drop_matching_cached_entries(|id| id != ObjectId::ROOT);
+        self.drop_matching_cached_entries(writer, |id| id != ObjectId::ROOT);
         Ok(())
     }
 
-    fn drop_matching_cached_entries(&self, should_drop: impl Fn(ObjectId) -> bool) {
+    fn drop_matching_cached_entries(
+        &self,
+        writer: MutexGuard<'_, ()>,
+        should_drop: impl Fn(ObjectId) -> bool,
+    ) {
         let mut changes = self.changes.lock();
         changes.discard_pending(&should_drop);
         *self.evicted_epochs.lock() = EvictedEpochs::default();
@@ -237,7 +242,8 @@ impl Table {
             shard.retain(|id, _| !should_drop(ObjectId(*id)));
             self.count.fetch_sub(before - shard.len(), Relaxed);
         }
-        drop(changes);
+        // After a failed read, a lookup waits for the writer while it holds an inode shard.
+        drop((changes, writer));
         for inodes in &self.inodes {
             inodes.lock().retain(|_, id| !should_drop(ObjectId(*id)));
         }
