@@ -61,6 +61,11 @@ fn build_refuses_a_program_that_needs_a_newer_glibc_than_rhel_9() {
     let mut check = Command::new(format!("{packaging}/check-glibc"));
     testbed::run_checked(check.arg(&program), "").expect("glibc 2.34 is accepted");
 
+    let truncated = lab.dir.join("truncated");
+    fs::write(&truncated, &fs::read(&program).expect("read")[..3000]).expect("write");
+    let mut check = Command::new(format!("{packaging}/check-glibc"));
+    testbed::run_checked(check.arg(&truncated), "").expect_err("a truncated program is rejected");
+
     for (function, options, cause) in [
         ("arc4random", &[][..], "GLIBC_2.36 for arc4random"),
         (
