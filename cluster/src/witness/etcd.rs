@@ -407,9 +407,11 @@ impl Gateway {
     ) -> Result<TxnResponse, CallError> {
         let members = &self.config.endpoints;
         let mut last_error = CallError::Timeout;
-        // A single member is tried twice, because the token may have expired.
-        for attempts_left in (1..=members.len().max(2) as u32).rev() {
-            let share = deadline.saturating_duration_since(Instant::now()) / attempts_left;
+        // A single member is tried twice, because the token may have expired. That is reported at
+        // once, so no time is reserved for it, and a slow member gets all of it.
+        for attempts_left in (1..=members.len().max(2)).rev() {
+            let share = deadline.saturating_duration_since(Instant::now())
+                / attempts_left.min(members.len()) as u32;
             if share.is_zero() {
                 break;
             }
