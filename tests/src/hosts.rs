@@ -131,6 +131,19 @@ impl Host {
         self.inner.list_processes().into_iter().map(line).collect()
     }
 
+    /// Returns the PID of a process whose command line is accepted by `is_wanted`.
+    ///
+    /// A child has its parent's command line until it calls `exec`, and is ignored. It has the lower
+    /// PID of the two if the numbers have wrapped around.
+    pub fn find_process(&self, is_wanted: impl Fn(&str) -> bool) -> Option<i32> {
+        let mut found = self.processes();
+        found.retain(|(_, line)| is_wanted(line));
+        let is_original = |(pid, line): &&(i32, String)| {
+            read_parent_pid(*pid).is_some_and(|parent| !found.contains(&(parent, line.clone())))
+        };
+        found.iter().find(is_original).map(|(pid, _)| *pid)
+    }
+
     /// Returns a command that runs inside this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         self.inner.build_command(program)
@@ -286,6 +299,12 @@ pub fn find_only_child_pid(pid: u32) -> Option<i32> {
     let path = format!("/proc/{pid}/task/{pid}/children");
     let text = fs::read_to_string(path).ok()?;
     text.split_whitespace().next()?.parse().ok()
+}
+
+fn read_parent_pid(pid: i32) -> Option<i32> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+    parent.trim().parse().ok()
 }
 
 /// Returns the name of interface `number`.

@@ -412,11 +412,7 @@ impl Node {
     }
 
     fn find_process(&self, pattern: &str) -> Option<i32> {
-        let processes = self.host.processes();
-        processes
-            .into_iter()
-            .find(|(_, line)| line.contains(pattern))
-            .map(|(pid, _)| pid)
+        self.host.find_process(|line| line.contains(pattern))
     }
 
     /// Returns the PID of the module's engine.
@@ -433,10 +429,7 @@ impl Node {
     pub fn daemon_pid(&self) -> Option<i32> {
         // The application's command line may contain the same word, as in `nginx -g 'daemon off;'`.
         let is_daemon = |line: &str| line.contains(" --state ") && line.contains(" daemon ");
-        let mut processes = self.host.processes().into_iter();
-        processes
-            .find(|(_, line)| is_daemon(line))
-            .map(|(pid, _)| pid)
+        self.host.find_process(is_daemon)
     }
 
     /// Sends SIGKILL to the named process. Panics if it is not running.

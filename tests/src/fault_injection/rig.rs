@@ -257,9 +257,8 @@ impl Rig {
         };
         let mut running = nodes.into_iter().filter(|&node| self.is_up(node));
         running.find_map(|node| {
-            let processes = self.site.nodes[node].host.processes();
-            let (pid, _) = processes.iter().find(|(_, line)| line.contains(argument))?;
-            Some((node, *pid))
+            let pid = (self.site.nodes[node].host).find_process(|line| line.contains(argument))?;
+            Some((node, pid))
         })
     }
 
