@@ -10,8 +10,8 @@ use cluster_config::Fence;
 use cluster_core::quorum::fence::{self, Attempt, AttemptState, FenceQuery, FenceStep};
 use cluster_core::{Moment, NodeId};
 use fsrepl::engine::offline::current_boot_id;
+use fsrepl::wakeup::read_host_clock;
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -113,7 +113,7 @@ impl Fencer {
     pub fn check_fenced_or_start_fence_agent(self: &Arc<Self>, query: FenceQuery) -> bool {
         // Read the clock first: `query.since_contact` is relative to this moment, however long the
         // state files take to read.
-        let now = monotonic_now();
+        let now = read_host_clock();
         if self.is_power_off_confirmed(query.since_contact, now) {
             return true;
         }
@@ -149,7 +149,7 @@ impl Fencer {
     /// Fences the peer for an `--accept` override and waits for the result. An earlier run of the
     /// agent does not count, because the peer may since have rebooted and started the module.
     pub fn fence_now(&self, since_contact: Duration) -> Result<(), CommandError> {
-        if self.is_power_off_confirmed(since_contact, monotonic_now()) {
+        if self.is_power_off_confirmed(since_contact, read_host_clock()) {
             return Ok(());
         }
         self.run_attempt(self.record_attempt_start())
@@ -158,7 +158,7 @@ impl Fencer {
     /// Returns the result of fencing, if there is one since the last contact with the peer, which
     /// was `since_contact` ago.
     pub fn fence_status_since_last_contact(&self, since_contact: Duration) -> Option<FenceStatus> {
-        let now = monotonic_now();
+        let now = read_host_clock();
         if self.is_power_off_confirmed(since_contact, now) {
             return Some(FenceStatus::Fenced);
         }
@@ -209,7 +209,7 @@ impl Fencer {
     }
 
     fn record_attempt_start(&self) -> Moment {
-        let started = monotonic_now();
+        let started = read_host_clock();
         let state = AttemptState::Running {
             deadline: started + self.config.timeout,
         };
@@ -237,7 +237,7 @@ impl Fencer {
         let state = if let Some(err) = &error {
             tracing::error!(peer = self.peer_name, err, "failed to fence the peer");
             AttemptState::Failed {
-                ended: monotonic_now(),
+                ended: read_host_clock(),
             }
         } else {
             tracing::warn!(peer = self.peer_name, "the peer is fenced");
@@ -251,7 +251,7 @@ impl Fencer {
 /// of the agent until the next contact with the peer.
 pub fn record_manual_power_off_confirmation(run: &Path, peer: NodeId) -> io::Result<()> {
     let attempt = Attempt {
-        started: monotonic_now(),
+        started: read_host_clock(),
         state: AttemptState::Succeeded,
     };
     Record::new(attempt, None).write(&state_file_path(run, peer, CONFIRMED))
@@ -272,9 +272,4 @@ pub fn run_fence_agent(config: &Fence, module: &str, node: &str) -> Result<(), C
 
 fn state_file_path(run: &Path, peer: NodeId, extension: &str) -> PathBuf {
     run.join(format!("node/fence-{}.{extension}", peer.0))
-}
-
-/// Returns the clock behind `Instant`, as a value that other processes can compare.
-fn monotonic_now() -> Moment {
-    Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }

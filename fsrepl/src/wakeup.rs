@@ -10,7 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 use std::time::{Duration, Instant};
 
 /// Returns the time of the monotonic clock, which is the same in all processes.
-pub(crate) fn read_host_clock() -> Duration {
+pub fn read_host_clock() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }
 

@@ -6,7 +6,7 @@
 /** @typedef {Record<string, string | number | boolean | null | undefined | ((event: any) => unknown)>} Attributes */
 
 /** The longest time for which a pressed button delays the refresh, so that it does not move. */
-const MAX_PRESS_PAUSE_MS = 500;
+const MAX_PRESS_PAUSE_MS = 3000;
 
 /**
  * @param {Content} content
@@ -144,7 +144,7 @@ function pauseRefresh(milliseconds) {
 addEventListener("pointerdown", ({ target }) => {
   if (target instanceof Element && target.closest("a, button, summary")) pauseRefresh(MAX_PRESS_PAUSE_MS);
 });
-addEventListener("click", () => pauseTimer && pauseRefresh(0));
+for (const name of ["click", "auxclick", "contextmenu", "pointercancel"]) addEventListener(name, () => pauseTimer && pauseRefresh(0));
 
 /** @param {number} milliseconds */
 export const sleep = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));

@@ -54,6 +54,14 @@ test("a switchover that fails or stalls is never shown as done", () => {
   assert.deepEqual(summarize([...SWITCHOVER.slice(0, 6), "b  check_failed"]), ["check_failed", "running 4 b"]);
 });
 
+test("a handover for maintenance is one task", () => {
+  const handover = ["a PRIM handing_over", ...SWITCHOVER.slice(1, 3), "a STOP stopped", ...SWITCHOVER.slice(3, 6)];
+  assert.deepEqual(summarize(handover), ["done 4 b"]);
+  assert.deepEqual(summarize(handover.slice(0, 6), 60 * 1000), ["running 3 b"]);
+  assert.deepEqual(summarize(handover.slice(0, 4), 60 * 1000), ["incomplete 2 undefined"]);
+  assert.deepEqual(summarize([...handover.slice(0, 6), "b ALONE start_failed"]), ["incomplete 3 b"]);
+});
+
 test("times have the format of the daemon's messages", () => {
   assert.equal(formatTime("2020-01-02T04:04:05.678+01:00"), "2020-01-02 03:04:05 UTC");
 });

@@ -107,14 +107,15 @@ export function rateReplication(module) {
 }
 
 /**
- * Returns the state of the quorum. The status reveals it only through mirrors that are in sync.
+ * Returns the state of the quorum. Mirrors also reveal whether the other node reaches it.
  * @param {Api.Cluster} status
  * @returns {{ tone: Tone, label: "quorum_unreachable" | "quorum_available" | "quorum_unknown" }}
  */
 export function rateQuorum(status) {
   const codes = status.modules.map((module) => module.can_fail_over.reason_code);
-  if (codes.includes("quorum_away") || codes.includes("cannot_ask")) return { tone: "warning", label: "quorum_unreachable" };
-  return codes.includes("in_sync") ? { tone: "ok", label: "quorum_available" } : { tone: "neutral", label: "quorum_unknown" };
+  const { reachable } = status.quorum;
+  if (reachable === false || codes.includes("quorum_away") || codes.includes("cannot_ask")) return { tone: "warning", label: "quorum_unreachable" };
+  return reachable ? { tone: "ok", label: "quorum_available" } : { tone: "neutral", label: "quorum_unknown" };
 }
 
 /**

@@ -12,6 +12,9 @@
 /** The reason code with which each step begins. */
 export const SWITCHOVER_STEPS = ["swap", "sealing", "offered", "starting_application", "alone"];
 
+/** The reason code of a switchover after which the previous primary stays stopped, as for maintenance. */
+const HANDOVER = "handing_over";
+
 /** The reason codes which show that a switchover has left its normal course. */
 const INTERRUPTIONS = [
   "application_failed", "exhausted", "fenced", "gave_up", "handing_back", "handover_given_up", "holding", "returning",
@@ -20,6 +23,9 @@ const INTERRUPTIONS = [
 
 /** The time without an event after which a task no longer counts as running. */
 const MAX_SILENCE_MS = 15 * 60 * 1000;
+
+/** The same, once the previous primary has stopped and its peer has logged nothing. */
+const MAX_TAKEOVER_DELAY_MS = 30 * 1000;
 
 /** The time after a task in which the first results of the checks still belong to it. */
 const CHECK_DELAY_MS = 15 * 1000;
@@ -31,10 +37,20 @@ const CHECK_DELAY_MS = 15 * 1000;
 const measureSilence = (task, time) => time - Date.parse(task.events[task.events.length - 1].time);
 
 /**
+ * The events of a node that is unreachable now are missing.
+ * @param {Task} task
+ */
+const hasTargetEvents = ({ start, events }) => events.some(({ node }) => node !== start.node);
+
+/** @param {Task} task */
+const hasSourceStopped = ({ start, events }) => events.some(({ node, reason_code }) => node === start.node && reason_code === "stopped");
+
+/**
  * @param {Task} task
  * @param {number} time
  */
-const isExpired = (task, time) => measureSilence(task, time) > MAX_SILENCE_MS;
+const isExpired = (task, time) =>
+  measureSilence(task, time) > (hasSourceStopped(task) && !hasTargetEvents(task) ? MAX_TAKEOVER_DELAY_MS : MAX_SILENCE_MS);
 
 /**
  * Adds an event to a running task.
@@ -49,11 +65,15 @@ function advance(task, event) {
   // The nodes report the end in either order.
   const hasSettled = (/** @type {string} */ role) => task.events.some((other) =>
     other.state === role && other.reason_code === "in_sync" && (other.node === task.start.node) === (role === "SECOND"));
-  // The events of a node that is unreachable now are missing.
-  const hasTargetEvents = task.events.some((other) => other.node !== task.start.node);
-  const isReversed = event.node === task.start.node && event.reason_code === "promoting";
-  if (hasSettled("SECOND") && (hasSettled("PRIM") || !hasTargetEvents)) task.state = "done";
-  else if (isReversed || INTERRUPTIONS.includes(event.reason_code)) task.state = "incomplete";
+  const isHandover = task.start.reason_code === HANDOVER;
+  const isDone = isHandover
+    ? hasSourceStopped(task) && task.events.some(({ node, reason_code }) => node === task.target && reason_code === "alone")
+    : hasSettled("SECOND") && (hasSettled("PRIM") || !hasTargetEvents(task));
+  const isOnSource = event.node === task.start.node;
+  const isReversed = isOnSource && event.reason_code === "promoting";
+  const isExpectedStop = isHandover && isOnSource && event.reason_code === "stopped";
+  if (isDone) task.state = "done";
+  else if (isReversed || (INTERRUPTIONS.includes(event.reason_code) && !isExpectedStop)) task.state = "incomplete";
 }
 
 /**
@@ -68,7 +88,7 @@ export function groupEvents(events, now) {
   const latestTasks = new Map();
   for (const event of events) {
     const task = latestTasks.get(event.module);
-    const isStart = event.kind === "state" && ["swap", "failback"].includes(event.reason_code);
+    const isStart = event.kind === "state" && ["swap", "failback", HANDOVER].includes(event.reason_code);
     if (task?.state === "running" && (isStart || isExpired(task, Date.parse(event.time)))) task.state = "incomplete";
     // Failures and notices stay visible.
     const hasPassed = event.reason_code === "check_passed";

@@ -124,6 +124,10 @@ pub struct QuorumStatus {
     /// warning about a missing quorum is raised only if this field is present and false.
     #[serde(rename = "meant")]
     pub is_explicit: Option<bool>,
+    /// Whether the quorum responds to this node. It is omitted without a quorum, and for the first
+    /// seconds after the daemon has started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reachable: Option<bool>,
 }
 
 /// A node of the cluster.

@@ -10,7 +10,7 @@
 //! - `console`: the interface to the web console
 //! - `status_store`: observed, desired and advertised state
 //! - `evidence_expiry`: withdraws the OK status of a module whose thread is blocked
-//! - `sampler`: the history and the free space of each mirror
+//! - `sampler`, `history_file`: the history and the free space of each mirror
 //! - `registry`: loading, starting and stopping modules
 //! - `boot_setting`: applies the `boot` setting of a module once per boot
 //! - `pending_changes` and `config_monitor`: differences between the files and what is running
@@ -36,6 +36,7 @@ mod client_network;
 mod config_monitor;
 pub mod console;
 mod evidence_expiry;
+mod history_file;
 pub mod http;
 mod key_mismatch;
 mod mailbox;

@@ -115,8 +115,22 @@ impl Subscription {
 
 type Subscriptions = Arc<Mutex<BTreeMap<Uuid, Subscription>>>;
 
-/// The time of the last successful query, and the reason for the latest failure.
-type LastContact = Arc<Mutex<(Instant, Option<QuorumError>)>>;
+struct Contact {
+    /// The time of the last successful query, or of the poller's start.
+    at: Instant,
+    has_succeeded: bool,
+    latest_error: Option<QuorumError>,
+}
+
+type LastContact = Arc<Mutex<Contact>>;
+
+fn create_last_contact() -> LastContact {
+    Arc::new(Mutex::new(Contact {
+        at: Instant::now(),
+        has_succeeded: false,
+        latest_error: None,
+    }))
+}
 
 /// One response per queried replica set, or the reason for the failure.
 type PollResult = Result<Vec<QuorumResponse>, QuorumError>;
@@ -137,7 +151,7 @@ impl QuorumPoller {
         }
         let (wake_tx, wake_rx) = bounded(1);
         let subscriptions = Subscriptions::default();
-        let last_contact = LastContact::new(Mutex::new((Instant::now(), None)));
+        let last_contact = create_last_contact();
         let shared = (subscriptions.clone(), last_contact.clone());
         let query = move |sets: &[Uuid]| query_quorum(&quorum, sets, &profile);
         std::thread::Builder::new()
@@ -160,10 +174,17 @@ impl QuorumPoller {
     /// Returns the reason, as text for the status, if the quorum has been unreachable for a while.
     /// It is empty if no query has failed yet.
     pub fn failure_reason(&self) -> Option<String> {
-        let last_contact = self.last_contact.lock();
-        let (at, err) = &*last_contact;
-        (at.elapsed() > self.failure_timeout)
-            .then(|| err.as_ref().map_or_else(String::new, ToString::to_string))
+        let contact = self.last_contact.lock();
+        (contact.at.elapsed() > self.failure_timeout)
+            .then(|| (contact.latest_error.as_ref()).map_or_else(String::new, ToString::to_string))
+    }
+
+    /// Returns whether the quorum has responded recently, or `None` while the first response is not
+    /// overdue yet.
+    pub fn is_reachable(&self) -> Option<bool> {
+        let contact = self.last_contact.lock();
+        let is_recent = contact.at.elapsed() <= self.failure_timeout;
+        (contact.has_succeeded || !is_recent).then_some(is_recent)
     }
 
     /// Subscribes a module to the state of `set`, or renews its subscription. Changes are sent to
@@ -247,11 +268,13 @@ fn run_poll_loop(
                 // Skip the remaining batches of replica sets: each would only run into the same
                 // timeout.
                 Err(err) => {
-                    last_contact.lock().1 = Some(err);
+                    last_contact.lock().latest_error = Some(err);
                     break;
                 }
             };
-            last_contact.lock().0 = queried_at;
+            let mut contact = last_contact.lock();
+            (contact.at, contact.has_succeeded) = (queried_at, true);
+            drop(contact);
             let mut subscriptions = subscriptions.lock();
             for (set, response) in sets.iter().zip(responses) {
                 if let Some(subscription) = subscriptions.get_mut(set) {
@@ -275,10 +298,7 @@ mod tests {
         query: impl Fn(&[Uuid]) -> PollResult + Send + 'static,
     ) -> (QuorumPoller, std::thread::JoinHandle<()>) {
         let (wake_tx, wake_rx) = bounded(1);
-        let (subscriptions, last_contact) = (
-            Subscriptions::default(),
-            LastContact::new(Mutex::new((Instant::now(), None))),
-        );
+        let (subscriptions, last_contact) = (Subscriptions::default(), create_last_contact());
         let shared = (subscriptions.clone(), last_contact.clone());
         (
             QuorumPoller {
@@ -312,6 +332,7 @@ mod tests {
             poller.failure_reason().as_deref(),
             Some("refused: wrong password")
         );
+        assert_eq!(poller.is_reachable(), Some(false));
         drop(poller);
         thread.join().unwrap();
     }
@@ -341,6 +362,7 @@ mod tests {
             query_tx.send(sets.to_vec()).unwrap();
             Ok(make_witness_responses(sets))
         });
+        assert_eq!(poller.is_reachable(), None);
         let [(one, receiver_one), (two, receiver_two)] = [unbounded(), unbounded()];
         for (set, inputs, receiver) in [
             (Uuid::from_u128(1), &one, &receiver_one),
@@ -354,6 +376,7 @@ mod tests {
             );
             assert_eq!(queries.recv().unwrap(), [set]);
         }
+        assert_eq!(poller.is_reachable(), Some(true));
         drop(poller);
         thread.join().unwrap();
         assert!(

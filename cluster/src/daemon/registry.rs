@@ -1,5 +1,6 @@
 //! Loads, starts, reloads and stops the modules of this node.
 
+use super::history_file::HistoryFile;
 use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::mirror::{self, Mirror};
 use super::node::{LocalConfig, ModuleHandle, Modules, Node};
@@ -318,6 +319,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     });
     node.status_store.remove_module(name);
     boot_setting::remove_marker(node, name);
+    HistoryFile::new(&node.config.paths.run, name).remove();
     remove_systemd_drop_ins(&node.config, |module| module == name);
     "removed".into()
 }

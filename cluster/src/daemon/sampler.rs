@@ -3,6 +3,7 @@
 //! Each mirror has a thread of its own, because a hung disk can block it indefinitely. It has at most
 //! one request in progress, and nothing waits for it.
 
+use super::history_file::HistoryFile;
 use super::node::{Measurements, ModuleHandle, Node, SAMPLE_INTERVAL};
 use crate::api::history::{SampleValues, Space, SpaceKind};
 use cluster_config::{Module, ReplicateConfig};
@@ -36,7 +37,11 @@ pub(super) fn spawn(node: &Arc<Node>, handle: &ModuleHandle) -> io::Result<()> {
             module: &module,
             engine: ControlClient::new(&run, &module.name),
             previous: None,
+            file: HistoryFile::new(&run, &module.name),
         };
+        if let Some(measurements) = measurements.upgrade() {
+            sampler.file.load_into(&measurements);
+        }
         sampler.run(&node, &measurements);
     };
     let thread = std::thread::Builder::new().name("sampler".into());
@@ -76,6 +81,7 @@ struct Sampler<'a> {
     module: &'a Module,
     engine: ControlClient<'a>,
     previous: Option<Reading>,
+    file: HistoryFile,
 }
 
 impl Sampler<'_> {
@@ -120,6 +126,7 @@ impl Sampler<'_> {
                 lag_bytes: (status.counters.get("on_way_bytes").copied()).filter(|_| is_in_sync),
             };
             measurements.add_sample(reading.at, values);
+            self.file.store(measurements);
         }
 
         let (started_at, module) = (Instant::now(), self.module);

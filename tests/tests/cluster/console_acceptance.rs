@@ -76,6 +76,7 @@ fn maintain_a(site: &Site, browser: &Browser<'_>) {
     browser.expect_element("//*[@id='node-a']//span[.='Maintenance']");
     browser.expect_element("//*[@id='node-b']//*[@class='badge warning'][.='Alone']");
     browser.expect_no_element(SWITCHOVER_BUTTON);
+    browser.expect_element("//summary[.//strong='Switchover from a to b'][.//span='Done']");
     site.nodes[1].wait_phase("Alone", WORK_TIMEOUT);
     run_sql(site, "INSERT INTO proof VALUES (44)");
     browser.assert_accessible_and_fits_phone("maintenance");
@@ -90,6 +91,7 @@ fn find_cause_of_degradation(site: &Site, browser: &Browser<'_>) {
     site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
     browser.expect_element("//*[@id='node-b']//span[.='Unreachable']");
     browser.expect_text("Network 1: down");
+    browser.expect_element("//*[@class='quorum ok']//h3[.='Witness']");
     browser.expect_element("//h1/following-sibling::*/span[.='Warning']");
     browser.expect_no_element(SWITCHOVER_BUTTON);
     browser.assert_accessible_and_fits_phone("overview-degraded");

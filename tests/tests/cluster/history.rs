@@ -99,6 +99,11 @@ fn history_continues_after_a_switchover_and_reports_free_space() {
         assert_eq!(partial["unreachable"], json!(["a"]), "{partial}");
         assert_eq!(find_space(&partial, "a", "free_bytes"), None);
         assert!(!list_busy_samples(&partial).is_empty(), "{partial}");
+
+        site.nodes[0].start_daemon();
+        wait_for_history(&site, 1, |history| {
+            list_busy_samples(history).starts_with(&list_busy_samples(&both))
+        });
         let unknown = call_api_as_admin(&site, 1, "modules/missing/history", &[]);
         assert!(unknown["reason_code"].is_string(), "{unknown}");
     });

@@ -4,7 +4,17 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
+
+fn wait_for_quorum_state(site: &Site, is_reachable: bool) {
+    let has_state = || {
+        let output = site.nodes[0].run_cli(["status", "--json"]);
+        let status: serde_json::Value = serde_json::from_str(&output).ok()?;
+        (status["quorum"]["reachable"] == is_reachable).then_some(())
+    };
+    poll_until_some(WORK_TIMEOUT, has_state).expect("the status reports the state of the quorum");
+}
 
 fn lose_witness_then_secondary(name: &'static str, etcd: bool) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
@@ -30,7 +40,9 @@ fn lose_witness_then_secondary(name: &'static str, etcd: bool) {
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
+        wait_for_quorum_state(&site, false);
         site.start_witness();
+        wait_for_quorum_state(&site, true);
         site.power_on(1);
         site.wait_in_sync_with_primary(0);
         site.stop_and_assert_no_data_loss(0, clients, None);

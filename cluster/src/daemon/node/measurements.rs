@@ -1,4 +1,4 @@
-//! The recent measurements of one mirror on this node. They are kept only in memory.
+//! The recent measurements of one mirror on this node.
 
 use crate::api::history::{SampleValues, Space};
 use parking_lot::Mutex;

@@ -20,4 +20,9 @@ impl QuorumAccess {
     pub fn witness_client(&self) -> Option<Arc<WitnessClient>> {
         self.handle.witness().cloned()
     }
+
+    /// Returns whether the quorum responds, or `None` if there is none or that is not known yet.
+    pub fn is_reachable(&self) -> Option<bool> {
+        self.poller.as_ref()?.is_reachable()
+    }
 }

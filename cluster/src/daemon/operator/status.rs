@@ -58,6 +58,7 @@ pub struct StatusFingerprint {
     nodes: Vec<api::NodeStatus>,
     farms: Vec<api::FarmOnNode>,
     warnings: Vec<api::Warning>,
+    is_quorum_reachable: Option<bool>,
     /// The current minute, because some messages depend on the clock and the free space changes.
     minute: u64,
 }
@@ -77,6 +78,7 @@ pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
         nodes,
         farms: farms.iter().map(|farm| farm.status()).collect(),
         warnings: collect_local_warnings(node),
+        is_quorum_reachable: node.quorum.is_reachable(),
         minute: node.time_since_daemon_start().as_secs() / 60,
     }
 }
@@ -272,6 +274,7 @@ fn build_quorum_status(node: &Node) -> api::QuorumStatus {
         is_explicit: Some(
             node.config.cluster.quorum.is_some() || node.config.cluster.fence.is_some(),
         ),
+        reachable: node.quorum.is_reachable(),
     }
 }
 
