@@ -1,5 +1,6 @@
 //! Checks the structure of the code. The modules within each directory have no cyclic dependencies,
-//! and the decision core uses no disks, sockets, processes or clocks.
+//! the decision core uses no disks, sockets, processes or clocks, and the tests that the manual cites
+//! exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -348,4 +349,25 @@ fn dependency_cycle_is_detected() {
         modules: modules.into(),
     };
     assert_eq!(source.find_cycles(), ["x: a b"]);
+}
+
+/// In `docs/evidence.md`, each test's name follows the path of its file.
+#[test]
+fn evidence_for_the_readme_names_existing_tests() {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let read = |path: &str| {
+        fs::read_to_string(workspace.join(path)).unwrap_or_else(|err| panic!("{path}: {err}"))
+    };
+    let (mut source, mut count) = (String::new(), 0);
+    for code in read("docs/evidence.md").split('`').skip(1).step_by(2) {
+        let is_test_name = code.matches('_').count() >= 2
+            && (code.chars()).all(|one| one.is_ascii_alphanumeric() || one == '_');
+        if Path::new(code).extension() == Some("rs".as_ref()) {
+            source = read(code);
+        } else if is_test_name {
+            assert!(source.contains(code), "the test {code} does not exist");
+            count += 1;
+        }
+    }
+    assert!(count > 0, "the page names no tests");
 }

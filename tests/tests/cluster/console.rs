@@ -730,6 +730,12 @@ impl Browser<'_> {
         self.wait_for_presence(done, true, SCENARIO_TIMEOUT);
     }
 
+    /// Waits until a configuration change has failed.
+    pub fn expect_failed_change(&self) {
+        let failed = "//*[@id='config-task']//span[.='Failed']";
+        self.wait_for_presence(failed, true, SCENARIO_TIMEOUT);
+    }
+
     fn wait_for_presence(&self, xpath: &str, is_expected: bool, timeout: Duration) {
         let query = json!({ "using": "xpath", "value": xpath });
         let is_present = || self.call_webdriver("/elements", &query) != json!([]);

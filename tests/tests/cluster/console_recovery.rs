@@ -1,0 +1,106 @@
+//! The console's less frequent paths: the cluster's forms, a change that is rolled back, and a
+//! promotion that accepts the loss of data.
+
+use crate::console::{Browser, ENTER};
+use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use std::fs;
+use testbed::SlowSuite;
+use tests::cluster::{MODULE, Setup, Site};
+use tests::engine::poll_until_some;
+use tests::lab::run_scenario;
+
+const SLOW: SlowSuite = SlowSuite {
+    name: "rollback and promotion in the console",
+    files: &[],
+};
+
+fn read_on_both_nodes(site: &Site, file: &str) -> [String; 2] {
+    (site.nodes.each_ref()).map(|node| fs::read_to_string(node.config_file(file)).expect("read"))
+}
+
+fn review_and_apply(browser: &Browser<'_>) {
+    browser.click("//button[.='Review the plan']");
+    browser.confirm("Apply");
+}
+
+#[test]
+fn cluster_forms_are_applied_and_a_failing_check_is_rolled_back() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_scenario("c-console-forms", 4 * SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let application = site.nodes[0].application_pid();
+        let browser = Browser::open_as_root(&site, 0);
+        let notified = site.hub.dir.join("notified");
+        browser.click("//header//a[.='Configuration']");
+        browser.click("//button[.='Set up notifications']");
+        browser.click("//textarea");
+        browser.send_keys(&format!("/bin/touch{ENTER}{}", notified.display()));
+        review_and_apply(&browser);
+        browser.expect_applied_change();
+        browser.click("//header//a[.='Settings']");
+        browser.click("//button[.='Send a test notification']");
+        poll_until_some(WORK_TIMEOUT, || notified.exists().then_some(()))
+            .expect("the notification command runs");
+        browser.click("//dialog//button[.='Close']");
+
+        browser.click("//header//a[.='Configuration']");
+        browser.click("//section[header/h2='General']//button[.='Edit']");
+        browser.click("//option[.='Distant sites']");
+        review_and_apply(&browser);
+        browser.expect_element("//dd[.='Distant sites']");
+        browser.expect_applied_change();
+        for text in read_on_both_nodes(&site, "cluster.toml") {
+            assert!(text.contains("profile = \"wan\""), "{text}");
+        }
+
+        let module_file = format!("modules/{MODULE}/module.toml");
+        let original = read_on_both_nodes(&site, &module_file);
+        browser.click(&format!("//*[@id='nav-module-{MODULE}']"));
+        browser.click("//main//a[.='Configuration']");
+        browser.click("//button[.='Add a check']");
+        browser.click("//option[.='a process is running']");
+        browser.click("//button[.='Continue']");
+        browser.fill_field("Process name", "no-such-process");
+        review_and_apply(&browser);
+        browser.expect_failed_change();
+        browser.expect_element("//*[@id='config-task'][contains(., 'no-such-process')]");
+        browser.assert_accessible_and_fits_phone("rollback");
+        assert_eq!(read_on_both_nodes(&site, &module_file), original);
+        site.wait_in_sync_with_primary(0);
+        assert_eq!(site.nodes[0].application_pid(), application);
+    });
+}
+
+#[test]
+fn outdated_node_is_promoted_only_after_the_loss_is_accepted() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_scenario("c-console-promote", 2 * SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        site.nodes[1].run_cli(["stop", MODULE, "--node", "b"]);
+        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
+        site.power_off(0);
+        let b = &site.nodes[1];
+        b.send_local_module_request("start");
+        b.wait_state("WAIT", WORK_TIMEOUT);
+
+        let browser = Browser::open_as_root(&site, 1);
+        browser.click(&format!("//*[@id='nav-module-{MODULE}']"));
+        browser.click("//button[@id='promote']");
+        browser.click("//dialog//button[.='Preview']");
+        browser.expect_element("//*[@id='dialog-error'][contains(., 'outdated')]");
+        browser.assert_accessible_and_fits_phone("promote");
+        browser.click("//option[@value='outdated']");
+        browser.click("//dialog//button[.='Preview']");
+        browser.expect_element("//dialog[.//*[@id='confirm']][contains(., 'lost')]");
+        assert_eq!(b.module_state(), "WAIT", "the preview must change nothing");
+        browser.confirm("Promote");
+        let clients = site.start_clients("promoted");
+        clients.wait_for_acks_from("b", 10, WORK_TIMEOUT);
+        clients.stop();
+        browser.expect_no_element("//button[@id='promote']");
+    });
+}
