@@ -38,6 +38,23 @@ groups:
           summary: "{{ $labels.module }} is not available to its clients"
           description: "`understudy status {{ $labels.module }}` shows the cause and the next step."
 
+      # An application that fails after every start never stays critical for a minute.
+      - alert: UnderstudyModuleUnstable
+        expr: changes((min by (job, module) (understudy_module_health_level) == bool 2)[15m:15s]) >= 5
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.module }} has been unavailable three times in 15 minutes"
+          description: "`understudy log {{ $labels.module }}` shows the cause."
+
+      # Such a module has no series of its own.
+      - alert: UnderstudyModuleNotLoaded
+        expr: max by (job, instance) (understudy_finding{code="module_not_loaded"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} could not load a module"
+          description: "The service may be down. `understudy config check` shows the error."
+
       # Two primaries that cannot reach each other each report only a warning.
       - alert: UnderstudySplitBrain
         expr: sum by (job, module) (understudy_module_role{role="primary"}) > 1
@@ -56,15 +73,18 @@ groups:
 
   - name: understudy-protection
     rules:
-      # States that an operator has requested have longer delays below.
+      # States that an operator has requested have longer delays below, unless a mirror has no primary.
       - alert: UnderstudyModuleDegraded
         expr: |
-          max by (job, module) (
-            understudy_module_health_level > 0
-            unless on (job, instance, module)
-            understudy_module_health_info{code=~"failover_off|checks_off|maintenance|node_maintenance"}
+          (
+            max by (job, module) (
+              understudy_module_health_level > 0
+              unless on (job, instance, module)
+              understudy_module_health_info{code=~"failover_off|checks_off|maintenance|node_maintenance"}
+            )
+            or max by (job, module) (understudy_module_role{role="primary"}) == 0
           )
-          unless min by (job, module) (understudy_module_health_level) == 2
+          unless on (job, module) ALERTS{alertname="UnderstudyModuleCritical", alertstate="firing"}
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -153,12 +173,12 @@ groups:
           max by (job, module, code) (
             understudy_finding{
               level!="ok",
-              code!~"checks_off|maintenance|node_maintenance|backup_failed|backup_overdue",
+              code!~"checks_off|maintenance|node_maintenance|backup_failed|backup_overdue|module_not_loaded",
               code!~"cluster_file_differs|files_differ|config_invalid|config_not_applied|farm_settings_pending|not_alike"
             }
           )
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job }} reports the warning {{ $labels.code }}"
+          summary: "{{ or $labels.module $labels.job }} has a warning with the code `{{ $labels.code }}`"
           description: "`understudy status` shows the details and the next step."

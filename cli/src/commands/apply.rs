@@ -291,6 +291,9 @@ fn describe_interruption(interruption: &Interruption) -> String {
             format!("{module}: the application stops on {nodes} while a module that it needs does")
         }
         InterruptionKind::Stop => format!("{module}: the application stops on {nodes}"),
+        InterruptionKind::AddressRemoved => {
+            format!("{module}: the clients of the removed virtual IP are disconnected")
+        }
     }
 }
 

@@ -77,6 +77,9 @@ pub enum Coordination {
     Arbitration,
 }
 
+/// The beginning of every [`KeyChange::key`] that concerns a virtual IP.
+pub const VIRTUAL_IP_KEY_PREFIX: &str = "virtual_ip.";
+
 /// One changed key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyChange {
@@ -344,10 +347,22 @@ fn compare_virtual_ips(
     };
     // An address is released with the settings with which it was acquired.
     let reacquire = at_least.max(Switchover);
-    for (key, before, after) in pair_tables(old, new, |ip| format!("virtual_ip.{}", ip.address)) {
+    // An application may listen only on the address that it found when it started. After a
+    // replacement, it would then have no address at all.
+    let has_address_missing_from = |one: &[VirtualIp], other: &[VirtualIp]| {
+        (one.iter()).any(|ip| other.iter().all(|known| known.address != ip.address))
+    };
+    let is_replaced = has_address_missing_from(old, new) && has_address_missing_from(new, old);
+    for (key, before, after) in pair_tables(old, new, |ip| {
+        format!("{VIRTUAL_IP_KEY_PREFIX}{}", ip.address)
+    }) {
         let (Some(before), Some(after)) = (before, after) else {
             let is_scripted = before.or(after).is_some_and(|ip| ip.script.is_some());
-            let activation = if is_scripted { reacquire } else { at_least };
+            let activation = if is_scripted || is_replaced {
+                reacquire
+            } else {
+                at_least
+            };
             found.compare_optional(&key, &before, &after, activation);
             continue;
         };

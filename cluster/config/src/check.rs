@@ -1,6 +1,7 @@
 //! Checks this machine for problems that would otherwise appear only when a module starts here, or
 //! during a failover.
 
+pub use super::system::is_own_address_in_network;
 use super::system::{self, Interface, PortUsage};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
 use crate::module::{ReplicateConfig, default_volume_directory};
@@ -152,6 +153,16 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
     check_directories(module, &mut findings);
     check_virtual_ips(module, &system::list_interfaces(), &mut findings);
     check_application(module, &mut findings);
+    if let Some(program) = (module.backup.as_ref()).and_then(|backup| backup.command.first())
+        && let Some(reason) = system::find_executable_problem(Path::new(program))
+    {
+        // This is not an error, because the application runs without its backups.
+        findings.add(
+            Severity::Warning,
+            format!("the program {program} in [backup] {reason}"),
+            "install it, or correct `command`, which lists the program and each argument separately",
+        );
+    }
     for file in crate::push::list_private_keys(&module.dir) {
         findings.add(
             Severity::Note,
@@ -539,6 +550,17 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
                 );
             }
             Some(_) => {}
+            None if module.kind != crate::ModuleKind::Service
+                && is_own_address_in_network(ip.address) =>
+            {
+                findings.add_error(
+                    format!(
+                        "the virtual IP {} is this node's own address in its network",
+                        ip.address
+                    ),
+                    "choose an unused address, or first give the node another address there",
+                );
+            }
             None => check_subnet_matches_one_interface(ip.address, ip.prefix, interfaces, findings),
         }
     }

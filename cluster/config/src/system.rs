@@ -23,6 +23,27 @@ pub(super) fn is_local_address(address: IpAddr) -> bool {
     !matches!(UdpSocket::bind((address, 0)), Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
+/// Returns true if `address` is the one that this host itself uses in its network, as opposed to an
+/// additional one.
+pub fn is_own_address_in_network(address: IpAddr) -> bool {
+    match address {
+        // Connecting selects a source address without sending anything. One of the two neighbours may
+        // be the broadcast address.
+        IpAddr::V4(own) => [1, 2].into_iter().any(|bit| {
+            let neighbor = Ipv4Addr::from_bits(own.to_bits() ^ bit);
+            let source = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
+                .and_then(|socket| socket.connect((neighbor, 9)).and(socket.local_addr()));
+            source.is_ok_and(|source| source.ip() == address)
+        }),
+        // IPv6 has no primary address.
+        IpAddr::V6(_) => {
+            let mut networks = list_interfaces();
+            networks.retain(|one| one.prefix < 128 && one.contains(address));
+            !networks.is_empty() && networks.iter().all(|one| one.network == address)
+        }
+    }
+}
+
 /// Whether a port is in use.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PortUsage {

@@ -6,6 +6,7 @@
 
 use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR};
 use crate::push::FileImage;
+use crate::secrets::has_new_secret;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use toml_edit::{Array, DocumentMut, Item, Table, Value};
@@ -76,6 +77,9 @@ impl TopologyEdit {
                 let file = (files.iter_mut())
                     .find(|file| file.path == *path && is_expected(&file.bytes))
                     .ok_or_else(|| TopologyError::Outdated(path.clone()))?;
+                if has_new_secret(&String::from_utf8_lossy(&file.bytes), text) {
+                    file.mode &= 0o700;
+                }
                 file.bytes = text.clone().into_bytes();
                 Ok(())
             }

@@ -407,9 +407,9 @@ pub struct PlannedChange {
 #[serde(default)]
 pub struct PlannedInterruption {
     pub module: String,
-    /// `switchover`, `restart`, `rolling_restart`, `dependency` or `stop`.
+    /// `switchover`, `restart`, `rolling_restart`, `dependency`, `stop` or `address_removed`.
     pub kind: String,
-    /// The nodes on which the application stops.
+    /// The nodes on which the application stops, or loses an address.
     pub nodes: Vec<String>,
 }
 

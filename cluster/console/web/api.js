@@ -45,5 +45,6 @@ export async function request(operation, path = {}, input = {}) {
   if (response.status === 401 && operation !== "POST /login" && token === sessionStorage.getItem("token")) {
     dispatchEvent(new Event("sessionend"));
   }
+  if (response.status === 403 && operation !== "GET /me") dispatchEvent(new Event("rolechange"));
   throw new ApiError(body);
 }

@@ -59,8 +59,8 @@ function renderConnectionWarning() {
   // If the page was loaded from a virtual IP, the node may be up and only the address gone.
   const local = user.consoles.find(({ url }) => url === `${location.origin}/`);
   const others = user.consoles.filter((other) => other !== local);
-  return h("div", { class: "callout critical" },
-    h("p", {}, h("strong", {}, t("node_unreachable", { node: local?.node ?? location.hostname })), others.map(({ node, url }) => [" ", h("a", { href: url }, node)])),
+  return h("div", { class: state.isApplyingChange ? "callout warning" : "callout critical" },
+    h("p", {}, h("strong", {}, t(state.isApplyingChange ? "daemon_restarting" : "node_unreachable", { node: local?.node ?? location.hostname })), others.map(({ node, url }) => [" ", h("a", { href: url }, node)])),
     h("p", {}, t("reload")));
 }
 
@@ -68,6 +68,7 @@ function renderScreen() {
   const { screen, name, tab } = readRoute();
   document.documentElement.lang = getLanguage();
   state.events = null;
+  state.isApplyingChange = false;
   queueMicrotask(() => {
     document.title = [state.user && document.querySelector("h1")?.textContent, "understudy"].filter(Boolean).join(" – ");
   });
@@ -102,5 +103,5 @@ const link = takeLinkToken();
 if (!link && sessionStorage.getItem("token")) await logIn().catch(() => {});
 setContent(byId("sidebar"), region(renderSidebar));
 setContent(byId("connection"), region(renderConnectionWarning));
-setContent(byId("main"), keyedRegion(() => [readRoute(), getLanguage(), state.user?.name, state.status !== null], renderScreen));
+setContent(byId("main"), keyedRegion(() => [readRoute(), getLanguage(), state.user?.name, state.user?.role, state.status !== null], renderScreen));
 if (link) logInWithLink(link);

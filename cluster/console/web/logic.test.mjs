@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 import { formatTime } from "./format.js";
-import { isValidCommand, rateMember } from "./model.js";
+import { findNodeInMaintenance, isValidCommand, rateMember, rateReplication } from "./model.js";
 import { groupEvents } from "./tasks.js";
 
 const member = (state, fields) => ({ node: state, state, reachable: true, readiness: "ready", data: "uptodate", ...fields });
@@ -16,8 +16,29 @@ test("only valid commands are offered", () => {
   assert.equal(listCommands(member("ALONE"), member("SECOND", { readiness: "transient" })), "stop restart");
   assert.equal(listCommands(member("PRIM", { reachable: false }), member("SECOND")), "stop promote");
   assert.equal(listCommands(member("PRIM", { maintenance: true }), member("SECOND")), "stop");
+  assert.equal(listCommands(member("STOP"), member("STOP")), "start");
   assert.equal(listCommands(member("ALONE"), member("STOP")), "start stop restart");
   assert.equal(listCommands(member("ALONE"), member("STOP", { node_maintenance: true })), "stop restart");
+});
+
+test("promotion is not offered while a node is serving or starting", () => {
+  const nodes = [member("PRIM", { reachable: false }), member("SECOND")];
+  for (const code of ["daemon_gone", "moving"]) {
+    assert.equal(isValidCommand({ kind: "mirror", nodes, verdict: { code } }, "promote"), false, code);
+  }
+});
+
+test("the link is in sync whenever both engines are connected and current", () => {
+  const rate = (...nodes) => rateReplication({ kind: "mirror", nodes: nodes.map((one) => ({ session: true, ...one })) }).label;
+  assert.equal(rate(member("PRIM"), member("SECOND", { readiness: "not_ready" })), "synced");
+  assert.equal(rate(member("PRIM", { reachable: false }), member("SECOND")), "synced");
+  assert.equal(rate(member("ALONE"), member("SECOND", { data: "inconsistent" })), "resync");
+  assert.equal(rate(member("ALONE", { session: false }), member("SECOND")), "disconnected");
+});
+
+test("maintenance ends first on the node with the newest data", () => {
+  const nodes = ["outdated", "uptodate"].map((data) => member("STOP", { node: data, data, node_maintenance: true }));
+  assert.equal(findNodeInMaintenance({ nodes }), "uptodate");
 });
 
 test("a primary without a secondary is a warning", () => {

@@ -15,6 +15,18 @@ export const getHealth = (module) => module.verdict ?? { level: "warning", code:
 export const sortBySeverity = (modules) =>
   LEVELS_BY_SEVERITY.flatMap((level) => modules.filter((module) => getHealth(module).level === level));
 
+/** @param {Api.Finding[]} findings */
+export const sortFindings = (findings) => LEVELS_BY_SEVERITY.flatMap((level) => findings.filter((finding) => finding.level === level));
+
+/**
+ * Returns the node whose maintenance should end first. Of two, only the one with the newest data can serve alone.
+ * @param {Api.Module} module
+ */
+export function findNodeInMaintenance(module) {
+  const members = module.nodes.filter((member) => member.reachable && member.node_maintenance);
+  return (members.find((member) => member.data === "uptodate") ?? members[0])?.node;
+}
+
 /** @param {Api.Level[]} levels */
 export const selectWorstLevel = (levels) => LEVELS_BY_SEVERITY.find((level) => levels.includes(level)) ?? "ok";
 
@@ -78,7 +90,11 @@ export function isValidCommand(module, verb) {
       return findSwitchoverTarget(module) !== undefined;
     case "promote": {
       const isContested = ["split", "peer_split", "both_serve"].includes(code);
-      return module.kind === "mirror" && available.length > 0 && (isContested || !module.nodes.some(isServing));
+      // In these cases a node is serving or about to serve, so a promotion would be refused.
+      const hasPrimary = module.nodes.some(isServing) || ["daemon_gone", "moving"].includes(code);
+      // Only the first promotion also starts a stopped node.
+      const hasCandidate = available.some((member) => member.state !== "STOP" || isUninitialized(module));
+      return module.kind === "mirror" && hasCandidate && (isContested || !hasPrimary);
     }
     case "reset":
       return available.some((member) => member.trouble) || ["gave_up", "peer_gave_up", "exhausted", "failed_there"].includes(code);
@@ -98,11 +114,12 @@ export function isValidCommand(module, verb) {
  */
 export function rateReplication(module) {
   if (module.resync) return { tone: "warning", label: "resync" };
-  const secondary = module.nodes.find((member) => member.state === "SECOND");
-  if (!secondary?.session || !module.nodes.every((member) => member.reachable)) {
+  // The engines stay connected while a daemon is down.
+  const reachable = module.nodes.filter((member) => member.reachable);
+  if (reachable.length === 0 || !reachable.every((member) => member.session)) {
     return { tone: isUninitialized(module) ? "neutral" : "warning", label: "disconnected" };
   }
-  if (secondary.readiness !== "ready") return { tone: "warning", label: "resync" };
+  if (reachable.some((member) => member.state === "ALONE" || member.data !== "uptodate")) return { tone: "warning", label: "resync" };
   return module.nodes.some((member) => member.congestion) ? { tone: "warning", label: "lags" } : { tone: "ok", label: "synced" };
 }
 

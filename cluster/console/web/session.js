@@ -42,6 +42,14 @@ function forgetSession() {
 
 addEventListener("sessionend", forgetSession);
 
+// The page sends only requests that the role permits, so a refusal means that the role has changed.
+addEventListener("rolechange", async () => {
+  const { user } = state;
+  const current = await request("GET /me").catch(() => null);
+  if (user && current) user.role = current.role;
+  refresh();
+});
+
 /**
  * Long-polls the status for as long as `user` is logged in.
  * @param {Api.CurrentUser} user

@@ -17,6 +17,8 @@ export function createInitialState() {
     status: null,
     /** True while the node that served the page does not respond, so that the status is stale. */
     isDisconnected: false,
+    /** True while a configuration change that may restart the daemon is known to be running. */
+    isApplyingChange: false,
     /** @type {Api.EventList | null} The events of the current page. */
     events: null,
     /** @type {Map<string, ModuleDetails>} */
@@ -44,3 +46,9 @@ export function getDetails(name) {
   state.details.set(name, details);
   return details;
 }
+
+/**
+ * Returns the findings of one module.
+ * @param {string} name
+ */
+export const listFindings = (name) => (state.status?.to_look_at ?? []).filter(({ module }) => module === name);

@@ -136,6 +136,7 @@ pub enum FindingCode {
     KeyMismatch,
     NearlyFull,
     Maintenance,
+    ModuleNotLoaded,
     NodeMaintenance,
     Network,
     NodeRetired,

@@ -298,6 +298,9 @@ pub struct CommandResponse {
     /// interruption lasted, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_time: Option<String>,
+    /// For the dry run of a forced promotion, the data that would be lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loss: Option<String>,
     /// For a promotion, or a switchover to a named node, false if nothing was done because that
     /// node was already primary or was taking the role.
     #[serde(skip_serializing_if = "Option::is_none")]

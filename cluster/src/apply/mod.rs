@@ -109,7 +109,8 @@ impl<'a> Coordinator<'a> {
     ) -> (Result<(), Failure>, History) {
         let is_changed = |module: &String| {
             (plan.changes.iter()).any(|one| one.module.as_ref() == Some(module))
-                && plan.interruptions.iter().all(|one| one.module != *module)
+                && !(plan.interruptions.iter())
+                    .any(|one| one.module == *module && one.stops_application())
         };
         let modules = list_modules(survey);
         let expected = Expectation {

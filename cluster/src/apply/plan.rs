@@ -5,7 +5,7 @@
 
 use crate::api::apply::{ModuleReport, NodePreview, NodeReport, PreviewedChange, WHOLE_MODULE};
 use cluster_config::ModuleKind;
-use cluster_config::changes::{Activation, ChangeKind, Coordination};
+use cluster_config::changes::{Activation, ChangeKind, Coordination, VIRTUAL_IP_KEY_PREFIX};
 use cluster_core::failover::State;
 use fsrepl_types::report::OpenEnum;
 use serde::Serialize;
@@ -71,7 +71,10 @@ impl Plan {
     /// Returns true if this plan has no effect beyond those of the `confirmed` one.
     pub fn is_covered_by(&self, confirmed: &Plan) -> bool {
         let is_confirmed = |one: &Interruption| {
-            (confirmed.interruptions.iter()).any(|other| other.module == one.module)
+            (confirmed.interruptions.iter()).any(|other| {
+                other.module == one.module
+                    && (other.stops_application() || !one.stops_application())
+            })
         };
         self.interruptions.iter().all(is_confirmed)
             && (self.overwritten.iter()).all(|node| confirmed.overwritten.contains(node))
@@ -93,7 +96,7 @@ pub struct PlannedChange {
 pub struct Interruption {
     pub module: String,
     pub kind: InterruptionKind,
-    /// The nodes on which the application stops.
+    /// The nodes on which the application stops, or loses an address.
     pub nodes: Vec<String>,
 }
 
@@ -111,6 +114,15 @@ pub enum InterruptionKind {
     Dependency,
     /// The application stops, because the module no longer runs on these nodes.
     Stop,
+    /// The application keeps running, but the clients of a virtual IP lose it.
+    AddressRemoved,
+}
+
+impl Interruption {
+    /// Returns false if the application keeps running.
+    pub fn stops_application(&self) -> bool {
+        self.kind != InterruptionKind::AddressRemoved
+    }
 }
 
 /// A step of a plan. Each ends when its effect is visible.
@@ -260,6 +272,7 @@ pub fn build_plan(survey: &Survey, purpose: &Purpose) -> Result<Plan, PlanError>
     planner.add_steps()?;
     planner.check_maintenance()?;
     planner.add_interruptions_of_dependents();
+    planner.add_interruptions_of_removed_addresses();
     Ok(planner.plan)
 }
 
@@ -889,6 +902,18 @@ impl Planner<'_> {
                 if (self.plan.interruptions.iter()).all(|one| one.module != dependent) {
                     self.add_interruption(dependent, InterruptionKind::Dependency, &nodes);
                 }
+            }
+        }
+    }
+
+    fn add_interruptions_of_removed_addresses(&mut self) {
+        for change in self.plan.changes.clone() {
+            if let Some(module) = &change.module
+                && change.change == ChangeKind::Removed
+                && change.key.starts_with(VIRTUAL_IP_KEY_PREFIX)
+                && (self.plan.interruptions.iter()).all(|one| one.module != *module)
+            {
+                self.add_interruption(module, InterruptionKind::AddressRemoved, &change.nodes);
             }
         }
     }

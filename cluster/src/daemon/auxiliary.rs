@@ -29,8 +29,10 @@ pub enum Feature {
     ConsoleCertificate,
     /// The threads that send notifications.
     Notifications,
-    /// The parts of the configuration that were skipped at startup.
+    /// The tables of `cluster.toml` that were skipped at startup.
     Configuration,
+    /// The modules that were skipped at startup.
+    Modules,
     /// The thread that compares the files with the running configuration.
     ConfigMonitor,
 }
@@ -40,7 +42,7 @@ impl Feature {
     fn describe_fault(self) -> (FindingCode, &'static str) {
         use FindingCode::{
             CertificateUnusable, ConfigInvalid, ConfigNotApplied, ConsoleUnavailable,
-            HttpUnavailable, NotifyFailed,
+            HttpUnavailable, ModuleNotLoaded, NotifyFailed,
         };
         match self {
             Feature::Http => (
@@ -62,6 +64,7 @@ impl Feature {
             }
             Feature::Notifications => (NotifyFailed, "notifications are not sent"),
             Feature::Configuration => (ConfigInvalid, "part of the configuration is not in use"),
+            Feature::Modules => (ModuleNotLoaded, "a service may be down or unprotected"),
             Feature::ConfigMonitor => (ConfigNotApplied, "edits of the files are not detected"),
         }
     }
@@ -85,12 +88,12 @@ impl AuxiliaryFaults {
 
     /// Records that `part` of the configuration was skipped. The problems are omitted, because they
     /// quote values.
-    pub fn report_invalid_config(&self, part: &str) {
+    pub fn report_invalid_config(&self, feature: Feature, part: &str) {
         let cause = format!(
             "{part} could not be loaded; see `understudy config check`, then reload the \
              configuration"
         );
-        self.report(Feature::Configuration, part, cause);
+        self.report(feature, part, cause);
     }
 
     /// Records that an instance has no fault.

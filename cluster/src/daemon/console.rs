@@ -20,7 +20,7 @@ use cluster_config::{Cluster, Module, NodeConfig};
 use cluster_core::NodeId;
 use fsrepl::engine::control::api::{Confirmed, Lag};
 use fsrepl_types::report::{Failure, FailureKind};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -135,6 +135,7 @@ impl DaemonHandle {
         request: Request,
         execute: impl FnOnce(Request) -> Result<Value, Failure>,
     ) -> Result<Value, Failure> {
+        self.reject_free_text(&request)?;
         // A support bundle has already been masked by its node.
         let is_verbatim = matches!(
             request,
@@ -147,6 +148,27 @@ impl DaemonHandle {
             mask_json(&secrets, &mut response);
         }
         Ok(response)
+    }
+
+    /// Rejects a request whose names are unknown, with a failure that is not masked.
+    ///
+    /// Text that a viewer or an operator has chosen must never be masked. A failure quotes it, and
+    /// would reveal whether it is part of a secret.
+    fn reject_free_text(&self, request: &Request) -> Result<(), Failure> {
+        operator::wait_until_modules_loaded(&self.node, request)?;
+        let request = json!(request);
+        let arguments = request["args"].as_object().into_iter().flatten();
+        for (key, text) in arguments.filter_map(|(key, value)| Some((key, value.as_str()?))) {
+            match key.as_str() {
+                "module" => drop(self.find_module(text)?),
+                "node" | "to" | "replace" | "source" => {
+                    operator::find_node(&self.node.config, text)?;
+                }
+                "client" => drop(operator::commands::parse_client(text)?),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     /// Returns `text` without the secrets of the configuration.

@@ -272,7 +272,10 @@ fn load_config(directory: &Path, faults: &AuxiliaryFaults) -> Result<Cluster, Fa
         )
     })?;
     for table in skipped {
-        faults.report_invalid_config(&format!("[{table}] of cluster.toml"));
+        faults.report_invalid_config(
+            auxiliary::Feature::Configuration,
+            &format!("[{table}] of cluster.toml"),
+        );
     }
     Ok(cluster)
 }

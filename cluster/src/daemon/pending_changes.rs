@@ -289,7 +289,10 @@ fn compare_engine(found: &mut KeyChanges, node: &Node, files: &Files, module: &M
     );
     found.compare_optional("keep_budget", keep_budget, &new.keep_budget, Switchover);
     // A change of a `[[virtual_ip]]` table explains this difference, and needs the same action.
-    if !(found.changes.iter()).any(|one| one.key.starts_with("virtual_ip.")) {
+    if !(found.changes.iter()).any(|one| {
+        one.key
+            .starts_with(cluster_config::changes::VIRTUAL_IP_KEY_PREFIX)
+    }) {
         found.compare(
             "virtual_ip",
             &(leased_ips, reset_ips),

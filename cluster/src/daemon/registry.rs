@@ -1,5 +1,6 @@
 //! Loads, starts, reloads and stops the modules of this node.
 
+use super::auxiliary::Feature;
 use super::history_file::HistoryFile;
 use super::mailbox::{ModuleMessage, ModuleSnapshot};
 use super::mirror::{self, Mirror};
@@ -36,7 +37,8 @@ pub fn start_all_modules(node: &Arc<Node>) {
     let names = match cluster_config::load::list_module_names(&node.config.dir) {
         Ok(names) => names,
         Err(problem) => {
-            node.faults.report_invalid_config("the list of modules");
+            node.faults
+                .report_invalid_config(Feature::Modules, "the list of modules");
             return tracing::error!(%problem, "failed to list the modules");
         }
     };
@@ -45,7 +47,8 @@ pub fn start_all_modules(node: &Arc<Node>) {
     });
     let not_loaded = |name: &str, reason: &str| {
         tracing::error!(module = name, reason, "failed to load the module");
-        node.faults.report_invalid_config(&format!("module {name}"));
+        node.faults
+            .report_invalid_config(Feature::Modules, &format!("module {name}"));
     };
     let mut modules = Vec::new();
     for name in names {

@@ -5,6 +5,7 @@ use super::{Classification, Findings, Level};
 use crate::api::codes::FindingCode;
 use crate::api::status::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use cluster_core::failover::ReasonCode;
+use fsrepl_types::report::DataState;
 use std::collections::BTreeSet;
 
 /// Replaces a summary that is OK, or that describes an intended effect of maintenance.
@@ -21,12 +22,15 @@ pub(super) fn reclassify<'a>(
             || one.reachable && (one.node_maintenance || one.reason_code == ReasonCode::Maintenance)
     };
     let unmanaged = module.nodes.iter().find(|one| one.maintenance);
-    let absent = module.nodes.iter().find(|one| one.node_maintenance);
+    // Of two nodes in maintenance, only the one with the newest data can serve alone.
+    let absent = (module.nodes.iter().filter(|one| one.node_maintenance))
+        .min_by_key(|one| one.data_state() != Some(DataState::Uptodate));
     let is_ok = health_message_template_for(case).0 == Level::Ok;
     let is_explained =
         matches!(case, Case::PartlyUp | Case::Down) && module.nodes.iter().all(is_intended);
     match case {
         Case::PeerStopped if is_absent(peer) => (Case::PeerInMaintenance, node, peer),
+        Case::NewestStopped if is_absent(peer) => (Case::NewestInMaintenance, node, peer),
         Case::Stopped if absent.is_some() => (Case::StoppedForMaintenance, absent, None),
         _ if unmanaged.is_some() && (is_ok || is_explained) => (Case::Maintenance, unmanaged, None),
         Case::PartlyUp if is_explained => (Case::ServerInMaintenance, absent, None),

@@ -76,6 +76,7 @@ cases! {
     Stopped
     StoppedAndUnreachable
     Moving
+    StartingFirstTime
     GaveUp
     Exhausted
     CannotStart
@@ -106,6 +107,7 @@ cases! {
     PeerInMaintenance
     ServerInMaintenance
     StoppedForMaintenance
+    NewestInMaintenance
 }
 
 /// The parts of a health summary: the severity, the stable code, and the texts that describe the
@@ -152,6 +154,14 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is stopped on all nodes. {node} is in maintenance.",
             "{complete}",
             "When the work is done, run `understudy maintenance off --node {node}`.",
+        ),
+        Case::NewestInMaintenance => (
+            Critical,
+            HealthCode::NewestStopped,
+            "{module} is down: {down}. {peer} has the newest data but is in maintenance, and {node} \
+             does not start on its outdated copy.",
+            "{complete}",
+            "Run `understudy maintenance off --node {peer}`.",
         ),
         Case::NodeSuspect => (
             Warning,
@@ -415,6 +425,13 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::Moving,
             "{module} is temporarily unavailable. {node} reports: {why}.",
             "{complete}",
+            "Wait a moment. To follow the progress, run `understudy log {module} --follow`.",
+        ),
+        Case::StartingFirstTime => (
+            Warning,
+            HealthCode::Moving,
+            "{module} is starting on {node}. Its data is then copied to {peer}.",
+            "",
             "Wait a moment. To follow the progress, run `understudy log {module} --follow`.",
         ),
         Case::GaveUp => (

@@ -5,6 +5,7 @@
 //! affects failover decisions. The message templates are in `messages.rs`.
 
 pub mod backup;
+pub mod data_loss;
 mod evidence;
 mod farm_evidence;
 mod farm_network;
@@ -30,7 +31,7 @@ use fsrepl_types::report::format_bytes;
 use fsrepl_types::report::{DataState, OpenEnum};
 use messages::Case;
 use std::collections::BTreeSet;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Returns the health summary of a module.
 pub fn evaluate_module_health(
@@ -74,7 +75,7 @@ pub fn evaluate_module_health(
         return summary;
     };
     let template = if module.is_mirror() {
-        "{module} is running on {node}{since}{before}"
+        "{module} is running on {node}{since}"
     } else {
         "{module} is running on {nodes}"
     };
@@ -225,6 +226,17 @@ fn classify_health_of_running_mirror_module(
     }
 }
 
+/// Returns true if `node` is starting a mirror that, as far as is known, has had no clients and no
+/// failure, and whose other node has never completed a copy.
+fn is_starting_first_time(module: &ModuleStatus, node: &ModuleOnNode) -> bool {
+    let has_no_copy = |peer: &ModuleOnNode| {
+        peer.reachable && (!peer.has_data() || peer.data_state() == Some(DataState::Inconsistent))
+    };
+    module.served_until.is_none()
+        && (module.nodes.iter()).all(|one| one.trouble.is_none())
+        && module.other_node(&node.node).is_some_and(has_no_copy)
+}
+
 fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'_> {
     let pair = |case: Case, node: &'_ ModuleOnNode| -> Option<(Case, String)> {
         Some((case, node.node.clone()))
@@ -253,7 +265,10 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
                 }
                 _ if node_status.is_awaiting_retry() => pair(Case::Exhausted, node_status),
                 _ if node_status.is_in_transition() && node_status.state != State::Second => {
-                    pair(Case::Moving, node_status)
+                    match is_starting_first_time(module, node_status) {
+                        true => pair(Case::StartingFirstTime, node_status),
+                        false => pair(Case::Moving, node_status),
+                    }
                 }
                 Some(ReasonCode::Exhausted) => pair(Case::Exhausted, node_status),
                 Some(ReasonCode::CheckWaits) => pair(Case::CheckWaits, node_status),
@@ -293,7 +308,7 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
     // before their consequences.
     let rank = |case: Case| match case {
         Case::DaemonGone => 0,
-        Case::Moving => 1,
+        Case::Moving | Case::StartingFirstTime => 1,
         Case::GaveUp | Case::Exhausted => 2,
         Case::DirectoryUnavailable => 3,
         Case::CannotStart | Case::CheckWaits => 4,
@@ -417,7 +432,13 @@ impl MessageRenderer<'_> {
         let caused = silent
             .zip(since(&service.since))
             .is_some_and(|(silent, began)| silent <= began);
-        let later = |(kept, began): (SystemTime, SystemTime)| kept >= began;
+        // The resync can create its conflict copy while the application is still starting.
+        let outage = (service.downtime_seconds)
+            .and_then(|seconds| Duration::try_from_secs_f64(seconds + 1.0).ok())
+            .unwrap_or(ASSUMED_START_DURATION);
+        let later = |(kept, began): (SystemTime, SystemTime)| {
+            began.duration_since(kept).unwrap_or_default() <= outage
+        };
         let has_conflict_copy = self.module.kept.iter().any(|tree| {
             since(&tree.time)
                 .zip(since(&service.since))
@@ -664,6 +685,9 @@ impl MessageRenderer<'_> {
     }
 }
 
+/// The time for which an application is assumed to have been starting, if the outage is unknown.
+const ASSUMED_START_DURATION: Duration = Duration::from_secs(60);
+
 /// The shortest outage that is mentioned, in seconds.
 const MIN_REPORTED_OUTAGE_SECS: f64 = 0.5;
 
@@ -718,12 +742,14 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
     }
     found.module.clear();
     warn_if_quorum_missing(status, &mut found);
-    status.warnings.iter().for_each(|warning| {
-        found.add_warning(
-            warning.code.clone(),
-            format!("{}: {}", status.node, warning.text),
-        )
-    });
+    for warning in &status.warnings {
+        let text = format!("{}: {}", status.node, warning.text);
+        match warning.code.known() {
+            // Such a module has no health summary that could report its outage.
+            Some(code @ FindingCode::ModuleNotLoaded) => found.add_critical(code, text),
+            _ => found.add_warning(warning.code.clone(), text),
+        }
+    }
     add_node_health_findings(status, &mut found);
     maintenance::warn_about_maintenance(status, &mut found);
     pending_config::warn_about_pending_config(status, &mut found);
@@ -804,9 +830,10 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
                  addresses on which the application listens, and the firewalls",
                 node_status.node
             );
-            // The secondary cannot reach the application. If a check on the primary fails too, the
-            // application is probably unreachable for all clients.
-            let fails_locally_too = module.checks.iter().any(|check| check.ok == Some(false));
+            // The secondary cannot reach the application. If a check on the primary fails too, or has
+            // never passed, the application is probably unreachable for all clients.
+            let fails_locally_too = (module.checks.iter())
+                .any(|check| check.ok.map_or(check.unconfirmed, |has_passed| !has_passed));
             let level = if fails_locally_too {
                 Level::Critical
             } else {

@@ -165,9 +165,33 @@ pub fn describe_steps_for_command_preview(
                 );
             }
         }
-        _ => {}
+        Request::Restart(_) => {
+            if let [(node, _)] = with_code(&[ReasonCode::Restart])[..] {
+                steps = vec![
+                    format!("{node} stops the application: clients lose their connections."),
+                    format!("{node} starts the application again: clients can connect."),
+                ];
+            }
+        }
+        _ => steps.extend(describe_switch(request).map(str::to_owned)),
     }
     steps
+}
+
+/// Describes a command that only changes how the module reacts to later events.
+fn describe_switch(request: &Request) -> Option<&'static str> {
+    Some(match (request, request.module_command()?.on?) {
+        (Request::Failover(_), true) => "The secondary takes over if the primary fails.",
+        (Request::Failover(_), false) => {
+            "No node takes over if the primary fails: the service is then down until an operator \
+             promotes the secondary."
+        }
+        (Request::Checks(_), true) => "A failing check triggers its configured action again.",
+        (Request::Checks(_), false) => {
+            "A failing check no longer restarts or moves the application."
+        }
+        _ => return None,
+    })
 }
 
 /// Returns a sentence about the previous outage, for a command that interrupts the service. That

@@ -137,13 +137,14 @@ fn unreachable_peer_is_reported_with_the_outage() {
 #[test]
 fn summary_reports_conflict_copy_as_possible_data_loss() {
     let mut module = make_healthy_status();
-    module["kept"] = json!([{ "node": "node2", "time": "2026-11-23T17:43:59Z" }]);
+    module["kept"] = json!([{ "node": "node2", "time": "2026-11-23T17:42:00Z" }]);
     assert_eq!(
         evaluate_status_json(&module).lost,
         "No acknowledged writes were lost.",
         "a conflict copy from before the service started is ignored"
     );
-    module["kept"][0]["time"] = json!("2026-11-23T17:44:01Z");
+    // Regression test: a copy that was created during the application's start was ignored too.
+    module["kept"][0]["time"] = json!("2026-11-23T17:43:59Z");
     assert!(
         evaluate_status_json(&module)
             .lost
@@ -771,4 +772,46 @@ fn connection_closed_by_secondary_is_not_reported_as_catching_up() {
         evaluate_status_json(&module).code,
         HealthCode::ConnectionLost
     );
+}
+
+#[test]
+fn start_is_critical_unless_it_is_the_first() {
+    let starting = json!({ "state": "ALONE", "readiness": "transient", "reason_code": "starting_application" });
+    let module = override_node_status_fields(make_healthy_status(), 0, &starting);
+    assert_eq!(evaluate_status_json(&module).level, Level::Critical);
+    let empty = json!({ "state": "WAIT", "readiness": "transient", "data": null });
+    let mut module = override_node_status_fields(module, 1, &empty);
+    let summary = evaluate_status_json(&module);
+    assert_eq!(summary.level, Level::Warning);
+    assert!(summary.situation.contains("starting on node1"), "{summary}");
+    module["served_until"] = json!("2026-11-23T17:43:50Z");
+    assert_eq!(evaluate_status_json(&module).level, Level::Critical);
+}
+
+#[test]
+fn maintenance_is_ended_first_on_the_node_with_the_newest_data() {
+    let absent =
+        json!({ "state": "STOP", "reason_code": "node_maintenance", "node_maintenance": true });
+    let module = override_node_status_fields(make_healthy_status(), 1, &absent);
+    let module = override_node_status_fields(module, 0, &json!({ "data": "outdated" }));
+    let waiting = json!({ "state": "WAIT", "reason_code": ReasonCode::PeerUnwilling.to_string() });
+    for first in [absent, waiting] {
+        let summary = evaluate_status_json(&override_node_status_fields(module.clone(), 0, &first));
+        assert!(
+            summary.next_step.contains("maintenance off --node node2"),
+            "{summary}"
+        );
+    }
+}
+
+/// Regression test: each retry of an application that never listens was only a warning.
+#[test]
+fn unreachable_application_whose_check_has_never_passed_is_critical() {
+    let unreached = json!({ "unreached": ["connection refused"] });
+    let mut module = override_node_status_fields(make_healthy_status(), 1, &unreached);
+    module["checks"] = json!([{ "name": "sql", "unconfirmed": true, "output": "no password" }]);
+    assert_eq!(evaluate_status_json(&module).level, Level::Critical);
+    module["nodes"][1]["unreached"] = json!([]);
+    let summary = evaluate_status_json(&module);
+    assert!(summary.next_step.contains("no password"), "{summary}");
 }

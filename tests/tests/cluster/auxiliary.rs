@@ -177,3 +177,24 @@ fn commands_succeed_under_many_reads_after_a_host_has_died() {
         });
     });
 }
+
+/// Regression test: a module that no node had loaded was down, but the status was only a warning.
+#[test]
+fn module_that_cannot_be_loaded_is_critical() {
+    run_scenario("c-not-loaded", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::create_without_starting(lab, Setup::default());
+        let node = &mut site.nodes[0];
+        node.edit_module(|text| format!("unknown = 1\n{text}"));
+        node.start_daemon();
+        let is_critical = || node.try_run_cli(["status", "--check"]).0 == Some(2);
+        poll_until_some(WORK_TIMEOUT, || is_critical().then_some(())).expect("it is critical");
+        let is_reported = || {
+            node.run_cli(["status", "--json"])
+                .contains("module_not_loaded")
+        };
+        assert!(is_reported());
+        node.edit_module(|text| text.replace("unknown = 1\n", ""));
+        node.run_cli(["reload"]);
+        assert!(!is_reported());
+    });
+}

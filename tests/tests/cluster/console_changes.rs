@@ -57,6 +57,31 @@ fn assert_roles_limit_changes(site: &Site, viewer: &Session, operator: &Session)
     }
 }
 
+/// Regression test: failures quoted the caller's text and were then masked, which revealed whether
+/// that text was the beginning of a secret.
+fn assert_guesses_of_a_secret_are_not_confirmed(site: &Site, viewer: &Session, operator: &Session) {
+    for (guess, encoded) in [("corr…", "corr%E2%80%A6"), (SECRET, SECRET)] {
+        let reads = [
+            format!("GET modules/{MODULE}/sides?node={encoded}"),
+            format!("GET modules/{MODULE}/whose?client={encoded}"),
+            format!("GET modules/{encoded}/sides"),
+            format!("GET modules/{encoded}/kept"),
+        ];
+        let commands = ["node", "to", "replace", "source"].map(|key| {
+            let body = json!({ key: guess, "dry_run": true });
+            format!("POST modules/{MODULE}/swap {body}")
+        });
+        let maintenance = format!(r#"POST nodes/{encoded}/maintenance {{"on":true}}"#);
+        let by_operator = commands.into_iter().chain([maintenance]);
+        let requests = (reads.into_iter().map(|request| (viewer, request)))
+            .chain(by_operator.map(|request| (operator, request)));
+        for (user, request) in requests {
+            let response = user.call(site, 0, &request).1.to_string();
+            assert!(response.contains(guess), "{request}: {response}");
+        }
+    }
+}
+
 fn assert_only_the_confirmed_plan_is_applied(site: &Site, root: &Session) {
     let call = |request: &str| {
         let (status, response) = root.call(site, 0, request);
@@ -131,6 +156,7 @@ fn changes_need_the_right_role_and_a_confirmed_plan() {
         let [viewer, operator] =
             ["viewer", "operator"].map(|role| log_in_with_role(&site, &root, role));
         assert_roles_limit_changes(&site, &viewer, &operator);
+        assert_guesses_of_a_secret_are_not_confirmed(&site, &viewer, &operator);
         assert_only_the_confirmed_plan_is_applied(&site, &root);
 
         let kept = format!("modules/{MODULE}/kept");

@@ -4,6 +4,7 @@
 use crate::console::{Browser, ENTER};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use testbed::SlowSuite;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::poll_until_some;
@@ -35,10 +36,18 @@ fn cluster_forms_are_applied_and_a_failing_check_is_rolled_back() {
         let notified = site.hub.dir.join("notified");
         browser.click("//header//a[.='Configuration']");
         browser.click("//button[.='Set up notifications']");
-        browser.click("//textarea");
+        browser.click("//textarea[@name='command']");
         browser.send_keys(&format!("/bin/touch{ENTER}{}", notified.display()));
         review_and_apply(&browser);
         browser.expect_applied_change();
+        for node in &site.nodes {
+            let file = fs::metadata(node.config_file("cluster.toml")).expect("stat");
+            assert_eq!(
+                file.mode() & 0o077,
+                0,
+                "a command's arguments may be secret"
+            );
+        }
         browser.click("//header//a[.='Settings']");
         browser.click("//button[.='Send a test notification']");
         poll_until_some(WORK_TIMEOUT, || notified.exists().then_some(()))
@@ -95,7 +104,9 @@ fn outdated_node_is_promoted_only_after_the_loss_is_accepted() {
         browser.assert_accessible_and_fits_phone("promote");
         browser.click("//option[@value='outdated']");
         browser.click("//dialog//button[.='Preview']");
-        browser.expect_element("//dialog[.//*[@id='confirm']][contains(., 'lost')]");
+        browser
+            .expect_element("//dialog[contains(., 'This data is lost: everything that a wrote')]");
+        browser.expect_text("the server a is switched off");
         assert_eq!(b.module_state(), "WAIT", "the preview must change nothing");
         browser.confirm("Promote");
         let clients = site.start_clients("promoted");

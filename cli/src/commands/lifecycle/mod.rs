@@ -13,7 +13,9 @@ use cluster::api::{
     self, CommandResponse, EngineRequest, EngineResponse, FirstStartReport, NodeDataSummary,
     NodeFailure, Request,
 };
-use cluster::health::snapshot::build_snapshot_warning_before_promotion;
+use cluster::health::data_loss::{
+    describe_data_loss, describe_promotion_loss, format_directory_paths,
+};
 use cluster_core::failover::ReasonCode;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -273,11 +275,7 @@ impl<'a> Invocation<'a> {
             node::REQUEST_TIMEOUT,
         )
         .map_or_else(|_| ConflictCopies::default(), |response| response.answer);
-        let text = describe_data_loss(accept, before, target, copies.last_sync.as_deref());
-        match build_snapshot_warning_before_promotion(self.module, &copies) {
-            Some(note) => format!("{text}; {note}"),
-            None => text,
-        }
+        describe_promotion_loss(accept.into(), before, target, &copies)
     }
 
     fn print_data_loss(&self, loss: Option<&str>, label: &str, global: &Global) {
@@ -558,7 +556,7 @@ fn print_initial_sync_report(
         node: target.map(str::to_owned),
     };
     let report: FirstStartReport = node::call_daemon(global, &request, node::REQUEST_TIMEOUT)?;
-    let loss = describe_data_loss(Accept::First, module, &report.target, None);
+    let loss = describe_data_loss(Accept::First.into(), module, &report.target, None);
     if global.json {
         let mut event = json!(report);
         event["event"] = json!("loss");
@@ -592,17 +590,6 @@ fn describe_initial_sync(module: &ModuleStatus, report: &FirstStartReport) -> St
          {other} has there are first saved as a conflict copy.",
         format_directory_paths(module)
     )
-}
-
-fn format_directory_paths(module: &ModuleStatus) -> String {
-    match module.directories.as_slice() {
-        [] => "its directories".to_owned(),
-        paths => paths
-            .iter()
-            .map(|path| path.display().to_string())
-            .collect::<Vec<_>>()
-            .join(", "),
-    }
 }
 
 /// Formats a one-line summary of the data on one node.
@@ -639,59 +626,6 @@ fn format_node_data(node_data: &NodeDataSummary) -> String {
         render::format_count(data.files, "file"),
         render::format_bytes(data.bytes)
     )
-}
-
-/// Describes the data that is lost if `target` becomes primary with the given `--accept` override.
-fn describe_data_loss(
-    accept: Accept,
-    module: &ModuleStatus,
-    target: &str,
-    last_sync: Option<&str>,
-) -> String {
-    let target_status = module.state_on_node(target);
-    let other = module
-        .other_node(target)
-        .map_or("the other node", |node_status| node_status.node.as_str());
-    let directories = format_directory_paths(module);
-    // Show the time of the last sync. The time of the last state change would make the data look
-    // newer than it is, because a restart resets it.
-    let since = last_sync
-        .map(|time| format!(" (at {time} or later)"))
-        .unwrap_or_default();
-    match accept {
-        Accept::First => format!(
-            "the current content of {directories} on {other}, which is replaced by a copy from \
-             {target}, the sync source"
-        ),
-        Accept::Outdated
-            if target_status
-                .is_some_and(|node_status| node_status.reason_code == ReasonCode::MayLag) =>
-        {
-            format!(
-                "the latest changes on {other}, even flushed ones: up to {} s and {} per \
-                 directory if it has failed, or everything since the disconnection if it is \
-                 still running; when {other} returns, it saves them as a conflict copy \
-                 (`understudy kept`)",
-                fsrepl::limits::WRITE_BEHIND_AGE.as_secs(),
-                crate::render::format_bytes(fsrepl::limits::WRITE_BEHIND_BYTES)
-            )
-        }
-        Accept::Outdated => format!(
-            "everything that {other} wrote after {target} was last up to date{since}; when \
-             {other} returns, it saves its changes as a conflict copy (`understudy kept`) and is \
-             resynchronised from {target}"
-        ),
-        Accept::Inconsistent => format!(
-            "the data that is missing on {target}, because a resync is incomplete or a disk was \
-             replaced or restored: files may be missing or of different ages, and the application \
-             may fail to start or find corruption; when {other} returns, it saves its data as a \
-             conflict copy and is resynchronised from {target}"
-        ),
-        Accept::Split => format!(
-            "everything that {other} wrote during the split brain; {other} saves it as a \
-             conflict copy (`understudy kept`) and is resynchronised from {target}"
-        ),
-    }
 }
 
 #[cfg(test)]
@@ -731,37 +665,5 @@ mod tests {
             format_node_data(&node_data("b", None, Some("silent")))
                 .contains("content unknown (silent)")
         );
-    }
-
-    #[test]
-    fn loss_description_names_nodes_and_lost_data() {
-        let module: ModuleStatus = serde_json::from_value(json!({
-            "name": "db", "directories": ["/srv/db"],
-            "nodes": [{ "node": "a", "since": "2026-11-23T20:00:00Z" }, { "node": "b" }],
-        }))
-        .expect("valid module status");
-        let first = describe_data_loss(Accept::First, &module, "a", None);
-        assert_eq!(
-            first,
-            "the current content of /srv/db on b, which is replaced by a copy from a, the sync \
-             source"
-        );
-        assert!(
-            describe_data_loss(Accept::Outdated, &module, "a", Some("2026-01-02T03:04:05Z")).contains(
-                "everything that b wrote after a was last up to date (at 2026-01-02T03:04:05Z or \
-                 later)"
-            )
-        );
-        assert!(
-            describe_data_loss(Accept::Inconsistent, &module, "a", None)
-                .contains("a resync is incomplete or a disk was replaced or restored")
-        );
-        for accept in [Accept::Outdated, Accept::Inconsistent, Accept::Split] {
-            let text = describe_data_loss(accept, &module, "a", None);
-            assert!(
-                !text.contains("2026") && text.contains("as a conflict copy"),
-                "{text}"
-            );
-        }
     }
 }

@@ -130,7 +130,12 @@ impl Values {
             ("check", "url") => {
                 let (public, hidden) = split_url(&text);
                 self.secret.extend(hidden.map(str::to_owned));
-                return Some(public);
+                // A form must not write the public part back in place of the whole URL.
+                let has_hidden_part = hidden.iter().any(|part| !part.is_empty());
+                return Some(match has_hidden_part && !public.contains(REMOVED) {
+                    true => format!("{public} {REMOVED}"),
+                    false => public,
+                });
             }
             // These are not masked in other text. The first is never printed or passed to a
             // program, and the second are paths and names that messages need.

@@ -17,6 +17,16 @@ use std::path::{Path, PathBuf};
 /// The text that replaces a secret.
 pub const REMOVED: &str = "(removed)";
 
+/// Returns true if the configuration file `new` has a secret value that `old` lacks.
+pub(crate) fn has_new_secret(old: &str, new: &str) -> bool {
+    let [old, new] = [old, new].map(|text| {
+        let mut values = allowlist::Values::default();
+        values.add_config(text);
+        values.secret
+    });
+    new.iter().any(|value| !old.contains(value))
+}
+
 /// The files of a configuration directory that contain secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecretSources {

@@ -63,8 +63,8 @@ fn module_changes_are_classified() {
             "resync_max_rate: added: DaemonRestart",
             "ack: changed: Switchover",
             "replicate.data.exclude: changed: ModuleRestart",
-            "virtual_ip.10.0.0.100: removed: DaemonRestart",
-            "virtual_ip.10.0.0.101: added: DaemonRestart",
+            "virtual_ip.10.0.0.100: removed: Switchover",
+            "virtual_ip.10.0.0.101: added: Switchover",
             "application.stop_timeout: changed: DaemonRestart",
             "variables.X: added: Switchover",
         ]

@@ -6,7 +6,7 @@ import { t, translateCode } from "../i18n.js";
 import { buildLink } from "../router.js";
 import { state } from "../state.js";
 import { SWITCHOVER_STEPS, groupEvents } from "../tasks.js";
-import { badge, card, time } from "./widgets.js";
+import { badge, card, prose, time } from "./widgets.js";
 
 /** @typedef {import("../tasks.js").Task} Task */
 
@@ -36,7 +36,7 @@ export function withEvents(module, content) {
 const eventRow = (event) => h("div", { class: event.reason_code.endsWith("failed") ? "event failure" : "event" },
   time(event.time),
   h("span", { class: "source" }, `${event.module} · ${event.node}`),
-  h("span", { lang: "en" }, event.state && h("strong", {}, `${translateCode("state.", event.state)}: `), event.reason,
+  h("span", { lang: "en" }, event.state && h("strong", {}, `${translateCode("state.", event.state)}: `), prose(event.reason),
     event.consequence && h("span", { class: "quiet" }, ` → ${event.consequence}`)));
 
 /**

@@ -88,6 +88,12 @@ export const CLUSTER_SECTIONS = [
   {
     table: "notify",
     isOptional: true,
-    fields: [{ key: "webhook", example: "https://chat.example.org/hook" }, { key: "command", type: "list" }],
+    fields: [
+      { key: "mail_server", example: "smtps://user:password@mail.example.org" },
+      { key: "mail_from", example: "understudy@example.org" },
+      { key: "mail_to", type: "list" },
+      { key: "webhook", example: "https://chat.example.org/hook" },
+      { key: "command", type: "list" },
+    ],
   },
 ];

@@ -4,6 +4,7 @@ import { request } from "../api.js";
 import { attempt, confirmAction, describeError, dialogButtons, onSubmit, openDialog } from "../dialog.js";
 import { h, keyedRegion, region, withPolling } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
+import { state } from "../state.js";
 import { CHECK_KINDS, CLUSTER_SECTIONS, MODULE_SECTIONS } from "./config-fields.js";
 import { badge, facts, field, prose, selectField, time } from "./widgets.js";
 
@@ -22,6 +23,8 @@ import { badge, facts, field, prose, selectField, time } from "./widgets.js";
  */
 
 const POLL_PAUSE_MS = 1000;
+/** The findings that applying this node's files resolves. */
+const PENDING_CODES = ["config_not_applied", "files_differ", "cluster_file_differs", "farm_settings_pending"];
 /** The text that the node sends instead of a value that may be secret. */
 const HIDDEN = "(removed)";
 
@@ -62,7 +65,7 @@ function parseValue({ type }, text) {
  */
 function describeValue({ key, type, options, fallback }, text) {
   const value = text || fallback;
-  if (!value) return t("not_set");
+  if (!value) return t(options ? "default" : "not_set");
   if (type === "boolean") return t(value === "true" ? "on" : "off");
   return options ? translateCode(`option.${key}.`, value) : value.replaceAll(HIDDEN, t("hidden")).replaceAll("\n", " ");
 }
@@ -72,12 +75,13 @@ const describeStep = (step) => translateCode("plan_step.", step.action, { ...ste
 
 /**
  * Shows the plan of a change, and applies it after a confirmation.
- * @param {Target} target
+ * @param {string} title
+ * @param {Pick<Target, "module" | "digest">} file
  * @param {Api.Setting[]} settings
  * @param {string[]} descriptions
  */
-async function showPlan(target, settings, descriptions) {
-  const edit = { module: target.module, digest: target.digest, settings };
+async function showPlan(title, { module, digest }, settings, descriptions) {
+  const edit = { module, digest, settings };
   const { id, plan } = await request("POST /config", {}, edit);
   const warnings = [
     ...plan.interruptions.map(({ kind, module, nodes }) => translateCode("interruption.", kind, { module, nodes: nodes.join(", ") })),
@@ -87,7 +91,7 @@ async function showPlan(target, settings, descriptions) {
   ];
   // The plan also covers earlier edits of this node's files that have not been applied.
   const keys = plan.changes.map(({ module, key }) => [" ", h("code", {}, `${module ?? "cluster.toml"}: ${key}`)]);
-  confirmAction({ title: labelTable(target), label: t("apply"), isDestructive: plan.interruptions.length > 0 }, [
+  confirmAction({ title, label: t("apply"), isDestructive: plan.interruptions.length > 0 }, [
     h("h3", {}, t("changes")),
     h("ul", {}, descriptions.map((text) => h("li", {}, text))),
     keys.length > 0 && h("p", { class: "quiet" }, t("affected_keys"), keys),
@@ -97,6 +101,7 @@ async function showPlan(target, settings, descriptions) {
     warnings.map((text) => h("p", { class: "callout warning" }, prose(text))),
   ], async () => {
     await request("POST /config", {}, { ...edit, confirm: id });
+    state.isApplyingChange = true;
     scrollTo(0, 0);
   });
 }
@@ -113,8 +118,8 @@ function renderInput({ section, values }, definition) {
     const unset = fallback ? t("default_value", { value: describeValue(definition, "") }) : t("default");
     return selectField(label, { name: key }, [["", unset], ...options.map((value) => [value, describeValue(definition, value)])], text);
   }
-  const hint = (text.includes(HIDDEN) || (key === "url" && text)) && t("secret_hint");
-  if (type === "list") return h("label", { class: "wide" }, label, h("textarea", { name: key, rows: 3 }, text), h("small", {}, t("list_hint"), " ", hint));
+  const hint = text.includes(HIDDEN) && t("secret_hint");
+  if (type === "list") return h("label", { class: "wide" }, label, h("textarea", { name: key, rows: 3 }, text), h("small", {}, t(key === "command" ? "list_hint" : "addresses_hint"), " ", hint));
   const placeholder = fallback ?? (example && t("example", { example }));
   return field(label, { name: key, value: text, required: false, type: type === "integer" && "number", placeholder }, hint);
 }
@@ -130,7 +135,7 @@ function editTable(target, initial = {}) {
     const changed = listFields(target).filter(({ key }) => texts[key].replaceAll("\r", "") !== toText(values[key]).trim());
     if (changed.length === 0) throw new Error(t("nothing_changed"));
     const entries = [...Object.entries(initial), ...changed.map((one) => /** @type {const} */ ([one.key, parseValue(one, texts[one.key])]))];
-    await showPlan(target,
+    await showPlan(labelTable(target), target,
       entries.map(([key, value]) => ({ table: section.table, index, key, value })),
       changed.map((one) => `${labelField(section, one)}: ${describeValue(one, toText(values[one.key]))} → ${describeValue(one, texts[one.key])}`));
   });
@@ -152,8 +157,11 @@ function addTable(target) {
 function tableCard(target) {
   const { section, index, values } = target;
   const id = `${section.table ?? "general"}-${index ?? 0}`;
-  const remove = () => attempt(() => showPlan(target, [{ table: section.table, index }], [t("table_removed", { table: labelTable(target) })]));
+  const remove = () => attempt(() =>
+    showPlan(labelTable(target), target, [{ table: section.table, index }], [t("table_removed", { table: labelTable(target) })]));
   const fields = listFields(target).filter(({ key, kinds, fallback }) => key in values || fallback || !kinds || !section.table);
+  // Removing a table also removes the keys that its form lacks.
+  const otherKeys = Object.keys(values).filter((key) => section.isOptional && key !== "kind" && !fields.some((one) => one.key === key));
   return h("section", { class: "card", id: `table-${id}` },
     h("header", {},
       h("h2", { id: `title-${id}` }, labelTable(target)),
@@ -161,7 +169,8 @@ function tableCard(target) {
         h("button", { id: `edit-${id}`, "aria-describedby": `title-${id}`, onclick: () => editTable(target) }, t("edit")),
         section.isOptional && h("button", { id: `remove-${id}`, class: "danger", "aria-describedby": `title-${id}`, onclick: remove }, t("remove")))),
     facts(...fields.map((one) => /** @type {[string, Node]} */ (
-      [labelField(section, one), h("span", { class: !(one.key in values) && "quiet" }, describeValue(one, toText(values[one.key])))]))));
+      [labelField(section, one), h("span", { class: !(one.key in values) && "quiet" }, describeValue(one, toText(values[one.key])))]))),
+    otherKeys.length > 0 && h("p", { class: "quiet" }, t("keys_without_form"), otherKeys.map((key) => [" ", h("code", {}, key)])));
 }
 
 /**
@@ -189,13 +198,13 @@ function renderFile(module, { digest, settings, path }) {
 }
 
 /** @param {Api.ConfigTask} task */
-function renderTask({ state, user, started, steps, planned_steps, notes, error }) {
-  const tone = state === "done" ? "ok" : state === "failed" ? "critical" : "neutral";
+function renderTask({ state: taskState, user, started, steps, planned_steps, notes, error }) {
+  const tone = taskState === "done" ? "ok" : taskState === "failed" ? "critical" : "neutral";
   return h("section", { class: `callout ${tone}`, id: "config-task" },
     h("details", { id: "config-steps", class: "task" },
       h("summary", { id: "config-summary", class: "row" },
-        h("strong", {}, t("change_by", { user })), time(started), badge(tone, t(`task.${state}`)),
-        state === "running" && h("progress", { max: planned_steps + 1, value: steps.length, "aria-label": t("task.running") })),
+        h("strong", {}, t("change_by", { user })), time(started), badge(tone, t(`task.${taskState}`)),
+        taskState === "running" && h("progress", { max: planned_steps + 1, value: steps.length, "aria-label": t("task.running") })),
       h("ol", { class: "plan" }, steps.map((step) => h("li", {}, describeStep(step))))),
     [...notes, error].map((text) => text && h("p", { class: "lines", lang: "en" }, prose(text))));
 }
@@ -208,14 +217,25 @@ export function configEditor(module) {
     try {
       // In this order, a finished task is never shown with the file from before it.
       const { task } = await request("GET /config/task");
+      state.isApplyingChange = task?.state === "running";
       Object.assign(loaded, { file: await request("GET /config", {}, { module }), task });
     } catch (error) {
       loaded.error = error;
     }
   };
+  const applyFiles = () => attempt(async () => loaded.file && showPlan(t("apply_files"), { module, digest: loaded.file.digest }, [], []));
+  // The forms show the files, which differ from the running configuration after an interrupted change.
+  const renderPending = () => {
+    const findings = (state.status?.to_look_at ?? []).filter(({ code }) => PENDING_CODES.includes(code));
+    return findings.length > 0 && !state.isApplyingChange && h("section", { class: "callout warning" },
+      findings.map(({ text }) => h("p", { lang: "en" }, prose(text))),
+      h("button", { id: "apply-files", onclick: applyFiles }, t("apply_files")));
+  };
   return withPolling(POLL_PAUSE_MS, load, [
+    region(renderPending),
     h("div", { role: "status", class: "live" }, region(() => loaded.task && (loaded.task.module ?? undefined) === module && renderTask(loaded.task))),
-    keyedRegion(() => loaded.file?.digest ?? Boolean(loaded.error), () => {
+    keyedRegion(() => [loaded.file?.digest ?? Boolean(loaded.error), state.isDisconnected], () => {
+      if (state.isDisconnected) return h("p", { class: "empty" }, t("waiting"));
       if (loaded.file) return renderFile(module, loaded.file);
       return loaded.error ? describeError(loaded.error) : h("p", { class: "empty" }, t("waiting"));
     }),

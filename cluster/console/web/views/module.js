@@ -6,7 +6,7 @@ import { formatDuration, formatSize } from "../format.js";
 import { t, translateCode } from "../i18n.js";
 import { isInMaintenance, isUninitialized, rateReplication } from "../model.js";
 import { buildLink } from "../router.js";
-import { findModule, getDetails, hasRole, state } from "../state.js";
+import { findModule, getDetails, hasRole, listFindings } from "../state.js";
 import { activityLog, recentActivity, runningTasks, withEvents } from "./activity.js";
 import { HISTORY_PAUSE_MS, historyCharts, loadHistory } from "./chart.js";
 import { configEditor } from "./config.js";
@@ -14,7 +14,7 @@ import { farmShares } from "./farm.js";
 import { findingList } from "./overview.js";
 import { storageTab } from "./storage.js";
 import { commandButton, healthSummary, isOffered, moduleBadges, moduleFacts, moduleRegion } from "./summary.js";
-import { badge, card, icon, stateBadge, table, time } from "./widgets.js";
+import { badge, card, icon, prose, stateBadge, table, time } from "./widgets.js";
 
 /** @param {Api.Module} module */
 const actions = (module) => [
@@ -32,8 +32,8 @@ const memberBox = (member) => h("section", { class: member.reachable ? "node" : 
   h("header", {}, icon("server"), h("h3", {}, member.node), member.node_maintenance && badge("warning", t("maintenance")), stateBadge(member)),
   h("p", { lang: "en" }, member.reason),
   member.reachable && [
-    member.trouble && h("p", { class: "callout warning", lang: "en" }, member.trouble.why),
-    member.said && h("pre", { lang: "en" }, member.said),
+    member.trouble && h("p", { class: "callout warning" }, `${t("earlier_failure")} `, h("span", { lang: "en" }, prose(member.trouble.why))),
+    member.said && !member.trouble?.why.includes(member.said) && h("pre", { lang: "en" }, member.said),
     member.congestion && h("p", { class: "callout warning" },
       t("congested", { size: formatSize(member.congestion.bytes), time: formatDuration(member.congestion.seconds) })),
     h("p", { class: "quiet" }, member.data && `${translateCode("data.", member.data)} · `, member.since && [t("since"), " ", time(member.since)]),
@@ -49,26 +49,28 @@ export function members(module) {
     boxes[0],
     h("div", { class: "links" },
       h("div", { class: `link ${tone}` }, h("span", {}, `${t("replication")}: ${t(label)}`)),
-      lag && h("small", { id: "lag" }, t("lag", { size: formatSize(lag.bytes), time: formatDuration(lag.seconds) }))),
+      lag && label !== "disconnected" && h("small", { id: "lag" }, t("lag", { size: formatSize(lag.bytes), time: formatDuration(lag.seconds) }))),
     boxes[1]);
 }
 
 /** @param {Api.Module} module */
 function checks(module) {
-  const result = (/** @type {Api.Check} */ { ok, unconfirmed }) => {
+  const result = (/** @type {Api.Check} */ { ok, unconfirmed, output }) => {
+    // A restart of the application resets the result, but keeps the output of the last failure.
+    if (ok == null && unconfirmed && output) return badge("warning", t("check_failed_before"));
     if (ok == null) return badge("neutral", t("check_not_run"));
     return !ok ? badge("critical", t("check_fails")) : unconfirmed ? badge("warning", t("check_unconfirmed")) : badge("ok", t("check_passes"));
   };
   const row = (/** @type {Api.Check} */ check) => [
-    h("strong", {}, check.name),
-    check.node ?? module.node,
+    h("strong", { class: "name" }, check.name),
+    h("span", { class: "name" }, check.node ?? module.node),
     result(check),
-    [check.since && time(check.since), (!check.ok || check.unconfirmed) && check.output && h("pre", { lang: "en" }, check.output)],
+    [check.since && h("span", { class: "quiet" }, t("since"), " ", time(check.since)), (!check.ok || check.unconfirmed) && check.output && h("pre", { lang: "en" }, check.output)],
   ];
   return module.checks.length > 0 && h("section", { class: "card", id: "checks" },
     h("header", {}, h("h2", {}, t("checks")),
       hasRole("admin") && h("a", { class: "actions", id: "edit-checks", href: buildLink("module", module.name, "config") }, t("edit_checks"))),
-    table([t("name"), t("node"), t("result"), t("since_heading")], module.checks.map(row)));
+    table([t("name"), t("node"), t("result"), t("details")], module.checks.map(row)));
 }
 
 /** @param {Api.Module} module */
@@ -101,7 +103,7 @@ function summaryTab(name) {
   return withPolling(HISTORY_PAUSE_MS, load, withEvents(name, [
     moduleRegion(name, healthSummary),
     runningTasks(name),
-    region(() => findingList((state.status?.to_look_at ?? []).filter(({ module }) => module === name))),
+    region(() => findingList(listFindings(name))),
     card(t("nodes"), moduleRegion(name, members), moduleRegion(name, moduleFacts), region(() => historyCharts(name))),
     moduleRegion(name, farmShares),
     moduleRegion(name, checks),

@@ -1,13 +1,14 @@
 // The last steps of the setup: a new module, its initial data, and a test switchover.
 import { request } from "../api.js";
 import { attempt, confirmAction, describeError, onSubmit } from "../dialog.js";
-import { byId, h, keyedRegion, setContent } from "../dom.js";
+import { byId, h, keyedRegion, region, setContent } from "../dom.js";
 import { t, translateCode } from "../i18n.js";
-import { isUninitialized } from "../model.js";
+import { getHealth, isUninitialized } from "../model.js";
 import { buildLink } from "../router.js";
-import { findModule } from "../state.js";
+import { findModule, listFindings } from "../state.js";
 import { runningTasks, withEvents } from "./activity.js";
 import { members } from "./module.js";
+import { findingList } from "./overview.js";
 import { commandButton, healthSummary, moduleRegion, remedyButton } from "./summary.js";
 import { card, field, prose, selectField, setupHeading } from "./widgets.js";
 
@@ -128,9 +129,18 @@ export function firstStartScreen(name) {
   let from;
   const renderTest = (/** @type {Api.Module} */ module) => {
     const to = module.nodes.find((member) => member.state === "PRIM" && member.readiness === "ready")?.node;
-    if (!to || !module.can_fail_over.now) return null;
+    if (!to) return null;
     from ??= to;
-    if (from === to) return h("section", { class: "card" }, h("p", {}, t("proof_how")), commandButton(module, "swap", { style: "primary" }));
+    if (from === to) {
+      return module.can_fail_over.now && h("section", { class: "card" }, h("p", {}, t("proof_how")), commandButton(module, "swap", { style: "primary" }));
+    }
+    // Only an OK summary shows that the checks pass on the new primary.
+    if (getHealth(module).level !== "ok") {
+      return h("section", { class: "card" }, h("p", {}, t("not_proved", { name, from, to })),
+        h("div", { class: "row" },
+          commandButton(module, "swap", { label: t("switch_to", { node: from }) }),
+          h("a", { class: "button", href: buildLink("module", name) }, t("details"))));
+    }
     return h("section", { class: "card" },
       h("p", { role: "status" }, h("strong", {}, t("proved", { name, from, to }))),
       h("div", { class: "row" },
@@ -148,7 +158,8 @@ export function firstStartScreen(name) {
       step === "side"
         ? h("section", { class: "card" }, h("p", {}, t("side_how")),
           moduleRegion(name, (module) => remedyButton(module, "first_start") || healthSummary(module)))
-        : withEvents(name, [moduleRegion(name, renderTest), moduleRegion(name, healthSummary), runningTasks(name), card(t("nodes"), moduleRegion(name, members))]),
+        : withEvents(name, [moduleRegion(name, renderTest), moduleRegion(name, healthSummary), runningTasks(name),
+          region(() => findingList(listFindings(name))), card(t("nodes"), moduleRegion(name, members))]),
     ];
   });
 }

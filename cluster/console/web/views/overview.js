@@ -1,8 +1,9 @@
 // The overview of the cluster.
+import { request } from "../api.js";
 import { h, keyedRegion, refresh, region, withPolling } from "../dom.js";
 import { formatSize } from "../format.js";
 import { t } from "../i18n.js";
-import { findBackupStatus, findSwitchoverTarget, getHealth, selectWorstLevel, sortBySeverity } from "../model.js";
+import { findBackupStatus, findSwitchoverTarget, getHealth, selectWorstLevel, sortBySeverity, sortFindings } from "../model.js";
 import { buildLink } from "../router.js";
 import { findModule, getDetails, hasRole, state } from "../state.js";
 import { recentActivity, runningTasks, withEvents } from "./activity.js";
@@ -44,7 +45,7 @@ function tiles({ modules, nodes }) {
  * @param {Api.Finding[]} findings
  */
 export function findingList(findings) {
-  const rows = findings.map(({ level, code, module: name, text }) => {
+  const rows = sortFindings(findings).map(({ level, code, module: name, text }) => {
     const module = findModule(name);
     if (module && getHealth(module).code === code) return null;
     const href = buildLink("module", name, /^(kept|backup_)/.test(code) ? "storage" : "");
@@ -76,8 +77,17 @@ const moduleCard = (name) => h("section", { class: "card", id: `card-${name}` },
   moduleRegion(name, moduleFacts),
   region(() => historyCharts(name)));
 
-const noModules = () => h("section", { class: "card empty" },
+/** @param {Api.Cluster} status */
+const noModules = ({ warnings }) => warnings.every(({ code }) => code !== "module_not_loaded") && h("section", { class: "card empty" },
   h("p", {}, t("no_modules")), hasRole("admin") && h("a", { class: "button primary", href: buildLink("setup") }, t("add_module")));
+
+/** A login by link is valid on one node only, so without a user the console is lost with that node. */
+function missingUserWarning() {
+  const element = h("div", { class: "region" });
+  const warning = h("p", { class: "callout" }, t("user_needed"), " ", h("a", { href: buildLink("settings") }, t("add_user")));
+  request("GET /users").then(({ users }) => users.length === 0 && element.append(warning), () => {});
+  return element;
+}
 
 /** Loads one history at a time, because the node serves only one such request at a time. */
 async function loadHistories() {
@@ -88,9 +98,10 @@ async function loadHistories() {
 export const overviewScreen = (cluster) => withPolling(HISTORY_PAUSE_MS, loadHistories, withEvents(undefined, [
   h("header", {}, h("h1", {}, cluster), statusRegion((status) => levelBadge(rateCluster(status)))),
   statusRegion(problemBanners),
+  hasRole("admin") && missingUserWarning(),
   statusRegion(tiles),
-  card(t("topology"), statusRegion(topology)),
   statusRegion(({ to_look_at }) => findingList(to_look_at ?? [])),
-  keyedRegion(() => (state.status?.modules ?? []).map(({ name }) => name), (names) => (names.length > 0 ? names.map(moduleCard) : noModules())),
+  card(t("topology"), statusRegion(topology)),
+  keyedRegion(() => (state.status?.modules ?? []).map(({ name }) => name), (names) => (names.length > 0 ? names.map(moduleCard) : statusRegion(noModules))),
   recentActivity(),
 ]));

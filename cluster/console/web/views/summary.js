@@ -3,7 +3,7 @@ import { chooseInitialData, labelCommand, previewCommand, previewNodeMaintenance
 import { h, region } from "../dom.js";
 import { formatDuration } from "../format.js";
 import { t, translateCode } from "../i18n.js";
-import { findBackupStatus, getHealth, isInMaintenance, isUninitialized, isValidCommand } from "../model.js";
+import { findBackupStatus, findNodeInMaintenance, getHealth, isInMaintenance, isUninitialized, isValidCommand } from "../model.js";
 import { findModule, getDetails, hasRole, state } from "../state.js";
 import { badge, copyable, facts, levelBadge, prose, spaceGauge, time } from "./widgets.js";
 
@@ -23,6 +23,7 @@ const REMEDIES = {
   failover_off: ["failover", { on: true }],
   gave_up: ["reset"],
   maintenance: ["maintenance", { on: false }],
+  newest_stopped: ["start"],
   peer_gave_up: ["reset"],
   peer_stopped: ["start"],
   promotion_waits: ["promote"],
@@ -74,8 +75,8 @@ export function remedyButton(module, code) {
     return isOffered(module, "promote") && module.nodes.every((member) => member.reachable) &&
       h("button", { id, class: "primary", onclick: () => chooseInitialData(module.name) }, t("choose_data"));
   }
-  const maintained = module.nodes.find((member) => member.reachable && member.node_maintenance)?.node;
-  if (code === "node_maintenance" && maintained && isOffered(module, "maintenance")) {
+  const maintained = findNodeInMaintenance(module);
+  if (["node_maintenance", "newest_stopped"].includes(code) && maintained && isOffered(module, "maintenance")) {
     return h("button", { id, class: "primary", onclick: () => previewNodeMaintenance(maintained, false) }, t("end_node_maintenance", { node: maintained }));
   }
   const [verb, input] = REMEDIES[code] ?? [];
@@ -101,7 +102,7 @@ export function healthSummary(module) {
   return h("section", { class: `callout health ${level}` },
     h("div", { lang: "en" }, h("p", {}, h("strong", {}, prose(what))), lost && h("p", {}, prose(lost)), todo && h("p", {}, prose(todo))),
     resync && h("div", { class: "gauge" }, h("progress", { max: total || 1, value: done, "aria-label": t("resync") }),
-      h("span", {}, resync.eta_seconds == null ? t("resync") : t("time_left", { time: formatDuration(resync.eta_seconds) }))),
+      h("span", {}, !resync.eta_seconds ? t("resync") : t("time_left", { time: formatDuration(resync.eta_seconds) }))),
     remedyButton(module, code));
 }
 

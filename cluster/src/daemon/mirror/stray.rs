@@ -4,6 +4,7 @@
 //! manager, and is only reported.
 
 use super::Mirror;
+use cluster_config::check::is_own_address_in_network;
 use cluster_core::failover::{ReasonCode, State};
 use cluster_core::heartbeat::Presence;
 use std::time::{Duration, Instant};
@@ -29,7 +30,11 @@ impl Mirror {
             };
             // A mistake in module.toml must not cost this node its own address.
             let local = config.control_addresses_of(config.local_id, |_| true);
-            if local.iter().any(|local| local.ip() == ip) {
+            let is_found_by_subnet = (self.module.virtual_ips.iter())
+                .any(|one| one.address == ip && one.interface.is_none());
+            if local.iter().any(|local| local.ip() == ip)
+                || is_found_by_subnet && is_own_address_in_network(ip)
+            {
                 continue;
             }
             let (text, code, pause) = match manager.remove_stray_address(&address) {

@@ -130,6 +130,7 @@ fn check_node(
         return Err(build_failure(node, reason, &error.hint));
     }
     (modules.iter()).try_for_each(|module| check_added_directories(node, module))?;
+    (modules.iter()).try_for_each(|module| check_added_addresses(node, module))?;
     check_cluster_key(node, cluster)?;
     check_quorum(node, cluster)?;
     let warnings = findings.iter().filter(has_severity(Severity::Warning));
@@ -169,6 +170,28 @@ fn check_added_directories(node: &Node, module: &Module) -> Result<(), Failure> 
         )),
         None => Ok(()),
     }
+}
+
+/// Rejects a new virtual IP of a running module that is already in use on this node, because the
+/// module would remove it at once or at the next switchover.
+fn check_added_addresses(node: &Node, module: &Module) -> Result<(), Failure> {
+    let is_started = node.status_store.desired_state(&module.name).started;
+    let Some(running) = node.modules.get(&module.name).filter(|_| is_started) else {
+        return Ok(());
+    };
+    let added = module.virtual_ips.iter().filter(|ip| {
+        ip.script.is_none()
+            && (running.module.virtual_ips.iter()).all(|old| old.address != ip.address)
+    });
+    let mut in_use = added.filter_map(|ip| node.addresses.find_local_address(ip.address));
+    in_use.next().map_or(Ok(()), |address| {
+        let reason = format!(
+            "the new virtual IP {} of {} is already in use on {}",
+            address.ip, module.name, address.interface
+        );
+        let hint = "choose an unused address, or first remove this one from the node";
+        Err(build_failure(node, reason, hint))
+    })
 }
 
 /// Rejects a new cluster key, with which this node could lose contact with the others.

@@ -8,11 +8,12 @@ use super::{
     require_known_state, switchover,
 };
 use crate::api::{
-    ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
-    SCHEMA, ShutdownResponse,
+    ClientOwners, CommandResponse, ConsoleLink, EngineRequest, EngineResponse, ModuleCommand,
+    NodeFailure, NodeOutcome, Request, SCHEMA, ShutdownResponse,
 };
 use crate::daemon::auxiliary::Feature;
 use crate::daemon::operator;
+use crate::health::data_loss::describe_promotion_loss;
 use crate::health::preview::{describe_last_outage, describe_steps_for_command_preview};
 use crate::health::snapshot::build_snapshot_warning_before_promotion;
 use cluster_config::{Module, ModuleKind};
@@ -20,7 +21,7 @@ use cluster_core::NodeId;
 use cluster_core::failover::{Accept, Command, ReasonCode, State};
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl::engine::control;
-use fsrepl::engine::control::api::RestoreResponse;
+use fsrepl::engine::control::api::{ConflictCopies, RestoreResponse};
 use fsrepl::engine::offline_edits::EditRecord;
 use fsrepl_types::report::{Failure, FailureKind};
 use std::net::{IpAddr, SocketAddr};
@@ -144,8 +145,33 @@ pub fn route_command(
         response.chain =
             describe_steps_for_command_preview(&status, request, &response.nodes, failback_node);
         response.last_time = describe_last_outage(&status, &response.nodes);
+        if let (Request::Promote(_), Some(accept), [target]) =
+            (request, args.accept, &response.nodes[..])
+            && accept != Accept::First
+        {
+            let copies = query_conflict_copies(node, module, &target.node);
+            response.loss = Some(describe_promotion_loss(
+                accept,
+                &status,
+                &target.node,
+                &copies,
+            ));
+        }
     }
     Ok(response)
+}
+
+/// Returns the conflict copies on the node `target`, or none if it does not respond.
+fn query_conflict_copies(node: &Arc<Node>, module: &str, target: &str) -> ConflictCopies {
+    let request = Request::Engine(EngineRequest {
+        module: module.to_owned(),
+        node: Some(target.to_owned()),
+        directory: None,
+        request: control::api::Request::ListConflictCopies {},
+    });
+    (operator::dispatch_request(node, request).ok())
+        .and_then(|value| serde_json::from_value::<EngineResponse<ConflictCopies>>(value).ok())
+        .map_or_else(ConflictCopies::default, |response| response.answer)
 }
 
 fn run_command_on_node(
@@ -565,19 +591,7 @@ pub fn find_farm_servers_for_client(
         .get(module)
         .cloned()
         .ok_or_else(|| operator::build_unknown_module_failure(node, module))?;
-    let without_port = || client.parse::<IpAddr>().ok().map(|ip| (ip, None));
-    let parsed = client
-        .parse::<SocketAddr>()
-        .ok()
-        .map(|client| (client.ip(), Some(client.port())))
-        .or_else(without_port);
-    let (ip, port) = parsed.ok_or_else(|| {
-        build_usage_failure(
-            operation,
-            format!("`{client}` is not a valid address"),
-            "specify the client as IP or IP:PORT",
-        )
-    })?;
+    let (ip, port) = parse_client(&client)?;
     let has_only_other_family = node.modules.get(module).is_some_and(|handle| {
         let addresses = &handle.module.virtual_ips;
         !addresses.is_empty()
@@ -603,5 +617,17 @@ pub fn find_farm_servers_for_client(
         schema: SCHEMA,
         client,
         rules,
+    })
+}
+
+/// Parses the address of a farm's client, whose port is optional.
+pub fn parse_client(client: &str) -> Result<(IpAddr, Option<u16>), Failure> {
+    let with_port = (client.parse::<SocketAddr>()).map(|client| (client.ip(), Some(client.port())));
+    (with_port.or_else(|_| client.parse().map(|ip| (ip, None)))).map_err(|_| {
+        build_usage_failure(
+            "cannot determine which farm server handles the client",
+            format!("`{client}` is not a valid address"),
+            "specify the client as IP or IP:PORT",
+        )
     })
 }

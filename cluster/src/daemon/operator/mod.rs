@@ -3,7 +3,7 @@
 pub mod apply;
 mod apply_preview;
 pub mod backup;
-mod commands;
+pub(super) mod commands;
 mod config;
 pub mod create;
 mod engine;

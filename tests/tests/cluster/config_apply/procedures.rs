@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use tests::cluster::setup::render_witness_quorum_toml;
-use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
+use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
@@ -315,6 +315,47 @@ fn dependent_module_is_interrupted_only_together_with_its_dependency() {
         a.edit_module(|text| text.replace("ack = \"memory\"", "ack = \"disk\""));
         let output = bench.apply_with_interruption("restart a dependency", 0);
         assert!(output.contains("a module that it needs"), "{output}");
+        bench.finish();
+    });
+}
+
+/// Regression test: a node's own address was accepted as a virtual IP and then removed from it, and
+/// the removal of a virtual IP was planned as free of interruptions.
+#[test]
+fn address_in_use_is_refused_and_a_removal_needs_confirmation() {
+    run_scenario("c-apply-address", SCENARIO_TIMEOUT, |lab| {
+        let bench = Bench::start(lab, "c-apply-address", with_witness());
+        let [a, b] = &bench.site.nodes;
+        let (original, pids) = (read_module(a), bench.list_pids());
+        let apply_with_address = |address: &str| {
+            let table = format!("[[virtual_ip]]\nname = \"b\"\naddress = \"{address}\"\n");
+            a.edit_module(|_| original.clone() + &table);
+            a.try_run_cli(["config", "apply"])
+        };
+        let add_address = |node: &Node, address: &str| {
+            let interface = node.interface_name(0);
+            (node.host).run(["ip", "address", "add", address, "dev", &interface]);
+        };
+        add_address(a, "192.0.2.1/24");
+        add_address(b, "192.0.2.2/24");
+        add_address(b, "192.0.2.3/24");
+        for (address, cause) in [("192.0.2.2/24", "own address"), ("192.0.2.3/24", "in use")] {
+            let (code, output) = apply_with_address(address);
+            assert!(code == Some(2) && output.contains(cause), "{output}");
+            assert!(b.host.run(["ip", "address"]).contains(address));
+        }
+
+        let (code, output) = apply_with_address("192.0.2.4/24");
+        assert_eq!(code, Some(0), "{output}");
+        a.edit_module(|_| original.clone());
+        let (code, output) = a.try_run_cli(["config", "apply"]);
+        assert!(
+            code == Some(3) && output.contains("disconnected"),
+            "{output}"
+        );
+        a.run_cli(["config", "apply", "--yes"]);
+        assert!(!a.host.run(["ip", "address"]).contains("192.0.2.4/"));
+        assert_eq!(bench.list_pids(), pids);
         bench.finish();
     });
 }

@@ -137,6 +137,60 @@ tests:
         exp_samples:
           - { labels: '{alertname="UnderstudyModuleDegraded"}', value: 1 }
 
+  - name: an application that fails after every start
+    interval: 1m
+    input_series:
+      - series: 'up{job="understudy",instance="a"}'
+        values: 1x130
+      - series: 'understudy_module_health_level{job="understudy",instance="a",module="db"}'
+        values: 1 2 1 2 1 2 1 2 1 2 1 2 1 2 1 2 1 2 0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="UnderstudyModuleUnstable"}', value: 1 }
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="UnderstudyModuleUnstable"}', value: 1 }
+          - { labels: '{alertname="UnderstudyModuleDegraded"}', value: 1 }
+      - expr: *firing
+        eval_time: 35m
+        exp_samples: []
+
+  - name: both nodes are in maintenance
+    interval: 1m
+    input_series:
+      - series: 'up{job="understudy",instance="a"}'
+        values: 1x130
+      - series: 'understudy_module_health_level{job="understudy",instance="a",module="db"}'
+        values: 1x30
+      - series: 'understudy_module_health_info{job="understudy",instance="a",module="db",code="node_maintenance"}'
+        values: 1x30
+      - series: 'understudy_module_role{job="understudy",instance="a",module="db",role="primary"}'
+        values: 0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="UnderstudyModuleDegraded"}', value: 1 }
+
+  - name: a module has failed to load
+    interval: 1m
+    input_series:
+      - series: 'up{job="understudy",instance="a"}'
+        values: 1x130
+      - series: 'understudy_finding{job="understudy",instance="a",code="module_not_loaded",level="critical"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="UnderstudyModuleNotLoaded"}', value: 1 }
+
   - name: two primaries
     interval: 1m
     input_series:

@@ -56,11 +56,11 @@ pub(super) const SUITE: Suite = Suite {
     cases: &[
         Case {
             keys: "virtual_ip.address",
-            class: Live,
+            class: Swap,
             change: |rig| set_address(rig, "address = '$NET.101/24'"),
             observe: |rig| {
-                assert_ne!(show_address(rig, 0, "$NET.101"), "");
-                assert_eq!(show_address(rig, 0, "$NET.100"), "");
+                assert_ne!(show_address(rig, rig.primary(), "$NET.101"), "");
+                (0..2).for_each(|index| assert_eq!(show_address(rig, index, "$NET.100"), ""));
             },
         },
         Case {
