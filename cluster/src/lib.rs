@@ -26,6 +26,7 @@ pub mod io_queue;
 pub mod module;
 pub mod net;
 pub mod redaction;
+mod shared_value;
 pub mod support;
 mod watchdog;
 pub mod witness;

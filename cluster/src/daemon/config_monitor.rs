@@ -129,7 +129,7 @@ impl Cache {
             pending: pending.collect(),
             omitted,
         };
-        let previous = std::mem::replace(&mut *node.running.status.write(), status.clone());
+        let previous = node.running.status.replace(status.clone());
         if previous != status {
             node.peers.outboxes.broadcast_module_digests();
         }

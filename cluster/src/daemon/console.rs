@@ -60,6 +60,11 @@ impl DaemonHandle {
         &self.node.config.cluster
     }
 
+    /// Returns the notification settings in effect, which a reload may replace.
+    pub fn notify_config(&self) -> cluster_config::Notify {
+        self.node.running.notify.get()
+    }
+
     /// Returns this node's entry in the cluster configuration.
     pub fn local_node(&self) -> &NodeConfig {
         self.node.config.local_node()

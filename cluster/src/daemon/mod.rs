@@ -71,6 +71,7 @@ use crate::module::output::OutputLine;
 use crate::module::process::{RUNNING_COMMANDS, reap_inherited_children};
 use crate::net::heartbeats::{self, HeartbeatService, Origin};
 use crate::net::{Client, NodeIdentity, Serials, Server, SharedKeys};
+use crate::shared_value::SharedValue;
 use auxiliary::{AuxiliaryFaults, Feature};
 use cluster_config::load::load_cluster_for_startup;
 use cluster_config::{Cluster, Problem};
@@ -394,9 +395,9 @@ fn build_node(
         }
     })
     .map_err(build_startup_failure)?;
-    let digest = Arc::new(parking_lot::RwLock::new(cluster.digest.clone()));
+    let digest = SharedValue::new(cluster.digest.clone());
     let running = RunningConfig::default();
-    running.notify.write().clone_from(&cluster.notify);
+    running.notify.replace(cluster.notify.clone());
     let node_info = NodeInfo {
         config_status: running.status.clone(),
         version: options.version.clone(),

@@ -6,9 +6,9 @@ use super::module_digests::ModuleDigests;
 use super::status_store::StatusStore;
 use crate::api::status::ConfigStatus;
 use crate::net::{Client, Message};
+use crate::shared_value::SharedValue;
 use cluster_core::NodeId;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -56,9 +56,9 @@ pub struct NodeInfo {
     /// The program version.
     pub version: String,
     /// The digest of the `cluster.toml` that this daemon has loaded.
-    pub config_digest: Arc<RwLock<String>>,
+    pub config_digest: SharedValue<String>,
     /// The differences between this node's files and its running configuration.
-    pub config_status: Arc<RwLock<ConfigStatus>>,
+    pub config_status: SharedValue<ConfigStatus>,
 }
 
 impl Outboxes {
@@ -185,11 +185,11 @@ impl OutboxWorker {
         let text = |shown: &PeerStatus| {
             serde_json::to_string(shown).expect("a module's status should serialize to JSON")
         };
-        let config = self.node_info.config_status.read().clone();
+        let config = self.node_info.config_status.get();
         let message = Message::AdvertisedState {
             version,
             program: self.node_info.version.clone(),
-            config_digest: self.node_info.config_digest.read().clone(),
+            config_digest: self.node_info.config_digest.get(),
             modules: modules
                 .iter()
                 .map(|(name, shown)| (name.clone(), text(shown)))

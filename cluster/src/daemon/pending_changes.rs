@@ -144,7 +144,7 @@ pub fn list_pending_changes(node: &Node, files: &Files) -> Vec<(Option<String>, 
 /// Returns the differences between `new` and the cluster settings that the daemon uses.
 pub fn list_unapplied_cluster_keys(node: &Node, new: &Cluster) -> Vec<KeyChange> {
     let mut running = node.config.cluster.clone();
-    running.notify = node.running.notify.read().clone();
+    running.notify = node.running.notify.get();
     for member in &mut running.nodes {
         let Some(in_file) = new.node_with_id(member.id) else {
             continue;

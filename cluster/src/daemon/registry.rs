@@ -134,7 +134,7 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
         );
     }
     // Register the module before its thread starts, so that messages from other nodes find it.
-    node.modules.handles.write().insert(name.to_owned(), handle);
+    node.modules.insert(handle);
     let thread = std::thread::Builder::new().name(format!("m-{name}"));
     let spawned = match module.kind {
         ModuleKind::Mirror => {
@@ -149,7 +149,7 @@ pub fn start_module(node: &Arc<Node>, mut module: Module) -> io::Result<()> {
     };
     if let Err(err) = spawned {
         // Commands would wait for the first report of a module that has no thread.
-        node.modules.handles.write().remove(name);
+        node.modules.remove(name);
         node.status_store.remove_module(name);
         return Err(err);
     }
@@ -212,13 +212,10 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
             digest: module.digest,
             ..current
         });
-        node.modules.handles.write().insert(
-            name,
-            ModuleHandle {
-                module: module.clone(),
-                ..handle.clone()
-            },
-        );
+        node.modules.insert(ModuleHandle {
+            module: module.clone(),
+            ..handle.clone()
+        });
         let _ = handle
             .inputs
             .send(ModuleMessage::ConfigFilesChanged(module));
@@ -261,7 +258,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, mut module: Module
         module: applied.clone(),
         ..handle.clone()
     };
-    node.modules.handles.write().insert(name, updated);
+    node.modules.insert(updated);
     let _ = handle
         .inputs
         .send(ModuleMessage::ConfigFilesChanged(applied));
@@ -310,7 +307,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
              reload again"
             .into();
     }
-    if let Some(handle) = node.modules.handles.write().remove(name) {
+    if let Some(handle) = node.modules.remove(name) {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
         mirror::discard_scratch_layers(&node.config, &handle.module);
     }
@@ -338,9 +335,7 @@ pub fn format_config_problems(problems: &[cluster_config::Problem]) -> String {
 
 /// Stops the module threads. Applications and engines keep running.
 pub fn stop_module_threads(modules: &Modules) {
-    for handle in modules.handles.read().values() {
-        let _ = handle.inputs.send(ModuleMessage::Shutdown);
-    }
+    modules.send_to_all(|| ModuleMessage::Shutdown);
     // Allow writes in progress to finish.
     std::thread::sleep(Duration::from_millis(50));
 }
@@ -435,11 +430,8 @@ pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
 
 /// Wakes the mirror modules that have `ip` as a virtual IP. Does not block.
 pub fn notify_modules_of_new_address(node: &Node, ip: std::net::IpAddr) {
-    // A module that is not woken finds the address at its next tick.
-    let Some(handles) = node.modules.handles.try_read() else {
-        return;
-    };
-    for handle in handles.values() {
+    // A module whose mailbox is full finds the address at its next tick.
+    for handle in node.modules.list() {
         let module = &handle.module;
         if module.kind == ModuleKind::Mirror
             && module.virtual_ips.iter().any(|other| other.address == ip)
@@ -453,11 +445,9 @@ pub fn notify_modules_of_new_address(node: &Node, ip: std::net::IpAddr) {
 pub fn notify_modules_of_dependency_state(node: &Node) {
     let handles: Vec<ModuleHandle> = node
         .modules
-        .handles
-        .read()
-        .values()
+        .list()
+        .into_iter()
         .filter(|handle| !handle.module.depends_on.is_empty())
-        .cloned()
         .collect();
     for handle in handles {
         // A dependency that a restarted daemon is still adopting must not count as stopped.

@@ -269,7 +269,7 @@ fn stop_serving_after_being_replaced(node: &Node, by: NodeId, serial: u32) {
     let text = net::format_replaced_server_message(node.name(), serial);
     tracing::error!(reported_by = node.config.cluster.node_name(by), "{text}");
     node.peers.replaced.record(serial, &text);
-    for name in node.modules.handles.read().keys() {
+    for name in &node.modules.names() {
         node.status_store
             .log_notice(name, &text, ReasonCode::Replaced);
     }
@@ -290,9 +290,8 @@ fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
     );
     let affected: Vec<String> = node
         .modules
-        .handles
-        .read()
-        .values()
+        .list()
+        .iter()
         .filter(|handle| handle.module.nodes.contains(&of))
         .map(|handle| handle.module.name.clone())
         .collect();

@@ -125,7 +125,7 @@ fn is_pair_ready(node: &Node, module: &str, peer: NodeId, setting: OutdatedSetti
     };
     // A timeout that only the primary has raised could expire after the secondary's `promote`.
     let has_same_settings =
-        setting == OutdatedSetting::Key || remote.config_digest == *node.config.digest.read();
+        setting == OutdatedSetting::Key || remote.config_digest == node.config.digest.get();
     let local = node.status_store.local_module_status(module);
     has_same_settings
         && local.is_some_and(|local| {

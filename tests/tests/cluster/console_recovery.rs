@@ -66,7 +66,8 @@ fn cluster_forms_are_applied_and_a_failing_check_is_rolled_back() {
 
         let module_file = format!("modules/{MODULE}/module.toml");
         let original = read_on_both_nodes(&site, &module_file);
-        browser.click(&format!("//*[@id='nav-module-{MODULE}']"));
+        browser.click("//header//a[.='Overview']");
+        browser.click(&format!("//*[@id='module-{MODULE}']"));
         browser.click("//main//a[.='Configuration']");
         browser.click("//button[.='Add a check']");
         browser.click("//option[.='a process is running']");
@@ -97,7 +98,7 @@ fn outdated_node_is_promoted_only_after_the_loss_is_accepted() {
         b.wait_state("WAIT", WORK_TIMEOUT);
 
         let browser = Browser::open_as_root(&site, 1);
-        browser.click(&format!("//*[@id='nav-module-{MODULE}']"));
+        browser.click(&format!("//*[@id='module-{MODULE}']"));
         browser.click("//button[@id='promote']");
         browser.click("//dialog//button[.='Preview']");
         browser.expect_element("//*[@id='dialog-error'][contains(., 'outdated')]");

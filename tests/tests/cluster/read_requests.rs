@@ -77,3 +77,29 @@ fn status_responds_while_the_engine_is_stopped() {
         }
     });
 }
+
+/// Regression test: a status request locked the configuration's digest twice. If a reload came in
+/// between, the daemon stopped responding for good.
+#[test]
+fn reloads_during_status_requests_do_not_deadlock() {
+    const RELOADS: usize = 100;
+    run_scenario("c-reload-status", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let (node, is_done) = (&site.nodes[0], AtomicBool::new(false));
+        let send = |verb: &str| node.send_daemon_request(verb, &json!({}));
+        let result = std::thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| {
+                    while !is_done.load(SeqCst) {
+                        send("status").expect("every status request completes");
+                    }
+                });
+            }
+            let result = (0..RELOADS).try_for_each(|_| send("reload").map(drop));
+            is_done.store(true, SeqCst);
+            result
+        });
+        result.expect("every reload completes");
+        send("status").expect("the daemon still responds");
+    });
+}

@@ -95,7 +95,7 @@ pub async fn send_test_notifications(
     let results = console
         .run_blocking(Workload::Read, |daemon| {
             let outcomes = cluster::health::notify::send_test_notification(
-                &daemon.cluster().notify,
+                &daemon.notify_config(),
                 &daemon.cluster().name,
                 daemon.node_name(),
             );

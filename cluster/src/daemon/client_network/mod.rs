@@ -146,20 +146,19 @@ impl Monitor {
 
     /// Returns true if a module has been added, removed or recreated.
     fn update_modules(&mut self) -> bool {
-        let handles = self.node.modules.handles.read();
+        let handles = self.node.modules.list();
         let previous_count = self.modules.len();
         self.modules.retain(|name, watched| {
-            handles
-                .get(name)
-                .is_some_and(|handle| handle.inputs.same_channel(&watched.handle.inputs))
+            (handles.binary_search_by(|handle| handle.module.name.cmp(name)))
+                .is_ok_and(|index| handles[index].inputs.same_channel(&watched.handle.inputs))
         });
         if self.modules.len() == previous_count && handles.len() == previous_count {
             return false;
         }
         let timing = Timing::from_profile(&self.node.config.cluster.profile);
-        for (name, handle) in handles.iter() {
+        for handle in &handles {
             self.modules
-                .entry(name.clone())
+                .entry(handle.module.name.clone())
                 .or_insert_with(|| WatchedModule {
                     handle: handle.clone(),
                     placements: BTreeMap::new(),
@@ -172,7 +171,7 @@ impl Monitor {
                     reported_paths: ClientPaths::default(),
                 });
         }
-        self.mirrors = (handles.values().map(|handle| &handle.module))
+        self.mirrors = (handles.iter().map(|handle| &handle.module))
             .filter(|module| module.kind == ModuleKind::Mirror)
             .flat_map(|module| {
                 (module.virtual_ips.iter())

@@ -2,19 +2,18 @@
 
 use crate::engine::EnginePaths;
 use crate::net::NodeIdentity;
+use crate::shared_value::SharedValue;
 use cluster_config::{Cluster, Network, NodeConfig};
 use cluster_core::NodeId;
-use parking_lot::RwLock;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 /// The settings with which the daemon started. Only `digest` changes while it runs.
 pub struct LocalConfig {
     /// The cluster configuration.
     pub cluster: Cluster,
     /// The digest of the `cluster.toml` that this daemon has fully applied.
-    pub digest: Arc<RwLock<String>>,
+    pub digest: SharedValue<String>,
     /// The configuration directory.
     pub dir: PathBuf,
     /// This node's ID.

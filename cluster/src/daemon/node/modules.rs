@@ -61,8 +61,9 @@ pub trait LocalFarm: Send + Sync {
 
 /// The modules that run on this node, and the delivery of messages to their threads.
 pub struct Modules {
-    /// The handle of each module, by name.
-    pub handles: RwLock<BTreeMap<String, ModuleHandle>>,
+    /// The handle of each module, by name. The lock is never held while waiting for a mailbox, because
+    /// the module's thread may need it in order to proceed.
+    handles: RwLock<BTreeMap<String, ModuleHandle>>,
     /// The query interface of each farm, by name.
     pub farms: Mutex<BTreeMap<String, Arc<dyn LocalFarm>>>,
     local_id: NodeId,
@@ -114,6 +115,18 @@ impl Modules {
         self.handles.read().get(name).cloned()
     }
 
+    /// Adds a module, or replaces its handle.
+    pub fn insert(&self, handle: ModuleHandle) {
+        self.handles
+            .write()
+            .insert(handle.module.name.clone(), handle);
+    }
+
+    /// Removes a module, and returns its handle.
+    pub fn remove(&self, name: &str) -> Option<ModuleHandle> {
+        self.handles.write().remove(name)
+    }
+
     /// Returns the handles of all modules, ordered by name.
     pub fn list(&self) -> Vec<ModuleHandle> {
         self.handles.read().values().cloned().collect()
@@ -126,7 +139,7 @@ impl Modules {
 
     /// Sends a message to every module.
     pub fn send_to_all(&self, input: impl Fn() -> ModuleMessage) {
-        for handle in self.handles.read().values() {
+        for handle in self.list() {
             let _ = handle.inputs.send(input());
         }
     }
@@ -134,9 +147,8 @@ impl Modules {
     /// Sends a message to every mirror module whose other node is `peer`.
     fn send_to_modules_mirrored_with(&self, peer: NodeId, input: impl Fn() -> ModuleMessage) {
         for handle in self
-            .handles
-            .read()
-            .values()
+            .list()
+            .iter()
             .filter(|handle| handle.peer_of(self.local_id) == Some(peer))
         {
             let _ = handle.inputs.send(input());

@@ -5,9 +5,10 @@ use super::engine_cache::EngineCache;
 use crate::api::status::ConfigStatus;
 use crate::engine::RunningSettings;
 use crate::io_queue::IoQueue;
+use crate::shared_value::SharedValue;
 use cluster_config::Notify;
 use fsrepl::event_flag::EventFlag;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -18,11 +19,11 @@ use std::time::Instant;
 #[derive(Default)]
 pub struct RunningConfig {
     /// The notification channels in use.
-    pub notify: RwLock<Notify>,
+    pub notify: SharedValue<Notify>,
     /// The number of reloads so far.
     pub reloads: AtomicU64,
     /// The result of the last comparison, which is also sent to the other nodes.
-    pub status: Arc<RwLock<ConfigStatus>>,
+    pub status: SharedValue<ConfigStatus>,
     /// The settings that each module's engine has reported.
     pub engines: EngineCache<RunningSettings>,
     /// Wakes the thread that reopens outdated replication sessions.

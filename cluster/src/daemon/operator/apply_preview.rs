@@ -114,7 +114,7 @@ fn check_node(
             && running.is_none_or(|handle| handle.module.digest != module.digest)
     });
     (modules.iter_mut()).for_each(|module| module.resolve_volume_directories(state));
-    let has_cluster_changed = cluster.digest != *node.config.digest.read();
+    let has_cluster_changed = cluster.digest != node.config.digest.get();
     let mut findings = match has_cluster_changed {
         true => check::check_local_node(cluster, &modules, local),
         false => modules.iter().flat_map(check::check_module).collect(),
@@ -134,9 +134,31 @@ fn check_node(
     check_cluster_key(node, cluster)?;
     check_quorum(node, cluster)?;
     let warnings = findings.iter().filter(has_severity(Severity::Warning));
+    let failbacks = (modules.iter()).filter_map(|module| announce_failback(node, cluster, module));
     Ok(warnings
         .map(|finding| format!("{}: {}", finding.subject, finding.text))
+        .chain(failbacks)
         .collect())
+}
+
+/// Returns a warning if the change makes a mirror that is primary here fail back. That happens only
+/// after the change is complete, so it is not one of the plan's steps.
+fn announce_failback(node: &Node, cluster: &Cluster, module: &Module) -> Option<String> {
+    let find_destination = |module: &Module| module.preferred.filter(|_| module.failback);
+    let destination = find_destination(module).filter(|id| *id != node.config.local_id)?;
+    let state = node
+        .status_store
+        .local_module_status(&module.name)?
+        .state
+        .known()?;
+    let is_new = find_destination(&node.modules.get(&module.name)?.module) != Some(destination);
+    (is_new && state.is_primary()).then(|| {
+        format!(
+            "{} will later fail back to {}, which interrupts it like a switchover",
+            module.name,
+            cluster.node_name(destination)
+        )
+    })
 }
 
 /// Rejects a new directory that has files on the secondary, which would refuse to replicate.

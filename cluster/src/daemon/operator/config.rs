@@ -176,9 +176,8 @@ fn diff_config_with_node(
 pub fn collect_local_facts_for_node_comparison(node: &Node) -> NodeFacts {
     let modules: Vec<Module> = node
         .modules
-        .handles
-        .read()
-        .values()
+        .list()
+        .iter()
         .map(|handle| (*handle.module).clone())
         .collect();
     let facts = cluster_config::compare::collect_node_properties_for_comparison(
@@ -190,7 +189,7 @@ pub fn collect_local_facts_for_node_comparison(node: &Node) -> NodeFacts {
     NodeFacts {
         // Do not use the digest in `node.config.cluster`: it dates from the daemon's start, and
         // `understudy node replace` may have edited `cluster.toml` since.
-        cluster: node.config.digest.read().clone(),
+        cluster: node.config.digest.get(),
         ..facts
     }
 }
@@ -316,11 +315,9 @@ fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
     }
     let gone: Vec<String> = node
         .modules
-        .handles
-        .read()
-        .keys()
+        .names()
+        .into_iter()
         .filter(|name| !names.contains(name))
-        .cloned()
         .collect();
     changes.extend(gone.iter().map(|name| {
         change(
@@ -335,13 +332,13 @@ fn apply_files(node: &Arc<Node>) -> Result<Vec<ConfigChange>, Failure> {
     node.notify
         .configure_channels(&cluster.notify)
         .map_err(|err| build_config_failure("cannot configure notifications", err))?;
-    node.running.notify.write().clone_from(&cluster.notify);
+    node.running.notify.replace(cluster.notify.clone());
     for key in super::keys::reload_keys(node)? {
         let text = format!("{key}: the new keys take effect now");
         changes.push(change("cluster.toml", text));
     }
     if list_unapplied_cluster_keys(node, &cluster).is_empty() {
-        node.config.digest.write().clone_from(&cluster.digest);
+        node.config.digest.replace(cluster.digest.clone());
     }
     node.peers.outboxes.broadcast_module_digests();
     Ok(changes)
@@ -506,7 +503,7 @@ pub fn record_node_replacement(
     // applied only if the file had no other unapplied changes, so that such changes still show as a
     // difference.
     let current = cluster_config::load_cluster(&node.config.dir)
-        .is_ok_and(|file| file.digest == *node.config.digest.read());
+        .is_ok_and(|file| file.digest == node.config.digest.get());
     let (applied, before) = (&node.changes.applied, collect_config_files(&node.config));
     let cluster = cluster_config::edit::set_node_serial(&node.config.dir, name, serial)
         .map_err(|err| failed(err.to_string()))?;
@@ -519,7 +516,7 @@ pub fn record_node_replacement(
         }
     }
     if current {
-        node.config.digest.write().clone_from(&cluster.digest);
+        node.config.digest.replace(cluster.digest.clone());
         node.peers
             .clients
             .keys()
@@ -534,11 +531,9 @@ pub fn record_node_replacement(
     node.status_store.forget_node(target);
     let mirrors: Vec<ModuleHandle> = node
         .modules
-        .handles
-        .read()
-        .values()
+        .list()
+        .into_iter()
         .filter(|handle| handle.peer_of(node.config.local_id) == Some(target))
-        .cloned()
         .collect();
     let mut modules = Vec::new();
     for handle in mirrors {

@@ -215,7 +215,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
             node: node.name().to_owned(),
             version: node.config.version.clone(),
             pid: std::process::id(),
-            config_digest: node.config.digest.read().clone(),
+            config_digest: node.config.digest.get(),
         }),
         other => Err(build_usage_failure(
             format!("cannot run the command `{}`", other.command_name()),

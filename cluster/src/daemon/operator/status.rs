@@ -224,7 +224,7 @@ fn build_status(
         cluster: node.config.cluster.name.clone(),
         node: node.name().to_owned(),
         version: node.config.version.clone(),
-        config_digest: node.config.digest.read().clone(),
+        config_digest: node.config.digest.get(),
         modules: wanted
             .filter_map(|handle| {
                 local_modules
@@ -325,7 +325,7 @@ fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
             node: name.to_owned(),
             reachable: is_reachable(node, id),
             config: match &other {
-                _ if is_local => node.running.status.read().clone(),
+                _ if is_local => node.running.status.get(),
                 Some(other) => other.config.clone(),
                 None => api::ConfigStatus::default(),
             },
@@ -335,7 +335,7 @@ fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
                 other.as_ref().map(|other| other.version.clone())
             },
             config_digest: if is_local {
-                Some(node.config.digest.read().clone())
+                Some(node.config.digest.get())
             } else {
                 other.map(|other| other.config_digest.clone())
             },

@@ -359,3 +359,24 @@ fn address_in_use_is_refused_and_a_removal_needs_confirmation() {
         bench.finish();
     });
 }
+
+#[test]
+fn plan_announces_the_failback_that_a_change_causes() {
+    run_scenario("c-apply-failback", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let (a, original) = (&site.nodes[0], read_module(&site.nodes[0]));
+        let is_setting =
+            |line: &&str| line.starts_with("preferred_node") || line.starts_with("failback");
+        let rest: Vec<_> = original.lines().filter(|line| !is_setting(line)).collect();
+        for (node, is_announced) in [("a", false), ("b", true)] {
+            a.edit_module(|_| {
+                format!(
+                    "preferred_node = '{node}'\nfailback = true\n{}",
+                    rest.join("\n")
+                )
+            });
+            let plan = a.run_cli(["config", "apply", "--dry-run"]);
+            assert_eq!(plan.contains("fail back"), is_announced, "{plan}");
+        }
+    });
+}
