@@ -38,9 +38,17 @@ groups:
           summary: "{{ $labels.module }} is not available to its clients"
           description: "`understudy status {{ $labels.module }}` shows the cause and the next step."
 
-      # An application that fails after every start never stays critical for a minute.
+      # An application that fails after every start never stays critical for a minute. Switchovers
+      # alone, whose code is `moving`, do not count.
       - alert: UnderstudyModuleUnstable
-        expr: changes((min by (job, module) (understudy_module_health_level) == bool 2)[15m:15s]) >= 5
+        expr: |
+          changes((min by (job, module) (understudy_module_health_level) == bool 2)[15m:15s]) >= 5
+          and on (job, module) last_over_time(
+            (
+              understudy_module_health_level == 2
+              unless on (job, instance, module) understudy_module_health_info{code="moving"}
+            )[15m:15s]
+          )
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.module }} has been unavailable three times in 15 minutes"

@@ -22,10 +22,11 @@ test("only valid commands are offered", () => {
 });
 
 test("promotion is not offered while a node is serving or starting", () => {
-  const nodes = [member("PRIM", { reachable: false }), member("SECOND")];
-  for (const code of ["daemon_gone", "moving"]) {
-    assert.equal(isValidCommand({ kind: "mirror", nodes, verdict: { code } }, "promote"), false, code);
-  }
+  const isOffered = (code, reachable) =>
+    isValidCommand({ kind: "mirror", nodes: [member("WAIT", { reachable }), member("WAIT")], verdict: { code } }, "promote");
+  assert.equal(isOffered("daemon_gone", false), false);
+  assert.equal(isOffered("moving", true), false);
+  assert.equal(isOffered("moving", false), true);
 });
 
 test("the link is in sync whenever both engines are connected and current", () => {

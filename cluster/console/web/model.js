@@ -90,8 +90,9 @@ export function isValidCommand(module, verb) {
       return findSwitchoverTarget(module) !== undefined;
     case "promote": {
       const isContested = ["split", "peer_split", "both_serve"].includes(code);
-      // In these cases a node is serving or about to serve, so a promotion would be refused.
-      const hasPrimary = module.nodes.some(isServing) || ["daemon_gone", "moving"].includes(code);
+      // A node that waits for an unreachable quorum is also `moving`, but may need a promotion.
+      const isStarting = code === "moving" && module.nodes.every((member) => member.reachable);
+      const hasPrimary = module.nodes.some(isServing) || code === "daemon_gone" || isStarting;
       // Only the first promotion also starts a stopped node.
       const hasCandidate = available.some((member) => member.state !== "STOP" || isUninitialized(module));
       return module.kind === "mirror" && hasCandidate && (isContested || !hasPrimary);

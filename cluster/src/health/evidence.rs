@@ -78,7 +78,7 @@ pub(super) fn list_missing_evidence(module: &ModuleStatus) -> Vec<Finding> {
         let state = match (check.ok, check.output.as_deref()) {
             (Some(_), _) => "has failed its last run or is hanging".to_owned(),
             (None, None | Some("")) => "has not passed yet".to_owned(),
-            (None, Some(output)) => format!("has not passed since its last failure ({output})"),
+            (None, Some(output)) => format!("has not passed yet (last output: {output})"),
         };
         let location = match &check.node {
             Some(node) if !module.is_mirror() => format!(" on {node}"),

@@ -632,7 +632,6 @@ fn format_node_data(node_data: &NodeDataSummary) -> String {
 mod tests {
     use super::*;
     use cluster::api::DataSummary;
-    use serde_json::json;
 
     #[test]
     fn formats_node_data_summaries() {

@@ -24,7 +24,8 @@ pub(crate) fn has_new_secret(old: &str, new: &str) -> bool {
         values.add_config(text);
         values.secret
     });
-    new.iter().any(|value| !old.contains(value))
+    new.iter()
+        .any(|value| !value.is_empty() && !old.contains(value))
 }
 
 /// The files of a configuration directory that contain secrets.

@@ -97,7 +97,7 @@ async function showPlan(title, { module, digest }, settings, descriptions) {
     keys.length > 0 && h("p", { class: "quiet" }, t("affected_keys"), keys),
     h("h3", {}, t("plan")),
     h("ol", { class: "plan" }, plan.steps.map((step) => h("li", {}, describeStep(step)))),
-    plan.interruptions.length === 0 && h("p", { class: warnings.length > 0 ? "callout" : "callout ok" }, t("no_interruption")),
+    warnings.length === 0 && h("p", { class: "callout ok" }, t("no_interruption")),
     warnings.map((text) => h("p", { class: "callout warning" }, prose(text))),
   ], async () => {
     await request("POST /config", {}, { ...edit, confirm: id });

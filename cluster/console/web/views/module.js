@@ -56,9 +56,7 @@ export function members(module) {
 /** @param {Api.Module} module */
 function checks(module) {
   const result = (/** @type {Api.Check} */ { ok, unconfirmed, output }) => {
-    // A restart of the application resets the result, but keeps the output of the last failure.
-    if (ok == null && unconfirmed && output) return badge("warning", t("check_failed_before"));
-    if (ok == null) return badge("neutral", t("check_not_run"));
+    if (ok == null) return output ? badge("warning", t("check_not_passed")) : badge("neutral", t("check_not_run"));
     return !ok ? badge("critical", t("check_fails")) : unconfirmed ? badge("warning", t("check_unconfirmed")) : badge("ok", t("check_passes"));
   };
   const row = (/** @type {Api.Check} */ check) => [

@@ -601,7 +601,9 @@ pub fn find_farm_servers_for_client(
         let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
         return Err(build_usage_failure(
             operation,
-            format!("{ip} is an {family} address, but {module} has no virtual {family} address"),
+            format!(
+                "the client has an {family} address, but {module} has no virtual {family} address"
+            ),
             "specify the address from which the client connects to the farm",
         ));
     }

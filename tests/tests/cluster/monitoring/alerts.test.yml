@@ -161,6 +161,20 @@ tests:
         eval_time: 35m
         exp_samples: []
 
+  - name: three switchovers
+    interval: 1m
+    input_series:
+      - series: 'up{job="understudy",instance="a"}'
+        values: 1x130
+      - series: 'understudy_module_health_level{job="understudy",instance="a",module="db"}'
+        values: 0 2 0 2 0 2 0x30
+      - series: 'understudy_module_health_info{job="understudy",instance="a",module="db",code="moving"}'
+        values: _ 1 stale 1 stale 1 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: []
+
   - name: both nodes are in maintenance
     interval: 1m
     input_series:

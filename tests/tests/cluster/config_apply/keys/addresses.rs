@@ -146,5 +146,17 @@ pub(super) const SUITE: Suite = Suite {
                 });
             },
         },
+        Case {
+            keys: "virtual_ip.address",
+            class: Live,
+            change: |rig| {
+                rig.set_module(
+                    "[[virtual_ip]]\naddress = '$NET.101/28'\nscript = 'address'\n\
+                     script_timeout = '2s'\n\
+                     [[virtual_ip]]\nname = 'second'\naddress = '$NET.120/24'",
+                );
+            },
+            observe: |rig| assert_ne!(show_address(rig, rig.primary(), "$NET.120"), ""),
+        },
     ],
 };
