@@ -105,9 +105,13 @@ impl FakeDaemon {
             self.since += 1;
             self.states = self.states_after.clone();
         }
-        self.response.clone().map_err(|(kind, reason)| {
+        let mut response = self.response.clone().map_err(|(kind, reason)| {
             Failure::new(kind, "cannot do that", reason, "see `understudy status`")
-        })
+        })?;
+        if args["dry_run"] == true && args["accept"] == "outdated" {
+            response["loss"] = "everything that b wrote".into();
+        }
+        Ok(response)
     }
 }
 
@@ -329,10 +333,12 @@ fn promotion_reports_the_accepted_data_loss() {
         stdout.starts_with("accepted as lost: everything that b wrote"),
         "{stdout}"
     );
-    assert_eq!(
-        recorded_requests_for(&daemon, "promote")[0]["accept"],
-        "outdated"
+    let requests = recorded_requests_for(&daemon, "promote");
+    assert!(
+        requests.len() == 2 && requests[1]["dry_run"] != true,
+        "{requests:?}"
     );
+    assert_eq!(requests[1]["accept"], "outdated");
 }
 
 #[test]

@@ -222,7 +222,11 @@ fn forced_promotion_succeeds_while_node_with_missing_disk_is_reachable() {
             status["reason_code"] == "peer_unwilling"
         });
 
-        b.run_cli(["promote", MODULE, "--accept", "outdated"]);
+        let output = b.run_cli(["promote", MODULE, "--accept", "outdated"]);
+        assert!(
+            output.contains("accepted as lost: everything that a wrote"),
+            "{output}"
+        );
         b.wait_phase("Alone", REACTION_TIMEOUT);
         write_and_flush_marker_files(b, "promoted");
 

@@ -6,16 +6,12 @@ pub mod goal;
 use crate::args::{
     Accept, Global, ModuleNodeArgs, OperationOptions, PromoteArgs, StartArgs, SwapArgs,
 };
-use crate::engine::{self, api::ConflictCopies};
 use crate::model::ModuleStatus;
 use crate::{node, output, render};
 use cluster::api::{
-    self, CommandResponse, EngineRequest, EngineResponse, FirstStartReport, NodeDataSummary,
-    NodeFailure, Request,
+    self, CommandResponse, FirstStartReport, NodeDataSummary, NodeFailure, Request,
 };
-use cluster::health::data_loss::{
-    describe_data_loss, describe_promotion_loss, format_directory_paths,
-};
+use cluster::health::data_loss::{describe_data_loss, format_directory_paths};
 use cluster_core::failover::ReasonCode;
 use fsrepl::engine::options::EngineResult;
 use fsrepl_types::report::{Failure, FailureKind};
@@ -132,13 +128,13 @@ impl<'a> Invocation<'a> {
         }
     }
 
-    fn send_to_daemon(&self, global: &Global) -> Result<CommandResponse, Failure> {
+    fn send_to_daemon(&self, dry_run: bool, global: &Global) -> Result<CommandResponse, Failure> {
         let command = api::ModuleCommand {
             module: self.module.to_owned(),
             node: self.node.map(str::to_owned),
             accept: self.accept.map(Into::into),
             replace: self.replace.map(str::to_owned),
-            dry_run: self.wait_options.dry_run,
+            dry_run,
             on: None,
             to: self.to.map(str::to_owned),
             source: self.source.map(str::to_owned),
@@ -152,24 +148,24 @@ impl<'a> Invocation<'a> {
 
     fn execute(&self, global: &Global) -> EngineResult {
         let before = node::fetch_module_status(global, self.module)?;
-        let mut loss = None;
-        match self.accept {
-            // Compare the nodes' data only if the module has never been synchronised. After the
-            // initial sync, the daemon rejects `--accept first` anyway.
-            Some(Accept::First) if before.is_mirror_before_first_sync() => {
-                print_initial_sync_report(&before, self.node, self.replace, global)?
-            }
-            Some(accept) => loss = Some(self.describe_promotion_data_loss(accept, &before, global)),
-            None => {}
+        // Compare the nodes' data only if the module has never been synchronised. After the initial
+        // sync, the daemon rejects `--accept first` anyway.
+        let is_first = matches!(self.accept, Some(Accept::First));
+        if is_first && before.is_mirror_before_first_sync() {
+            print_initial_sync_report(&before, self.node, self.replace, global)?;
         }
         if self.wait_options.dry_run {
-            let response = self.send_to_daemon(global)?;
-            let loss = loss.filter(|_| response.changed != Some(false));
-            self.print_data_loss(loss.as_deref(), LOSS_PENDING, global);
+            let response = self.send_to_daemon(true, global)?;
+            self.print_data_loss(response.loss.as_deref(), LOSS_PENDING, global);
             self.print_start_notes(&before, &response, global);
             print_dry_run(self.module, self.kind.subcommand_name(), &response, global);
             return Ok(());
         }
+        // A dry run describes the loss, because the promotion discards the pre-resync snapshot that
+        // the description may refer to. If the dry run is refused, the promotion reports the cause.
+        let loss = (self.accept.is_some() && !is_first)
+            .then(|| self.send_to_daemon(true, global).ok()?.loss)
+            .flatten();
         let started = Instant::now();
         let names: Vec<String> = before
             .nodes
@@ -182,7 +178,7 @@ impl<'a> Invocation<'a> {
         } else {
             Some(LogFollower::start(self.module, &names, global))
         };
-        let response = self.send_to_daemon(global)?;
+        let response = self.send_to_daemon(false, global)?;
         let targets = nodes_that_accepted_command(&response);
         // The target of a switchover responds only if it has the primary role already. Its
         // application may still be starting.
@@ -251,31 +247,6 @@ impl<'a> Invocation<'a> {
                  `understudy restore {name}` with --resume or --undo"
             ));
         }
-    }
-
-    /// Describes the data that is lost by the promotion. Must be called before the promotion, which
-    /// discards the pre-resync snapshot that the description may refer to.
-    fn describe_promotion_data_loss(
-        &self,
-        accept: Accept,
-        before: &ModuleStatus,
-        global: &Global,
-    ) -> String {
-        let target = self.node.unwrap_or(&before.node);
-        let request = Request::Engine(EngineRequest {
-            module: self.module.to_owned(),
-            node: Some(target.to_owned()),
-            directory: None,
-            request: engine::Request::ListConflictCopies {},
-        });
-        // If the target is unreachable, the promotion itself reports that.
-        let copies = node::call_daemon::<EngineResponse<ConflictCopies>>(
-            global,
-            &request,
-            node::REQUEST_TIMEOUT,
-        )
-        .map_or_else(|_| ConflictCopies::default(), |response| response.answer);
-        describe_promotion_loss(accept.into(), before, target, &copies)
     }
 
     fn print_data_loss(&self, loss: Option<&str>, label: &str, global: &Global) {
