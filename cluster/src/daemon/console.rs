@@ -8,10 +8,11 @@ pub use super::operator::status::{StatusFingerprint, reset_heartbeat_age_of_heal
 use super::auxiliary::AuxiliaryFaults;
 use super::node::Node;
 use super::operator;
-use crate::api::Request;
 use crate::api::history::History;
+use crate::api::maintenance::NodeMaintenanceRequest;
 use crate::api::setup::{ModuleCheckResult, NewModule};
 use crate::api::status::ClusterStatus;
+use crate::api::{EngineRequest, LogRequest, ModuleCommand, Request};
 use crate::engine::EnginePaths;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;
@@ -20,7 +21,7 @@ use cluster_config::{Cluster, Module, NodeConfig};
 use cluster_core::NodeId;
 use fsrepl::engine::control::api::{Confirmed, Lag};
 use fsrepl_types::report::{Failure, FailureKind};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -160,18 +161,22 @@ impl DaemonHandle {
     /// Text that a viewer or an operator has chosen must never be masked. A failure quotes it, and
     /// would reveal whether it is part of a secret.
     fn reject_free_text(&self, request: &Request) -> Result<(), Failure> {
-        operator::wait_until_modules_loaded(&self.node, request)?;
-        let request = json!(request);
-        let arguments = request["args"].as_object().into_iter().flatten();
-        for (key, text) in arguments.filter_map(|(key, value)| Some((key, value.as_str()?))) {
-            match key.as_str() {
-                "module" => drop(self.find_module(text)?),
-                "node" | "to" | "replace" | "source" => {
-                    operator::find_node(&self.node.config, text)?;
-                }
-                "client" => drop(operator::commands::parse_client(text)?),
-                _ => {}
-            }
+        let (module, nodes) = list_names(request).ok_or_else(|| {
+            Failure::new(
+                FailureKind::Failed,
+                format!("cannot run the command `{}`", request.command_name()),
+                "it is not available to the console",
+                "use the command line",
+            )
+        })?;
+        if let Some(module) = module {
+            self.find_module(module)?;
+        }
+        for node in nodes.into_iter().flatten() {
+            operator::find_node(&self.node.config, node)?;
+        }
+        if let Request::Whose { client, .. } = request {
+            operator::commands::parse_client(client)?;
         }
         Ok(())
     }
@@ -263,4 +268,50 @@ impl DaemonHandle {
     pub fn compute_status_fingerprint(&self) -> StatusFingerprint {
         operator::status::compute_status_fingerprint(&self.node)
     }
+}
+
+/// Returns the module and the nodes that a request names, or `None` if the console must not send it.
+///
+/// The patterns list every field, so that a new one has to be classified here. Only administrators
+/// can choose the text in the request to an engine.
+fn list_names(request: &Request) -> Option<(Option<&String>, Vec<&Option<String>>)> {
+    if let Some(command) = request.module_command() {
+        let ModuleCommand {
+            module,
+            node,
+            replace,
+            to,
+            source,
+            dry_run: _,
+            on: _,
+            accept: _,
+        } = command;
+        return Some((Some(module), vec![node, replace, to, source]));
+    }
+    Some(match request {
+        Request::Status { module } => (module.as_ref(), Vec::new()),
+        Request::Whose { module, client: _ } => (Some(module), Vec::new()),
+        Request::InspectFirstStart { module, node }
+        | Request::ReadLog(LogRequest {
+            module,
+            node,
+            count: _,
+            after: _,
+            wait_ms: _,
+        })
+        | Request::Engine(EngineRequest {
+            module,
+            node,
+            directory: _,
+            request: _,
+        }) => (Some(module), vec![node]),
+        Request::ConfigDiff { node }
+        | Request::Support { node }
+        | Request::NodeMaintenance(NodeMaintenanceRequest {
+            node,
+            on: _,
+            accepts_outage: _,
+        }) => (None, vec![node]),
+        _ => return None,
+    })
 }

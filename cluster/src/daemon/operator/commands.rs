@@ -583,7 +583,6 @@ pub fn find_farm_servers_for_client(
     module: &str,
     client: String,
 ) -> Result<ClientOwners, Failure> {
-    let operation = "cannot determine which farm server handles the client";
     let farm = node
         .modules
         .farms
@@ -600,7 +599,7 @@ pub fn find_farm_servers_for_client(
     if has_only_other_family {
         let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
         return Err(build_usage_failure(
-            operation,
+            CLIENT_LOOKUP_FAILED,
             format!(
                 "the client has an {family} address, but {module} has no virtual {family} address"
             ),
@@ -610,7 +609,7 @@ pub fn find_farm_servers_for_client(
     let advice = "start it, or run the command on a node where it is running";
     let rules = farm.servers_assigned_to_client(ip, port).ok_or_else(|| {
         build_refusal_failure(
-            operation,
+            CLIENT_LOOKUP_FAILED,
             format!("{module} is not running on this node"),
             advice,
         )
@@ -622,12 +621,14 @@ pub fn find_farm_servers_for_client(
     })
 }
 
+const CLIENT_LOOKUP_FAILED: &str = "cannot determine which farm server handles the client";
+
 /// Parses the address of a farm's client, whose port is optional.
 pub fn parse_client(client: &str) -> Result<(IpAddr, Option<u16>), Failure> {
     let with_port = (client.parse::<SocketAddr>()).map(|client| (client.ip(), Some(client.port())));
     (with_port.or_else(|_| client.parse().map(|ip| (ip, None)))).map_err(|_| {
         build_usage_failure(
-            "cannot determine which farm server handles the client",
+            CLIENT_LOOKUP_FAILED,
             format!("`{client}` is not a valid address"),
             "specify the client as IP or IP:PORT",
         )
