@@ -48,6 +48,7 @@ pub fn spawn_monitor(node: &Arc<Node>) -> io::Result<MonitorGuard> {
         node: node.clone(),
         reader: NetworkReader::open()?,
         modules: BTreeMap::new(),
+        modules_revision: 0,
         interfaces: BTreeMap::new(),
         record: NeighborRecord::load(&super::socket_directory(&node.config.paths.run)),
         echo: EchoMonitor::new(),
@@ -73,6 +74,8 @@ struct Monitor {
     reader: NetworkReader,
     /// All modules, by name. The virtual IPs of services are only excluded from probing.
     modules: BTreeMap<String, WatchedModule>,
+    /// The revision of the node's modules from which `modules` was built.
+    modules_revision: u64,
     interfaces: BTreeMap<String, WatchedInterface>,
     record: NeighborRecord,
     echo: EchoMonitor,
@@ -146,15 +149,15 @@ impl Monitor {
 
     /// Returns true if a module has been added, removed or recreated.
     fn update_modules(&mut self) -> bool {
+        let revision = self.node.modules.revision();
+        if std::mem::replace(&mut self.modules_revision, revision) == revision {
+            return false;
+        }
         let handles = self.node.modules.list();
-        let previous_count = self.modules.len();
         self.modules.retain(|name, watched| {
             (handles.binary_search_by(|handle| handle.module.name.cmp(name)))
                 .is_ok_and(|index| handles[index].inputs.same_channel(&watched.handle.inputs))
         });
-        if self.modules.len() == previous_count && handles.len() == previous_count {
-            return false;
-        }
         let timing = Timing::from_profile(&self.node.config.cluster.profile);
         for handle in &handles {
             self.modules

@@ -11,6 +11,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use vip::farm::ClientAssignment;
 
@@ -64,6 +65,8 @@ pub struct Modules {
     /// The handle of each module, by name. The lock is never held while waiting for a mailbox, because
     /// the module's thread may need it in order to proceed.
     handles: RwLock<BTreeMap<String, ModuleHandle>>,
+    /// Incremented after each change to `handles`.
+    revision: AtomicU64,
     /// The query interface of each farm, by name.
     pub farms: Mutex<BTreeMap<String, Arc<dyn LocalFarm>>>,
     local_id: NodeId,
@@ -79,6 +82,7 @@ impl Modules {
     pub fn new(local_id: NodeId) -> Modules {
         Modules {
             handles: RwLock::default(),
+            revision: AtomicU64::new(0),
             farms: Mutex::default(),
             local_id,
             peer_states: Mutex::default(),
@@ -120,11 +124,20 @@ impl Modules {
         self.handles
             .write()
             .insert(handle.module.name.clone(), handle);
+        self.revision.fetch_add(1, Ordering::Release);
     }
 
     /// Removes a module, and returns its handle.
     pub fn remove(&self, name: &str) -> Option<ModuleHandle> {
-        self.handles.write().remove(name)
+        let handle = self.handles.write().remove(name);
+        self.revision.fetch_add(1, Ordering::Release);
+        handle
+    }
+
+    /// Returns a number that changes whenever a module is added, removed or recreated. It is 0 before
+    /// the first module is added. Read it before [`Modules::list`], so that no change is missed.
+    pub fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Acquire)
     }
 
     /// Returns the handles of all modules, ordered by name.
