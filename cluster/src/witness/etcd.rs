@@ -382,6 +382,12 @@ pub struct Gateway {
     preferred_member: AtomicUsize,
 }
 
+/// Returns the part of the `remaining` time that the next attempt may use. No time is reserved for
+/// a second attempt on the same member, because an expired token is reported at once.
+fn compute_attempt_timeout(remaining: Duration, attempts_left: usize, members: usize) -> Duration {
+    remaining / attempts_left.min(members) as u32
+}
+
 /// A connection pool and, if a user is configured, its authentication token.
 struct EtcdSession {
     agent: Agent,
@@ -407,11 +413,10 @@ impl Gateway {
     ) -> Result<TxnResponse, CallError> {
         let members = &self.config.endpoints;
         let mut last_error = CallError::Timeout;
-        // A single member is tried twice, because the token may have expired. That is reported at
-        // once, so no time is reserved for it, and a slow member gets all of it.
+        // A single member is tried twice, because the token may have expired.
         for attempts_left in (1..=members.len().max(2)).rev() {
-            let share = deadline.saturating_duration_since(Instant::now())
-                / attempts_left.min(members.len()) as u32;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let share = compute_attempt_timeout(remaining, attempts_left, members.len());
             if share.is_zero() {
                 break;
             }
@@ -682,5 +687,19 @@ fn read_certificates(file: &Path) -> Result<Vec<Certificate<'static>>, Credentia
         Err(CredentialError::NoCertificate { path: file.into() })
     } else {
         Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: a single member got half of the time, so a slow one never responded.
+    #[test]
+    fn time_is_shared_between_members_but_not_between_attempts_on_one() {
+        let remaining = Duration::from_secs(6);
+        assert_eq!(compute_attempt_timeout(remaining, 2, 1), remaining);
+        assert_eq!(compute_attempt_timeout(remaining, 3, 3), remaining / 3);
+        assert_eq!(compute_attempt_timeout(remaining, 1, 3), remaining);
     }
 }
