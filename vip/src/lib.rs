@@ -20,3 +20,4 @@ pub mod route;
 mod subnet;
 
 pub use interface::{AddressError, read_network_snapshot};
+pub use subnet::BASE_METRIC as SUBNET_ROUTE_METRIC;

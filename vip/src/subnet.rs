@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The lowest metric of a subnet route. It is so high that the node's own routes take precedence.
-const BASE_METRIC: u32 = 0x7000_0000;
+pub const BASE_METRIC: u32 = 0x7000_0000;
 
 /// Returns the prefix length of a host address in the family of `ip`.
 pub(crate) fn host_prefix_len(ip: IpAddr) -> u8 {

@@ -549,6 +549,26 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
                     "specify an interface that exists on every node",
                 );
             }
+            // This is only a warning, because a service may be migrated together with the address
+            // of its dedicated interface.
+            Some(name)
+                if module.kind != crate::ModuleKind::Service
+                    && is_own_address_in_network(ip.address)
+                    && (interfaces.iter()).any(|one| {
+                        one.name == *name && !one.is_virtual && one.contains(ip.address)
+                    }) =>
+            {
+                findings.add(
+                    Severity::Warning,
+                    format!(
+                        "the virtual IP {} is this node's own address on {name}, and is removed \
+                         from it when the module stops or moves",
+                        ip.address
+                    ),
+                    "choose an unused address, or remove this one from the node's network \
+                     configuration",
+                );
+            }
             Some(_) => {}
             None if module.kind != crate::ModuleKind::Service
                 && is_own_address_in_network(ip.address) =>

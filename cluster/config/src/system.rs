@@ -126,6 +126,8 @@ pub(super) struct Interface {
     pub(super) name: String,
     network: IpAddr,
     pub(super) prefix: u8,
+    /// True if the network is attached only by a virtual IP that the daemon has added.
+    pub(super) is_virtual: bool,
 }
 
 impl Interface {
@@ -177,6 +179,8 @@ fn parse_ipv4_routes(routes: &str) -> Vec<Interface> {
             name: fields[0].into(),
             network,
             prefix: mask.leading_ones() as u8,
+            is_virtual: (fields[6].parse())
+                .is_ok_and(|metric: u32| metric >= vip::SUBNET_ROUTE_METRIC),
         })
     };
     routes.lines().skip(1).filter_map(route).collect()
@@ -197,6 +201,9 @@ fn parse_ipv6_addresses(addresses: &str) -> Vec<Interface> {
                 name: (*fields.get(5)?).into(),
                 network: IpAddr::V6(address),
                 prefix,
+                // Every virtual IP is deprecated.
+                is_virtual: u32::from_str_radix(fields.get(4)?, 16).ok()? & libc::IFA_F_DEPRECATED
+                    != 0,
             })
         })?
     };

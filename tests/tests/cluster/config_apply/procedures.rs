@@ -360,6 +360,44 @@ fn address_in_use_is_refused_and_a_removal_needs_confirmation() {
     });
 }
 
+/// Regression test: with `interface`, nothing warned that the node would lose its own address.
+#[test]
+fn own_address_of_a_named_interface_causes_a_warning() {
+    run_scenario("c-check-address", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let (a, warning) = (&site.nodes[0], "own address on dedicated");
+        for node in &site.nodes {
+            let add_link =
+                "ip link add dedicated up type veth peer name remote; ip link set remote up";
+            node.host.run(["sh", "-ec", add_link]);
+        }
+        let addresses = ["192.0.2.1/24", "2001:db8:9::1/64"];
+        for (index, address) in addresses.into_iter().enumerate() {
+            let change_address = |verb| {
+                a.host
+                    .run(["ip", "address", verb, address, "dev", "dedicated"])
+            };
+            change_address("add");
+            a.edit_module(|text| {
+                format!(
+                    "{text}\n[[virtual_ip]]\nname = 'extra{index}'\naddress = '{address}'\n\
+                     interface = 'dedicated'\n"
+                )
+            });
+            let output = a.run_cli(["config", "check"]);
+            assert!(output.contains(warning), "{output}");
+
+            // As a virtual IP, it is also the only address in its network.
+            change_address("del");
+            a.run_cli(["config", "apply"]);
+            let ip = address.split('/').next().expect("an address");
+            assert!(a.host.run(["ip", "address"]).contains(&format!("{ip}/")));
+            let output = a.run_cli(["config", "check"]);
+            assert!(!output.contains(warning), "{output}");
+        }
+    });
+}
+
 #[test]
 fn plan_announces_the_failback_that_a_change_causes() {
     run_scenario("c-apply-failback", SCENARIO_TIMEOUT, |lab| {
