@@ -20,18 +20,18 @@ const ARM64: SlowSuite = SlowSuite {
 const LIMIT: Duration = Duration::from_secs(300);
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn run_cargo_for_arm64(arguments: &str) {
+fn run_cargo_for_arm64(subcommand: &str) {
     let status = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/cargo-arm64"))
-        .args(arguments.split(' '))
+        .arg(subcommand)
         .status()
         .expect("run tests/cargo-arm64");
-    assert!(status.success(), "tests/cargo-arm64 {arguments}: {status}");
+    assert!(status.success(), "tests/cargo-arm64 {subcommand}: {status}");
 }
 
 #[test]
 fn workspace_compiles_for_arm64() {
     if ARM64.should_run() {
-        run_cargo_for_arm64("check --locked --workspace --all-targets");
+        run_cargo_for_arm64("check-all");
     }
 }
 
@@ -41,7 +41,7 @@ fn arm64_witness_grants_a_failover() {
     if !ARM64.should_run() {
         return;
     }
-    run_cargo_for_arm64("build --locked --workspace --bin understudy");
+    run_cargo_for_arm64("build-program");
     run_scenario("arm64-witness", LIMIT, |lab| {
         let setup = Setup {
             witness: true,
