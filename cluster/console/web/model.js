@@ -11,12 +11,11 @@ const LEVELS_BY_SEVERITY = ["critical", "warning", "ok"];
  */
 export const getHealth = (module) => module.verdict ?? { level: "warning", code: "", what: "", lost: "", todo: "" };
 
-/** @param {Api.Module[]} modules */
-export const sortBySeverity = (modules) =>
-  LEVELS_BY_SEVERITY.flatMap((level) => modules.filter((module) => getHealth(module).level === level));
+/** @type {<T>(items: T[], getLevel: (item: T) => Api.Level) => T[]} */
+export const sortByLevel = (items, getLevel) => LEVELS_BY_SEVERITY.flatMap((level) => items.filter((item) => getLevel(item) === level));
 
-/** @param {Api.Finding[]} findings */
-export const sortFindings = (findings) => LEVELS_BY_SEVERITY.flatMap((level) => findings.filter((finding) => finding.level === level));
+/** @param {Api.Module[]} modules */
+export const sortBySeverity = (modules) => sortByLevel(modules, (module) => getHealth(module).level);
 
 /**
  * Returns the node whose maintenance should end first. Of two, only the one with the newest data can serve alone.

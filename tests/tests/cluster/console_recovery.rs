@@ -1,8 +1,9 @@
-//! The console's less frequent paths: the cluster's forms, a change that is rolled back, and a
-//! promotion that accepts the loss of data.
+//! The console's less frequent paths: the cluster's forms, a change that is rolled back, a promotion
+//! that accepts the loss of data, a failed test switchover, edited files and a revoked role.
 
-use crate::console::{Browser, ENTER};
+use crate::console::{Browser, ENTER, call_api_as_admin};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
+use serde_json::json;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use testbed::SlowSuite;
@@ -114,5 +115,80 @@ fn outdated_node_is_promoted_only_after_the_loss_is_accepted() {
         clients.wait_for_acks_from("b", 10, WORK_TIMEOUT);
         clients.stop();
         browser.expect_no_element("//button[@id='promote']");
+    });
+}
+
+#[test]
+fn setup_reports_a_failed_test_switchover_and_switches_back() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_scenario("c-console-proof", 2 * SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            check: Some("log"),
+            ..Setup::default()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let browser = Browser::open_as_root(&site, 0);
+        browser.expect_element(&format!("//*[@id='module-{MODULE}']"));
+        browser.execute_script(&format!("location.hash = '#/setup/{MODULE}'"));
+        browser.expect_text("Test a switchover now");
+        site.set_check_failing(1, true);
+        browser.click("//button[.='Switch over']");
+        browser.confirm("Switch over");
+        site.wait_in_sync_with_primary(1);
+        browser.expect_text("is not confirmed to work there");
+        assert!(!browser.page_text().contains("and is protected"));
+        browser.assert_accessible_and_fits_phone("proof-failed");
+
+        browser.click("//button[.='Switch over to a']");
+        browser.confirm("Switch over");
+        site.wait_in_sync_with_primary(0);
+        let clients = site.start_clients("switched-back");
+        clients.wait_for_acks_from("a", 10, WORK_TIMEOUT);
+        clients.stop();
+    });
+}
+
+#[test]
+fn edited_files_are_applied_and_a_revoked_role_takes_effect() {
+    if !SLOW.should_run() {
+        return;
+    }
+    run_scenario("c-console-files", 2 * SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            check: Some("log"),
+            ..Setup::default()
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let set_role = |role: &str, password: Option<&str>| {
+            let user = json!({ "name": "vera", "role": role, "password": password }).to_string();
+            call_api_as_admin(&site, 0, "users", &["-d", &user]);
+        };
+        set_role("admin", Some("long enough"));
+        let browser = Browser::open_as_root(&site, 0);
+        browser.click("//button[.='Log out']");
+        browser.fill_field("Name", "vera");
+        browser.fill_field("Password", &format!("long enough{ENTER}"));
+
+        site.nodes[0].edit_module(|text| text.replace("name = \"well\"", "name = \"renamed\""));
+        browser.click("//header//a[.='Configuration']");
+        browser.click("//*[@id='apply-files']");
+        browser.confirm("Apply");
+        browser.expect_applied_change();
+        browser.expect_no_element("//*[@id='apply-files']");
+        for text in read_on_both_nodes(&site, &format!("modules/{MODULE}/module.toml")) {
+            assert!(text.contains("renamed"), "{text}");
+        }
+        let status = site.nodes[0].module_status();
+        assert_eq!(status["checks"][0]["name"], "renamed");
+
+        // This page polls a route that only administrators may read.
+        set_role("viewer", None);
+        browser.expect_no_element("//header//a[.='Configuration']");
+        browser.click("//header//a[.='Overview']");
+        browser.click(&format!("//*[@id='module-{MODULE}']"));
+        browser.expect_element("//*[@id='member-a']");
+        browser.expect_no_element("//main//button[starts-with(., 'Switch over')]");
     });
 }

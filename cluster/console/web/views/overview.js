@@ -3,7 +3,7 @@ import { request } from "../api.js";
 import { h, keyedRegion, refresh, region, withPolling } from "../dom.js";
 import { formatSize } from "../format.js";
 import { t } from "../i18n.js";
-import { findBackupStatus, findSwitchoverTarget, getHealth, selectWorstLevel, sortBySeverity, sortFindings } from "../model.js";
+import { findBackupStatus, findSwitchoverTarget, getHealth, selectWorstLevel, sortByLevel, sortBySeverity } from "../model.js";
 import { buildLink } from "../router.js";
 import { findModule, getDetails, hasRole, state } from "../state.js";
 import { recentActivity, runningTasks, withEvents } from "./activity.js";
@@ -45,7 +45,7 @@ function tiles({ modules, nodes }) {
  * @param {Api.Finding[]} findings
  */
 export function findingList(findings) {
-  const rows = sortFindings(findings).map(({ level, code, module: name, text }) => {
+  const rows = sortByLevel(findings, ({ level }) => level).map(({ level, code, module: name, text }) => {
     const module = findModule(name);
     if (module && getHealth(module).code === code) return null;
     const href = buildLink("module", name, /^(kept|backup_)/.test(code) ? "storage" : "");
