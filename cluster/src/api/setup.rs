@@ -4,6 +4,7 @@ use cluster_config::check::Severity;
 use cluster_config::templates::{Template, Values};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The setup progress of a server that has no daemon yet.
@@ -113,6 +114,11 @@ pub struct ModuleCheckResult {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     pub facts: Option<cluster_config::compare::NodeFacts>,
+    /// The unreplicated settings of that node, as printed by the module's `alike` script. They are
+    /// exchanged only between daemons.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(skip)]
+    pub drift_values: BTreeMap<String, String>,
 }
 
 /// A systemd unit on a node.

@@ -30,7 +30,7 @@ use fsrepl::engine::control::api::{ResyncFailure, group_conflict_copies};
 use fsrepl_types::report::format_bytes;
 use fsrepl_types::report::{DataState, OpenEnum};
 use messages::Case;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 /// Returns the health summary of a module.
@@ -996,32 +996,38 @@ fn warn_about_differing_unreplicated_settings(module: &ModuleStatus, found: &mut
     let [one, other] = known.as_slice() else {
         return;
     };
-    let names: BTreeSet<&str> = one
-        .drift_digests
-        .keys()
-        .chain(other.drift_digests.keys())
-        .map(String::as_str)
-        .collect();
-    let differ: Vec<&str> = names
-        .into_iter()
-        .filter(|name| one.drift_digests.get(*name) != other.drift_digests.get(*name))
-        .collect();
-    if !differ.is_empty() {
-        let more = if differ.len() > MAX_LISTED_NAMES {
-            format!(" and {} more", differ.len() - MAX_LISTED_NAMES)
-        } else {
-            String::new()
-        };
-        let text = format!(
-            "{} depends on files or settings that are not replicated and that differ between {} \
-             and {}: {}{more}. Make them identical, or clients will be affected after a failover",
-            module.name,
-            one.node,
-            other.node,
-            differ[..differ.len().min(MAX_LISTED_NAMES)].join(", ")
-        );
+    let [one, other] = [one, other].map(|side| (side.node.as_str(), &side.drift_digests));
+    if let Some(text) = describe_drift(&module.name, one, other) {
         found.add_warning(FindingCode::Drift, text);
     }
+}
+
+/// Describes the unreplicated settings of `module` that differ between two nodes, each given by its
+/// name and its settings. Returns `None` if none differs, or if those of a node are unknown.
+pub fn describe_drift(
+    module: &str,
+    (one, values): (&str, &BTreeMap<String, String>),
+    (other, other_values): (&str, &BTreeMap<String, String>),
+) -> Option<String> {
+    let names: BTreeSet<&String> = values.keys().chain(other_values.keys()).collect();
+    let differing: Vec<&str> = (names.into_iter())
+        .filter(|name| values.get(*name) != other_values.get(*name))
+        .map(String::as_str)
+        .collect();
+    if differing.is_empty() || values.is_empty() || other_values.is_empty() {
+        return None;
+    }
+    let (listed, omitted) = differing.split_at(differing.len().min(MAX_LISTED_NAMES));
+    let more = match omitted.len() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    Some(format!(
+        "{module} depends on files or settings that are not replicated and that differ between \
+         {one} and {other}: {}{more}. Make them identical, or clients will be affected after a \
+         failover",
+        listed.join(", ")
+    ))
 }
 
 /// The maximum number of names listed in one message.

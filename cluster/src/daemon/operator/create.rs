@@ -6,6 +6,8 @@ use super::{build_refusal_failure, build_usage_failure, config};
 use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use crate::api::{Diff, Request, SCHEMA};
 use crate::daemon::operator;
+use crate::health::describe_drift;
+use crate::module::checks::{DriftValues, read_drift_values};
 use crate::module::process::CommandSpec;
 use crate::module::systemd::{Systemd, SystemdError};
 use cluster_config::check::{Severity, check_module};
@@ -21,12 +23,15 @@ use fsrepl::engine::mount::holders::find_processes_using_dir;
 use fsrepl_types::report::Failure;
 use parking_lot::Mutex;
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 const FAILED_OPERATION: &str = "cannot create the module";
 /// The timeout for stopping a service. It is shorter than the calling node's request timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of a template's `alike` script, which is also shorter than that request timeout.
+const DRIFT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn template_error_to_failure(err: templates::Error) -> Failure {
     build_usage_failure(FAILED_OPERATION, err.to_string(), "")
@@ -84,7 +89,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         dry_run: true,
         ..new.clone()
     });
-    let mut facts = Vec::new();
+    let (mut facts, mut drift_values) = (Vec::new(), Vec::new());
     for member in &node.config.cluster.nodes {
         let node_result: ModuleCheckResult = control::decode_response(
             &member.name,
@@ -92,7 +97,19 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         )?;
         report.findings.extend(node_result.findings);
         report.services.extend(node_result.services);
+        if node_result.facts.is_some() {
+            drift_values.push((member.name.as_str(), node_result.drift_values));
+        }
         facts.extend(node_result.facts);
+    }
+    if let [(one, values), (other, other_values)] = &drift_values[..] {
+        let drift = describe_drift(&new.name, (one, values), (other, other_values));
+        report.findings.extend(drift.map(|text| FieldFinding {
+            severity: Severity::Warning,
+            node: (*other).to_owned(),
+            key: None,
+            text,
+        }));
     }
     for pair in facts.windows(2) {
         let (node, differences) = (
@@ -221,15 +238,29 @@ pub fn prepare_module_on_node(
         .join(format!(".trial-{}", uuid::Uuid::new_v4()));
     let module_dir = trial_dir.join(&new.name);
     let checked = write_module(&module_dir, &files).map(|()| {
-        validate_module_on_node(
-            config,
-            template,
-            new,
-            load_module_as_if_installed(&config.dir, &module_dir.join(MODULE_FILE)),
-        )
+        let loaded = load_module_as_if_installed(&config.dir, &module_dir.join(MODULE_FILE));
+        let drift_values = (loaded.as_ref().ok())
+            .filter(|module| module.nodes.contains(&config.local_id))
+            .and_then(|module| run_drift_check(module, &module_dir));
+        ModuleCheckResult {
+            drift_values: drift_values.unwrap_or_default(),
+            ..validate_module_on_node(config, template, new, loaded)
+        }
     });
     let _ = fs::remove_dir_all(trial_dir);
     checked
+}
+
+/// Runs the `alike` script of a template that was written to `dir`. Returns `None` if it has none.
+fn run_drift_check(module: &Module, dir: &Path) -> Option<DriftValues> {
+    // The run directory is usually mounted with `noexec`. The templates' scripts are shell scripts.
+    let script = dir.join(module.drift_check.as_ref()?.file_name()?);
+    let command = CommandSpec {
+        command: vec!["sh".into(), script.into()],
+        environment: module.variables.clone().into_iter().collect(),
+        working_dir: dir.to_owned(),
+    };
+    Some(read_drift_values(command.run(None, DRIFT_TIMEOUT)))
 }
 
 /// Disables the application's own services, because the module starts the application from now on.

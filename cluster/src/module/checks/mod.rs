@@ -244,13 +244,8 @@ impl DriftCheck {
         let work = move || {
             let mut reported = DriftValues::new();
             loop {
-                let successful_run = check_context
-                    .run_script(&script, limits::DRIFT_CHECK_TIMEOUT)
-                    .ok()
-                    .filter(|result| result.exit.as_ref().is_some_and(|exit| exit.success()));
-                let lines = successful_run.map_or_else(DriftValues::new, |result| {
-                    parse_unreplicated_settings(&result.output)
-                });
+                let run = check_context.run_script(&script, limits::DRIFT_CHECK_TIMEOUT);
+                let lines = read_drift_values(run);
                 if lines != reported {
                     reported.clone_from(&lines);
                     on_change(lines);
@@ -267,6 +262,15 @@ impl DriftCheck {
             _stop_sender: stop_sender,
         })
     }
+}
+
+/// Returns the values that a run of the drift check script has printed, or none if it failed.
+pub fn read_drift_values(run: Result<RunOutput, CommandError>) -> DriftValues {
+    (run.ok())
+        .filter(|result| result.exit.as_ref().is_some_and(|exit| exit.success()))
+        .map_or_else(DriftValues::new, |result| {
+            parse_unreplicated_settings(&result.output)
+        })
 }
 
 fn parse_unreplicated_settings(text: &str) -> DriftValues {
