@@ -173,6 +173,11 @@ pub fn describe_steps_for_command_preview(
                 ];
             }
         }
+        Request::Reset(_) => steps.push(
+            "The counts of failures are cleared: a failed application is retried at once, and a \
+             node on which it failed may take over again."
+                .to_owned(),
+        ),
         _ => steps.extend(describe_switch(request).map(str::to_owned)),
     }
     steps

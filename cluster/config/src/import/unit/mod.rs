@@ -716,14 +716,14 @@ fn add_manual_review_items_to_proposal(facts: &ServiceFacts, proposal: &mut Prop
         );
     }
     if !facts.unit.is_running() {
-        let first = "which files and ports it uses, because it is not running. Start it and run \
-            this command again";
+        let first = "which files and ports it uses, because it is not running. Start it and \
+            inspect it again";
         proposal.unknown.insert(0, first.into());
     }
     proposal.unknown.extend(
         [
             "whether it writes other files from time to time. Check its manual, or let it run \
-             for a day and repeat this command with --dry-run",
+             for a day and inspect it again",
             "whether its licence is bound to this node. Ask the vendor for one that is valid \
              on both nodes",
         ]

@@ -280,7 +280,7 @@ fn proposal_for_stopped_service_uses_only_unit_properties() {
     .into();
     let proposal = propose_module(&facts, None).expect("a proposal");
     assert!(
-        proposal.unknown[0].contains("Start it and run this command again"),
+        proposal.unknown[0].contains("Start it and inspect it again"),
         "{:?}",
         proposal.unknown
     );
