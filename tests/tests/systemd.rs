@@ -312,7 +312,10 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     let group = second.run_shell_command(
         "systemctl stop postgresql postgresql@15-main; id -g postgres; groupmod -g 4242 postgres",
     );
-    let post = |path: &str, token: &Value, body: &Value| {
+    // As on a server in use, only the first node listens for clients, and that file is not replicated.
+    first.run_shell_command("pg_conftool 15 main set listen_addresses '*'");
+    // Sends a POST request, or a GET request if `body` is null.
+    let call = |path: &str, token: &Value, body: &Value| {
         let (bearer, url) = (
             format!(
                 "Authorization: Bearer {}",
@@ -320,21 +323,11 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
             ),
             format!("https://10.0.0.1:7482/api/v1/{path}"),
         );
-        serde_json::from_slice::<Value>(
-            &pair
-                .hub
-                .try_run([
-                    "curl",
-                    "-skm40",
-                    "-H",
-                    &bearer,
-                    "-d",
-                    &body.to_string(),
-                    &url,
-                ])
-                .stdout,
-        )
-        .unwrap_or_default()
+        let text = body.to_string();
+        let data = (!body.is_null()).then_some(["-d", text.as_str()]);
+        let command = ["curl", "-skm40", "-H", &bearer, &url].into_iter();
+        let output = pair.hub.try_run(command.chain(data.into_iter().flatten()));
+        serde_json::from_slice::<Value>(&output.stdout).unwrap_or_default()
     };
     let log_in = || {
         let link: Value = serde_json::from_slice(
@@ -343,7 +336,7 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
                 .stdout,
         )
         .ok()?;
-        post(
+        call(
             "login",
             &Value::Null,
             &json!({ "link": link["url"].as_str()?.split_once("/#")?.1 }),
@@ -352,9 +345,9 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         .cloned()
     };
     let token = poll_until_some(REACTION_TIMEOUT, log_in).expect("a login");
-    let mut new = json!({ "name": "pg", "template": "postgresql", "values": { "address": "10.0.0.100/24", "clients": "10.0.0.0/24" }, "dry_run": true });
+    let mut new = json!({ "name": "pg", "template": "postgresql", "values": { "address": "10.0.0.100/24" }, "dry_run": true });
     let checked = poll_until_some(REACTION_TIMEOUT, || {
-        Some(post("modules", &token, &new)).filter(|checked| checked["services"].is_array())
+        Some(call("modules", &token, &new)).filter(|checked| checked["services"].is_array())
     })
     .expect("both nodes respond");
     let status: Value =
@@ -364,15 +357,17 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         json!([{ "node": status["node"], "unit": "postgresql@15-main.service" }]),
         "{checked}"
     );
-    assert!(
-        checked["findings"].to_string().contains("and 4242 on"),
-        "{checked}"
-    );
+    for difference in ["and 4242 on", "/etc/postgresql/15/main/postgresql.conf"] {
+        assert!(
+            checked["findings"].to_string().contains(difference),
+            "{checked}"
+        );
+    }
     (new["dry_run"], new["stop"]) = (json!(false), checked["services"].clone());
-    assert_eq!(post("modules", &token, &new)["cure"], "nothing was changed");
+    assert_eq!(call("modules", &token, &new)["cure"], "nothing was changed");
     first.run_shell_command("pg_isready");
     second.run_shell_command(&format!("groupmod -g {} postgres", group.trim()));
-    let created = post("modules", &token, &new);
+    let created = call("modules", &token, &new);
     assert!(
         created["why"].is_null() && created["schema"] == 1,
         "{created}"
@@ -382,6 +377,28 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     });
     first.run_shell_command("understudy promote pg --accept first");
     pair.wait_in_sync(0);
+
+    // Setting the client network afterwards makes the second node accept clients as well.
+    let file = call("config?module=pg", &token, &Value::Null);
+    assert_eq!(file["settings"]["variables"]["PG_CLIENTS"], "", "{file}");
+    let setting = json!({ "table": "variables", "key": "PG_CLIENTS", "value": "10.0.0.0/24" });
+    let mut edit = json!({ "module": "pg", "digest": file["digest"], "settings": [setting] });
+    edit["confirm"] = call("config", &token, &edit)["id"].take();
+    call("config", &token, &edit);
+    let task = poll_until_some(10 * REACTION_TIMEOUT, || {
+        Some(call("config/task", &token, &Value::Null)["task"].take())
+            .filter(|task| task.is_object() && task["state"] != "running")
+    });
+    let task = task.expect("the change ends");
+    assert_eq!(task["state"], "done", "{task}");
+    pair.wait_in_sync(1);
+    second
+        .run_shell_command("runuser -u postgres -- psql -c \"CREATE USER shop PASSWORD 'secret'\"");
+    let database = "postgresql://shop:secret@10.0.0.100/postgres";
+    assert_eq!(
+        pair.hub.run(["psql", "-XAtwc", "SELECT 42", database]),
+        "42\n"
+    );
 }
 
 /// Returns the README's commands for two servers, each with its node name or `both`.

@@ -24,6 +24,12 @@ export function getLanguage() {
 export const t = (key, values = {}) => translateCode("", key, values);
 
 /**
+ * Returns the text for a key that need not have one.
+ * @param {string} key
+ */
+export const findText = (key) => texts[getLanguage()][key];
+
+/**
  * Returns the text for a code or configuration key, which may come from a newer version. Without a
  * translation, the code itself is made readable.
  *
@@ -32,6 +38,6 @@ export const t = (key, values = {}) => translateCode("", key, values);
  * @param {Record<string, unknown>} values
  */
 export function translateCode(prefix, code, values = {}) {
-  const text = texts[getLanguage()][prefix + code] ?? code.charAt(0).toUpperCase() + code.slice(1).replaceAll("_", " ");
+  const text = findText(prefix + code) ?? code.charAt(0).toUpperCase() + code.slice(1).replaceAll("_", " ");
   return text.replace(/\{(\w+)\}/g, (placeholder, name) => `${values[name] ?? placeholder}`);
 }

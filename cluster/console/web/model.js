@@ -5,6 +5,9 @@
 /** @type {Api.Level[]} */
 const LEVELS_BY_SEVERITY = ["critical", "warning", "ok"];
 
+/** The findings that applying a node's configuration files resolves. */
+export const PENDING_CODES = ["config_not_applied", "files_differ", "cluster_file_differs", "farm_settings_pending"];
+
 /**
  * @param {Api.Module} module
  * @returns {Api.HealthSummary}

@@ -37,6 +37,17 @@ fn change_check(site: &Site, browser: &Browser<'_>) {
     }
 }
 
+/// Reviews a change of the client network without applying it, because it costs a switchover.
+fn plan_client_network(browser: &Browser<'_>) {
+    browser.click("//section[header/h2='Application variables']//button[.='Edit']");
+    browser.expect_text("Every user may log in to every database");
+    browser.assert_accessible_and_fits_phone("variables-form");
+    browser.fill_field("Client network", &format!("192.0.2.0/24{ENTER}"));
+    browser.expect_text("/24 → 192.0.2.0/24");
+    browser.expect_element("//dialog//p[contains(., 'variables.PG_CLIENTS')][count(code)=1]");
+    browser.click("//dialog//button[.='Cancel']");
+}
+
 fn switch_over_to_a(site: &Site, browser: &Browser<'_>) {
     browser.click("//a[.='Summary']");
     browser.click(SWITCHOVER_BUTTON);
@@ -112,6 +123,7 @@ fn new_user_protects_changes_switches_maintains_and_diagnoses_postgresql() {
         let browser = protect_postgresql_in_browser(&site);
         browser.click(&format!("//a[.='Open {MODULE}']"));
         change_check(&site, &browser);
+        plan_client_network(&browser);
         switch_over_to_a(&site, &browser);
         maintain_a(&site, &browser);
         find_cause_of_degradation(&site, &browser);

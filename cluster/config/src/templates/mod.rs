@@ -231,7 +231,7 @@ pub fn render_template(template: &Template, values: &Values) -> Result<Vec<Rende
 
 /// Returns true if a template defines the variable `name` as a path, name or number. Its variables
 /// for free text, which may contain a secret, are recognisable by their suffix.
-pub(crate) fn is_plain_template_variable(name: &str) -> bool {
+pub fn is_plain_template_variable(name: &str) -> bool {
     static NAMES: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
         let tables = (all_templates().iter())
             .filter_map(|template| template.module.split_once("\n[variables]"));

@@ -18,7 +18,7 @@ use cluster::module::unit_inspection::propose_module_for_service;
 use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
 use cluster_config::secrets::redact_config;
 use cluster_config::settings::apply_settings;
-use cluster_config::templates::Values;
+use cluster_config::templates::{Values, is_plain_template_variable};
 use cluster_config::topology::{TopologyEdit, compute_text_digest};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
@@ -40,14 +40,32 @@ fn read_file(daemon: &DaemonHandle, module: Option<&str>) -> Result<(String, Str
 pub async fn get_file(
     Call { console, input, .. }: ConsoleCall<NoParams, ConfigQuery>,
 ) -> Result<ConfigFile, HttpFailure> {
-    let read = move |daemon: &DaemonHandle| read_file(daemon, input.module.as_deref());
-    let (path, text) = console.run_blocking(Workload::Read, read).await??;
-    Ok(ConfigFile {
-        schema: SCHEMA,
-        path,
-        digest: compute_text_digest(text.as_bytes()),
-        settings: json!(toml::from_str::<toml::Table>(&redact_config(&text)).ok()),
-    })
+    let read = move |daemon: &DaemonHandle| {
+        read_file(daemon, input.module.as_deref()).map(|(path, text)| ConfigFile {
+            schema: SCHEMA,
+            path,
+            digest: compute_text_digest(text.as_bytes()),
+            settings: json!(parse_without_secrets(&text, |value| daemon.mask_secrets(value))),
+        })
+    };
+    Ok(console.run_blocking(Workload::Read, read).await??)
+}
+
+/// Parses a configuration file without the values that may be secret. The templates' plain variables
+/// are kept, because they are not treated as secrets in logs either.
+fn parse_without_secrets(text: &str, mask: impl Fn(&str) -> String) -> Option<toml::Table> {
+    let original: toml::Table = toml::from_str(text).ok()?;
+    let mut settings: toml::Table = toml::from_str(&redact_config(text)).ok()?;
+    let variables = (settings.get_mut("variables")).and_then(toml::Value::as_table_mut);
+    for (name, value) in variables.into_iter().flatten() {
+        let plain = (original.get("variables").and_then(|table| table.get(name)))
+            .and_then(toml::Value::as_str)
+            .filter(|_| is_plain_template_variable(name));
+        if let Some(plain) = plain {
+            *value = mask(plain).into();
+        }
+    }
+    Some(settings)
 }
 
 pub async fn change_file(
@@ -147,4 +165,19 @@ pub async fn propose_module(
         })
     };
     Ok(console.run_blocking(Workload::Read, inspect).await??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_variables_of_templates_are_shown() {
+        let text = "[variables]\nPG_DATA = '/srv/key'\nPG_OPTIONS = '-c key=1'\nPASSWORD = 'key'\n";
+        let settings = parse_without_secrets(text, |value| value.replace("key", "masked"));
+        assert_eq!(
+            json!(settings)["variables"],
+            json!({ "PG_DATA": "/srv/masked", "PG_OPTIONS": "(removed)", "PASSWORD": "(removed)" })
+        );
+    }
 }

@@ -17,6 +17,8 @@
  * @property {boolean} [isArray]
  * @property {boolean} [isOptional] True if the console can add and remove such a table.
  * @property {string[]} [kinds] The module kinds to which the section applies.
+ * @property {boolean} [hasFreeKeys] True if the fields are the keys that the file has. Their values
+ *   may be empty.
  * @property {Field[]} fields
  */
 
@@ -80,6 +82,7 @@ export const MODULE_SECTIONS = [
     kinds: ["mirror"],
     fields: [{ key: "schedule", example: "30 2 * * *" }, { key: "command", type: "list" }, { key: "timeout", fallback: "12h" }],
   },
+  { table: "variables", hasFreeKeys: true, fields: [] },
 ];
 
 /** @type {Section[]} */

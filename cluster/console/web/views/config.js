@@ -3,7 +3,8 @@
 import { request } from "../api.js";
 import { attempt, confirmAction, describeError, dialogButtons, onSubmit, openDialog } from "../dialog.js";
 import { h, keyedRegion, region, withPolling } from "../dom.js";
-import { t, translateCode } from "../i18n.js";
+import { findText, t, translateCode } from "../i18n.js";
+import { PENDING_CODES } from "../model.js";
 import { state } from "../state.js";
 import { CHECK_KINDS, CLUSTER_SECTIONS, MODULE_SECTIONS } from "./config-fields.js";
 import { badge, facts, field, prose, selectField, time } from "./widgets.js";
@@ -23,19 +24,23 @@ import { badge, facts, field, prose, selectField, time } from "./widgets.js";
  */
 
 const POLL_PAUSE_MS = 1000;
-/** The findings that applying this node's files resolves. */
-const PENDING_CODES = ["config_not_applied", "files_differ", "cluster_file_differs", "farm_settings_pending"];
 /** The text that the node sends instead of a value that may be secret. */
 const HIDDEN = "(removed)";
 
-/** @param {Target} target */
-const listFields = ({ section, values }) => section.fields.filter(({ kinds }) => !kinds || kinds.includes(`${values.kind}`));
+/** @type {(target: Target) => Field[]} */
+const listFields = ({ section, values }) => (section.hasFreeKeys
+  ? Object.keys(values).map((key) => ({ key }))
+  : section.fields.filter(({ kinds }) => !kinds || kinds.includes(`${values.kind}`)));
 
 /**
  * @param {Section} section
  * @param {Field} field
  */
-const labelField = ({ table = "general" }, { key }) => translateCode(`key.${table}.`, key);
+function labelField({ table = "general", hasFreeKeys }, { key }) {
+  if (!hasFreeKeys) return translateCode(`key.${table}.`, key);
+  const label = findText(`key.${table}.${key}`);
+  return label ? `${label} (${key})` : key;
+}
 
 /** @param {Target} target */
 function labelTable({ section: { table = "general" }, values }) {
@@ -91,7 +96,7 @@ async function showPlan(title, { module, digest }, settings, descriptions) {
   ];
   // The plan also covers earlier edits of this node's files that have not been applied.
   const keys = plan.changes.map(({ module, key }) => [" ", h("code", {}, `${module ?? "cluster.toml"}: ${key}`)]);
-  confirmAction({ title, label: t("apply"), isDestructive: plan.interruptions.length > 0 }, [
+  confirmAction({ title, label: t("apply"), isDestructive: plan.interruptions.length + plan.overwritten.length > 0 }, [
     h("h3", {}, t("changes")),
     h("ul", {}, descriptions.map((text) => h("li", {}, text))),
     keys.length > 0 && h("p", { class: "quiet" }, t("affected_keys"), keys),
@@ -118,7 +123,7 @@ function renderInput({ section, values }, definition) {
     const unset = fallback ? t("default_value", { value: describeValue(definition, "") }) : t("default");
     return selectField(label, { name: key }, [["", unset], ...options.map((value) => [value, describeValue(definition, value)])], text);
   }
-  const hint = text.includes(HIDDEN) && t("secret_hint");
+  const hint = text.includes(HIDDEN) ? t("secret_hint") : findText(`hint.${section.table}.${key}`);
   if (type === "list") return h("label", { class: "wide" }, label, h("textarea", { name: key, rows: 3 }, text), h("small", {}, t(key === "command" ? "list_hint" : "addresses_hint"), " ", hint));
   const placeholder = fallback ?? (example && t("example", { example }));
   return field(label, { name: key, value: text, required: false, type: type === "integer" && "number", placeholder }, hint);
@@ -134,7 +139,8 @@ function editTable(target, initial = {}) {
     // Unchanged keys are not sent, so that hidden values are preserved.
     const changed = listFields(target).filter(({ key }) => texts[key].replaceAll("\r", "") !== toText(values[key]).trim());
     if (changed.length === 0) throw new Error(t("nothing_changed"));
-    const entries = [...Object.entries(initial), ...changed.map((one) => /** @type {const} */ ([one.key, parseValue(one, texts[one.key])]))];
+    const readValue = (/** @type {Field} */ one) => (section.hasFreeKeys ? texts[one.key] : parseValue(one, texts[one.key]));
+    const entries = [...Object.entries(initial), ...changed.map((one) => /** @type {const} */ ([one.key, readValue(one)]))];
     await showPlan(labelTable(target), target,
       entries.map(([key, value]) => ({ table: section.table, index, key, value })),
       changed.map((one) => `${labelField(section, one)}: ${describeValue(one, toText(values[one.key]))} → ${describeValue(one, texts[one.key])}`));
@@ -223,13 +229,15 @@ export function configEditor(module) {
       loaded.error = error;
     }
   };
-  const applyFiles = () => attempt(async () => loaded.file && showPlan(t("apply_files"), { module, digest: loaded.file.digest }, [], []));
+  const applyFiles = () => attempt(async () => loaded.file && showPlan(t("apply_files", { node: state.user?.node }), { module, digest: loaded.file.digest }, [], []));
   // The forms show the files, which differ from the running configuration after an interrupted change.
   const renderPending = () => {
     const findings = (state.status?.to_look_at ?? []).filter(({ code }) => PENDING_CODES.includes(code));
+    const others = state.user?.consoles.filter(({ node }) => node !== state.user?.node) ?? [];
     return findings.length > 0 && !state.isApplyingChange && h("section", { class: "callout warning" },
       findings.map(({ text }) => h("p", { lang: "en" }, prose(text))),
-      h("button", { id: "apply-files", onclick: applyFiles }, t("apply_files")));
+      h("p", {}, t("apply_files_hint"), others.map(({ node, url }) => [" ", h("a", { href: url + location.hash }, node)])),
+      h("button", { id: "apply-files", onclick: applyFiles }, t("apply_files", { node: state.user?.node })));
   };
   return withPolling(POLL_PAUSE_MS, load, [
     region(renderPending),

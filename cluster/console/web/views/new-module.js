@@ -64,7 +64,9 @@ function moduleForm(template, { name = template.name, values: initial = {}, prop
     !template.proven && h("p", { class: "callout warning" }, t("unproven")),
     proposal && [
       h("ul", { lang: "en" }, proposal.reasons.map((reason) => h("li", {}, prose(reason)))),
-      proposal.unknown.map((question) => h("p", { class: "callout warning", lang: "en" }, prose(question))),
+      h("div", { class: "callout warning" },
+        h("p", {}, t("not_determined")),
+        h("ul", { lang: "en" }, proposal.unknown.map((question) => h("li", {}, prose(question))))),
       proposal.tables && h("pre", {}, proposal.tables.trim()),
     ],
     h("div", { class: "fields" }, field(t("module_name"), { name: NAME_FIELD, value: name }), template.keys.filter(isCommon).map(renderKey)),

@@ -3,7 +3,7 @@ import { request } from "../api.js";
 import { h, keyedRegion, refresh, region, withPolling } from "../dom.js";
 import { formatSize } from "../format.js";
 import { t } from "../i18n.js";
-import { findBackupStatus, findSwitchoverTarget, getHealth, selectWorstLevel, sortByLevel, sortBySeverity } from "../model.js";
+import { PENDING_CODES, findBackupStatus, findSwitchoverTarget, getHealth, selectWorstLevel, sortByLevel, sortBySeverity } from "../model.js";
 import { buildLink } from "../router.js";
 import { findModule, getDetails, hasRole, state } from "../state.js";
 import { recentActivity, runningTasks, withEvents } from "./activity.js";
@@ -50,7 +50,9 @@ export function findingList(findings) {
     if (module && getHealth(module).code === code) return null;
     const href = buildLink("module", name, /^(kept|backup_)/.test(code) ? "storage" : "");
     const details = href !== location.hash && h("a", { href }, t("details"));
-    return h("li", {}, h("span", { class: `dot ${level === "ok" ? "neutral" : level}` }), h("span", { lang: "en" }, prose(text)), module && (remedyButton(module, code) || details));
+    const action = module ? remedyButton(module, code) || details
+      : PENDING_CODES.includes(code) && hasRole("admin") && h("a", { href: buildLink("config") }, t("details"));
+    return h("li", {}, h("span", { class: `dot ${level === "ok" ? "neutral" : level}` }), h("span", { lang: "en" }, prose(text)), action);
   });
   return rows.some(Boolean) && card(t("attention"), h("ul", { class: "findings" }, rows));
 }
