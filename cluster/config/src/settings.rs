@@ -2,6 +2,7 @@
 //! other keys are preserved. The result is validated when it is applied.
 
 use crate::secrets::REMOVED;
+use crate::templates::find_key_rejecting_variable;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, TableLike, Value};
@@ -41,6 +42,13 @@ pub enum SettingError {
     InvalidTarget(usize),
     #[error("setting {0} contains the placeholder {REMOVED}; enter the complete value")]
     Placeholder(usize),
+    /// The value is omitted, because it may be a secret.
+    #[error("{name} must be {expected}, for example {example}")]
+    InvalidVariable {
+        name: String,
+        expected: &'static str,
+        example: &'static str,
+    },
 }
 
 /// Returns `text` with `settings` applied in order. Errors count the settings from 1.
@@ -57,6 +65,7 @@ pub fn apply_settings(text: &str, settings: &[Setting]) -> Result<String, Settin
         if (value.as_ref()).is_some_and(|value| value.to_string().contains(REMOVED)) {
             return Err(SettingError::Placeholder(number));
         }
+        validate_variable(setting)?;
         let root = document.as_table_mut();
         match (&setting.key, value) {
             (Some(key), value) => find_table(root, setting).map(|table| set_key(table, key, value)),
@@ -66,6 +75,24 @@ pub fn apply_settings(text: &str, settings: &[Setting]) -> Result<String, Settin
         .ok_or(SettingError::InvalidTarget(number))?;
     }
     Ok(document.to_string())
+}
+
+/// Checks a template's variable as `module create` does. Variables are opaque to the validation of
+/// the file, so an invalid one would otherwise be found only after the application has stopped.
+fn validate_variable(setting: &Setting) -> Result<(), SettingError> {
+    let (Some("variables"), Some(name), Some(SettingValue::Text(value))) =
+        (setting.table.as_deref(), &setting.key, &setting.value)
+    else {
+        return Ok(());
+    };
+    match find_key_rejecting_variable(name, value) {
+        None => Ok(()),
+        Some(key) => Err(SettingError::InvalidVariable {
+            name: name.clone(),
+            expected: key.kind.describe_valid_values(),
+            example: &key.example,
+        }),
+    }
 }
 
 fn set_key(table: &mut dyn TableLike, key: &str, value: Option<Value>) {
@@ -142,6 +169,35 @@ mod tests {
             changed.unwrap(),
             "boot = \"on\"\n\n[[check]]\nfall = 1\n\n[[check]]\nfall = 5\n\n[backup]\n\
              command = [\"save\", \"all\"]\n"
+        );
+    }
+
+    #[test]
+    fn variables_of_templates_are_validated() {
+        let set = |key, value| apply(json!([{ "table": "variables", "key": key, "value": value }]));
+        for (key, value) in [
+            ("PG_CLIENTS", "10.0.0.0/24"),
+            ("PG_CLIENTS", ""),
+            ("PG_CONFIG", ""),
+            ("PG_OPTIONS", "-c work_mem=8MB"),
+            ("ALIKE_USERS", "postgres backup"),
+            ("CHECK_SECONDS", "9"),
+            ("OTHER", "any\ntext"),
+        ] {
+            assert!(set(key, value).is_ok(), "{key} = {value:?}");
+        }
+        for (key, value) in [
+            ("PG_CLIENTS", "10.0.0.0/24 trust #"),
+            ("PG_DATA", ""),
+            ("PG_DATA", "relative"),
+            ("STRICT", "true"),
+        ] {
+            assert!(set(key, value).is_err(), "{key} = {value:?}");
+        }
+        assert_eq!(
+            set("PG_CLIENTS", "10.0.0.0").unwrap_err().to_string(),
+            "PG_CLIENTS must be an address with a prefix length (other than 0.0.0.0 or ::), \
+             for example 10.0.0.0/24"
         );
     }
 

@@ -17,6 +17,7 @@ use crate::engine::EnginePaths;
 use crate::module::events::LogEvent;
 use crate::net::SharedKeys;
 use crate::redaction::{mask_failure, mask_json};
+use cluster_config::secrets::Secrets;
 use cluster_config::{Cluster, Module, NodeConfig};
 use cluster_core::NodeId;
 use fsrepl::engine::control::api::{Confirmed, Lag};
@@ -181,9 +182,9 @@ impl DaemonHandle {
         Ok(())
     }
 
-    /// Returns `text` without the secrets of the configuration.
-    pub fn mask_secrets(&self, text: &str) -> String {
-        self.node.secrets.refresh().mask(text)
+    /// Returns the secrets of the configuration. Each call rereads all configuration files.
+    pub fn refresh_secrets(&self) -> Arc<Secrets> {
+        self.node.secrets.refresh()
     }
 
     /// Executes a request on the node `id`, which may be this one. Waits at most `timeout` for

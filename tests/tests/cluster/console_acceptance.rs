@@ -40,7 +40,7 @@ fn change_check(site: &Site, browser: &Browser<'_>) {
 /// Reviews a change of the client network without applying it, because it costs a switchover.
 fn plan_client_network(browser: &Browser<'_>) {
     browser.click("//section[header/h2='Application variables']//button[.='Edit']");
-    browser.expect_text("Every user may log in to every database");
+    browser.expect_text("every user may log in to every database");
     browser.assert_accessible_and_fits_phone("variables-form");
     browser.fill_field("Client network", &format!("192.0.2.0/24{ENTER}"));
     browser.expect_text("/24 → 192.0.2.0/24");

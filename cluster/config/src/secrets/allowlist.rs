@@ -1,7 +1,7 @@
 //! Classifies the values of a parsed configuration file. It works on plain TOML, so that a file
 //! that fails validation can still be included in a support bundle.
 
-use super::REMOVED;
+use super::{REMOVED, Secrets};
 use crate::templates::is_plain_template_variable;
 use std::collections::BTreeSet;
 use toml::{Table, Value};
@@ -54,14 +54,16 @@ const PUBLIC_KEYS: [(&str, &str); 17] = [
 
 /// The values of configuration files, by sensitivity.
 #[derive(Default)]
-pub(super) struct Values {
+pub(super) struct Values<'a> {
     pub(super) public: BTreeSet<String>,
     pub(super) secret: Vec<String>,
     /// The paths of files that contain only a secret.
     pub(super) credential_files: Vec<String>,
+    /// If set, the templates' plain variables are kept, with these secrets masked.
+    variable_mask: Option<&'a Secrets>,
 }
 
-impl Values {
+impl Values<'_> {
     /// Adds the values of a configuration file, and returns it without its secrets and comments.
     pub(super) fn add_config(&mut self, text: &str) -> String {
         match text.parse::<Table>() {
@@ -140,7 +142,13 @@ impl Values {
             // These are not masked in other text. The first is never printed or passed to a
             // program, and the second are paths and names that messages need.
             ("check", "contains") => {}
-            ("variables", name) if is_plain_template_variable(name) => {}
+            ("variables", _) if text.is_empty() && self.variable_mask.is_some() => return None,
+            ("variables", name) if is_plain_template_variable(name) => {
+                let mask = self.variable_mask.filter(|_| !may_embed_credentials(&text));
+                if let Some(secrets) = mask {
+                    return Some(secrets.mask(&text));
+                }
+            }
             ("farm.weights" | "farm.priorities", _) => return None,
             // A public key may have a credential by mistake, such as a URL in `endpoints`.
             _ if PUBLIC_KEYS.iter().any(is_listed) && !may_embed_credentials(&text) => {
@@ -164,6 +172,16 @@ fn may_embed_credentials(text: &str) -> bool {
 /// key is not known to be free of secrets.
 pub fn redact_config(text: &str) -> String {
     Values::default().add_config(text)
+}
+
+/// Like [`redact_config`], but keeps the templates' variables for paths, names and numbers, so that
+/// a form can show them. `secrets` are masked in their values.
+pub fn redact_config_for_editing(text: &str, secrets: &Secrets) -> String {
+    let mut values = Values {
+        variable_mask: Some(secrets),
+        ..Values::default()
+    };
+    values.add_config(text)
 }
 
 /// Returns `url` without its user, password, parameters and fragment.

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 const MIN_LEN: usize = 4;
 /// The length in bytes from which a secret is also masked inside a longer word.
 const DISTINCTIVE_LEN: usize = 8;
-/// The character that marks where a message was shortened, possibly in the middle of a secret.
-const ELLIPSIS: char = '…';
+/// The texts that mark where a message was shortened, possibly in the middle of a secret.
+const ELLIPSES: [&str; 2] = ["…", "..."];
 
 /// The strings that must not appear in a support bundle or in the console.
 #[derive(Clone, Default)]
@@ -53,6 +53,8 @@ impl Secrets {
     /// that of `password=`, are also removed, because a script may have them from elsewhere.
     pub fn mask(&self, text: &str) -> String {
         let mut ranges = Vec::new();
+        let ellipses = ELLIPSES.iter().flat_map(|mark| text.match_indices(mark));
+        let ellipses: Vec<(usize, &str)> = ellipses.collect();
         for pattern in &self.patterns {
             let matches = text.match_indices(pattern.as_str());
             let matches = matches.map(|(at, _)| (at, at + pattern.len()));
@@ -61,8 +63,8 @@ impl Secrets {
                     || !(text[..start].ends_with(char::is_alphanumeric)
                         || text[end..].starts_with(char::is_alphanumeric))
             }));
-            for (at, _) in text.match_indices(ELLIPSIS) {
-                let after = at + ELLIPSIS.len_utf8();
+            for &(at, ellipsis) in &ellipses {
+                let after = at + ellipsis.len();
                 for (split, _) in pattern.char_indices() {
                     let (head, tail) = pattern.split_at(split);
                     if head.len() >= MIN_LEN && text[..at].ends_with(head) {

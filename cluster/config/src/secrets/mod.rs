@@ -7,7 +7,7 @@
 mod allowlist;
 mod mask;
 
-pub use allowlist::{redact_config, redact_url};
+pub use allowlist::{redact_config, redact_config_for_editing, redact_url};
 pub use mask::Secrets;
 
 use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};

@@ -67,7 +67,7 @@ fn secrets_are_masked_in_output() {
     let secrets = SecretSources::read(dir.path()).extract_secrets();
     let printed = "zqunknown zqendpoint zqfe zqlong zqjoined zqsh zqprogram zqpath zqquery zqbody \
         zq/mail zqdotted zqsecondline zq\"quote zq\\\"quote zqoption zqdsn zqargument zqcheck \
-        zqtoken zqfragment zqash zqetcd zqenv zqbroken xzqargumentx zqargu… \
+        zqtoken zqfragment zqash zqetcd zqenv zqbroken xzqargumentx zqargu… zqargu... \
         ftp://u:zqother@h/ http://h/?a=zqother PGPASSWORD=zqother";
     for word in printed.split(' ') {
         let masked = secrets.mask(&format!("login with {word}, failed"));
@@ -77,4 +77,31 @@ fn secrets_are_masked_in_output() {
     let harmless = "shop: postgres at http://127.0.0.1/health rejected --ip in the first chassis\n";
     assert_eq!(secrets.mask(harmless), harmless);
     assert_eq!(secrets.mask("promote redis"), "promote redis");
+}
+
+#[test]
+fn only_plain_variables_of_templates_are_shown_for_editing() {
+    let text = r#"[variables]
+PG_DATA = "/srv/zqkey"
+PG_USER = "postgres"
+PG_OPTIONS = "-c zq=1"
+PG_DATABASE = "postgres://app:zq@db/app"
+ALIKE_FILES = "/etc/one\n/etc/two"
+PASSWORD = "zqkey"
+EMPTY = ""
+"#;
+    let secrets = Secrets::new(&["zqkey".to_owned()], &Default::default());
+    let shown: toml::Table = redact_config_for_editing(text, &secrets).parse().unwrap();
+    let expected = toml::toml! {
+        [variables]
+        PG_DATA = "/srv/(removed)"
+        PG_USER = "postgres"
+        PG_OPTIONS = "(removed)"
+        PG_DATABASE = "(removed)"
+        ALIKE_FILES = "(removed)"
+        PASSWORD = "(removed)"
+        EMPTY = ""
+    };
+    assert_eq!(shown, expected);
+    assert!(!redact_config(text).contains("postgres"));
 }

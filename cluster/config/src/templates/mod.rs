@@ -73,6 +73,13 @@ pub struct Key {
     pub beside: Vec<String>,
 }
 
+impl Key {
+    /// The default value is always accepted, even if it is empty and the kind forbids empty values.
+    fn accepts_value(&self, value: &str) -> bool {
+        self.default.as_deref() == Some(value) || self.kind.accepts_value(value)
+    }
+}
+
 /// A file to write into the new module's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RenderedFile {
@@ -229,19 +236,53 @@ pub fn render_template(template: &Template, values: &Values) -> Result<Vec<Rende
     Ok(files)
 }
 
+/// Returns the definitions of the variable `name` in all templates. Each is the key that supplies
+/// the whole value, or `None` if the value is constant or composed.
+fn find_variable_definitions(name: &str) -> &'static [Option<&'static Key>] {
+    static DEFINITIONS: LazyLock<BTreeMap<&str, Vec<Option<&Key>>>> = LazyLock::new(|| {
+        let mut definitions = BTreeMap::<_, Vec<_>>::new();
+        for template in all_templates() {
+            let (_, table) = (template.module.split_once("\n[variables]")).unwrap_or_default();
+            let lines = table.lines().map(split_off_leading_template_conditions);
+            for (name, value) in lines.filter_map(|(_, line)| line.split_once(" = ")) {
+                let key = find_sole_placeholder(value)
+                    .and_then(|name| template.keys.iter().find(|key| key.name == name));
+                definitions.entry(name).or_default().push(key);
+            }
+        }
+        definitions
+    });
+    DEFINITIONS.get(name).map_or(&[], Vec::as_slice)
+}
+
+/// Returns the key's name if `value` begins with a TOML string that consists of one placeholder.
+fn find_sole_placeholder(value: &str) -> Option<&str> {
+    let (placeholder, rest) = value.strip_prefix("\"{{")?.split_once("}}")?;
+    (placeholder.split('|').next()).filter(|_| rest.starts_with('"'))
+}
+
 /// Returns true if a template defines the variable `name` as a path, name or number. Its variables
 /// for free text, which may contain a secret, are recognisable by their suffix.
-pub fn is_plain_template_variable(name: &str) -> bool {
-    static NAMES: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
-        let tables = (all_templates().iter())
-            .filter_map(|template| template.module.split_once("\n[variables]"));
-        let lines = tables.flat_map(|(_, variables)| variables.lines());
-        // A line may start with conditions such as `{{?port}}`.
-        let names = lines.filter_map(|line| line.split_once(" = ")?.0.rsplit('}').next());
-        names.collect()
-    });
+pub(crate) fn is_plain_template_variable(name: &str) -> bool {
     let free_text = ["_COMMAND", "_OPTIONS", "_QUERY", "_URL"];
-    NAMES.contains(name) && !free_text.iter().any(|suffix| name.ends_with(suffix))
+    !find_variable_definitions(name).is_empty()
+        && !free_text.iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// Returns a key that describes the variable `name`, if every template that defines the variable
+/// rejects `value`. A module does not record its template, so one that accepts the value suffices.
+pub(crate) fn find_key_rejecting_variable(name: &str, value: &str) -> Option<&'static Key> {
+    // These are lists, of which a key supplies only the first item.
+    if name.starts_with("ALIKE_") {
+        return None;
+    }
+    let rejects = |key: &Key| {
+        let is_unset = value.is_empty() && !key.required && key.default.is_none();
+        !is_unset && !key.accepts_value(value)
+    };
+    let definitions = find_variable_definitions(name);
+    let is_rejected = definitions.iter().all(|key| key.is_some_and(rejects));
+    (*definitions.first()?).filter(|_| is_rejected)
 }
 
 /// By convention, executables have no dot in their name, whereas libraries and documents do.
@@ -259,9 +300,7 @@ fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
                 known: known.join(", "),
             });
         };
-        // A key's default value is always accepted, even if it is empty and the key's value kind
-        // forbids empty values.
-        if known.default.as_ref() != Some(value) && !known.kind.accepts_value(value) {
+        if !known.accepts_value(value) {
             return Err(Error::BadValue {
                 key: key.clone(),
                 value: value.clone(),
@@ -464,7 +503,7 @@ impl ValueKind {
             ValueKind::Name => "a name (letters, digits and . _ - @ : /)",
             ValueKind::Names => "a list of names, separated by commas",
             ValueKind::Patterns => "a comma-separated list of path patterns that begin with /",
-            ValueKind::Address => "an address with a prefix length",
+            ValueKind::Address => "an address with a prefix length (other than 0.0.0.0 or ::)",
             ValueKind::Directory => {
                 "an absolute directory path (without '.', '..' or a trailing /)"
             }

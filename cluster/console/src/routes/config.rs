@@ -16,9 +16,9 @@ use cluster::daemon::console::DaemonHandle;
 use cluster::module::discovery::discover_applications;
 use cluster::module::unit_inspection::propose_module_for_service;
 use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
-use cluster_config::secrets::redact_config;
+use cluster_config::secrets::redact_config_for_editing;
 use cluster_config::settings::apply_settings;
-use cluster_config::templates::{Values, is_plain_template_variable};
+use cluster_config::templates::Values;
 use cluster_config::topology::{TopologyEdit, compute_text_digest};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
@@ -41,31 +41,17 @@ pub async fn get_file(
     Call { console, input, .. }: ConsoleCall<NoParams, ConfigQuery>,
 ) -> Result<ConfigFile, HttpFailure> {
     let read = move |daemon: &DaemonHandle| {
-        read_file(daemon, input.module.as_deref()).map(|(path, text)| ConfigFile {
-            schema: SCHEMA,
-            path,
-            digest: compute_text_digest(text.as_bytes()),
-            settings: json!(parse_without_secrets(&text, |value| daemon.mask_secrets(value))),
+        read_file(daemon, input.module.as_deref()).map(|(path, text)| {
+            let redacted = redact_config_for_editing(&text, &daemon.refresh_secrets());
+            ConfigFile {
+                schema: SCHEMA,
+                path,
+                digest: compute_text_digest(text.as_bytes()),
+                settings: json!(redacted.parse::<toml::Table>().unwrap_or_default()),
+            }
         })
     };
     Ok(console.run_blocking(Workload::Read, read).await??)
-}
-
-/// Parses a configuration file without the values that may be secret. The templates' plain variables
-/// are kept, because they are not treated as secrets in logs either.
-fn parse_without_secrets(text: &str, mask: impl Fn(&str) -> String) -> Option<toml::Table> {
-    let original: toml::Table = toml::from_str(text).ok()?;
-    let mut settings: toml::Table = toml::from_str(&redact_config(text)).ok()?;
-    let variables = (settings.get_mut("variables")).and_then(toml::Value::as_table_mut);
-    for (name, value) in variables.into_iter().flatten() {
-        let plain = (original.get("variables").and_then(|table| table.get(name)))
-            .and_then(toml::Value::as_str)
-            .filter(|_| is_plain_template_variable(name));
-        if let Some(plain) = plain {
-            *value = mask(plain).into();
-        }
-    }
-    Some(settings)
 }
 
 pub async fn change_file(
@@ -99,8 +85,10 @@ pub async fn change_file(
             module: input.module.clone(),
             user: &principal.name,
         });
-        let mask = |text: &mut String| *text = daemon.mask_secrets(text);
-        let mut plan = change::plan_and_start(daemon, &edit, confirmation).map_err(|mut err| {
+        let planned = change::plan_and_start(daemon, &edit, confirmation);
+        let secrets = daemon.refresh_secrets();
+        let mask = |text: &mut String| *text = secrets.mask(text);
+        let mut plan = planned.map_err(|mut err| {
             mask(&mut err.reason);
             mask(&mut err.hint);
             err
@@ -128,8 +116,9 @@ pub async fn get_task(
 ) -> Result<ConfigTaskResponse, HttpFailure> {
     let read = |daemon: &DaemonHandle| {
         let mut task = change::read_task(daemon)?;
+        let secrets = daemon.refresh_secrets();
         for text in task.notes.iter_mut().chain(&mut task.error) {
-            *text = daemon.mask_secrets(text);
+            *text = secrets.mask(text);
         }
         Some(task)
     };
@@ -165,19 +154,4 @@ pub async fn propose_module(
         })
     };
     Ok(console.run_blocking(Workload::Read, inspect).await??)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_plain_variables_of_templates_are_shown() {
-        let text = "[variables]\nPG_DATA = '/srv/key'\nPG_OPTIONS = '-c key=1'\nPASSWORD = 'key'\n";
-        let settings = parse_without_secrets(text, |value| value.replace("key", "masked"));
-        assert_eq!(
-            json!(settings)["variables"],
-            json!({ "PG_DATA": "/srv/masked", "PG_OPTIONS": "(removed)", "PASSWORD": "(removed)" })
-        );
-    }
 }

@@ -99,13 +99,12 @@ pub async fn send_test_notifications(
                 &daemon.cluster().name,
                 daemon.node_name(),
             );
+            let secrets = daemon.refresh_secrets();
             outcomes
                 .into_iter()
                 .map(|(channel, outcome)| ChannelResult {
                     channel: channel.into(),
-                    error: outcome
-                        .err()
-                        .map(|err| daemon.mask_secrets(&err.to_string())),
+                    error: outcome.err().map(|err| secrets.mask(&err.to_string())),
                 })
                 .collect()
         })

@@ -123,7 +123,7 @@ function renderInput({ section, values }, definition) {
     const unset = fallback ? t("default_value", { value: describeValue(definition, "") }) : t("default");
     return selectField(label, { name: key }, [["", unset], ...options.map((value) => [value, describeValue(definition, value)])], text);
   }
-  const hint = text.includes(HIDDEN) ? t("secret_hint") : findText(`hint.${section.table}.${key}`);
+  const hint = [findText(`hint.${section.table}.${key}`), text.includes(HIDDEN) && t("secret_hint")].filter(Boolean).join(" ");
   if (type === "list") return h("label", { class: "wide" }, label, h("textarea", { name: key, rows: 3 }, text), h("small", {}, t(key === "command" ? "list_hint" : "addresses_hint"), " ", hint));
   const placeholder = fallback ?? (example && t("example", { example }));
   return field(label, { name: key, value: text, required: false, type: type === "integer" && "number", placeholder }, hint);

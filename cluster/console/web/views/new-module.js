@@ -138,7 +138,9 @@ export function firstStartScreen(name) {
     }
     // Only an OK summary shows that the checks pass on the new primary.
     if (getHealth(module).level !== "ok") {
+      const refusesClients = listFindings(name).some(({ code }) => code === "application_unreachable");
       return h("section", { class: "card" }, h("p", {}, t("not_proved", { name, from, to })),
+        refusesClients && h("p", {}, t("refused_clients_hint", { to }), " ", h("a", { href: buildLink("module", name, "config") }, t("configuration"))),
         h("div", { class: "row" },
           commandButton(module, "swap", { label: t("switch_to", { node: from }) }),
           h("a", { class: "button", href: buildLink("module", name) }, t("details"))));

@@ -104,12 +104,14 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     }
     if let [(one, values), (other, other_values)] = &drift_values[..] {
         let drift = describe_drift(&new.name, (one, values), (other, other_values));
-        report.findings.extend(drift.map(|text| FieldFinding {
+        let finding = drift.map(|text| FieldFinding {
             severity: Severity::Warning,
             node: (*other).to_owned(),
             key: None,
             text,
-        }));
+        });
+        // It is listed first, because it is easily missed among the routine warnings.
+        report.findings.splice(..0, finding);
     }
     for pair in facts.windows(2) {
         let (node, differences) = (
