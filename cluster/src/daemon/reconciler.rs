@@ -33,10 +33,10 @@ pub fn spawn(node: &Arc<Node>) -> std::io::Result<()> {
 fn run(node: &Node) {
     let mut catch_up = CatchUp::new();
     loop {
-        if let Some(lock) = node.changes.release_expired() {
+        node.changes.release_expired(|lock| {
             tracing::warn!("`understudy config apply` was interrupted; releasing its lock");
-            resume_after_lock(node, &lock);
-        }
+            resume_after_lock(node, lock);
+        });
         let is_locked = node.changes.current_lock().is_some();
         let is_confirmed = confirm_arbiters(node);
         if !is_locked {

@@ -50,6 +50,9 @@ pub struct ConfigChangeState {
     path: PathBuf,
     /// The lock, and the time at which it was last renewed.
     lock: Mutex<Option<(ApplyLock, Instant)>>,
+    /// Held from the removal of a lock until its modules have resumed. A run that began in between
+    /// would take them for stopped by the operator, and would not restart them. Taken before `lock`.
+    releasing: Mutex<()>,
     wake_ups: (Sender<()>, Receiver<()>),
 }
 
@@ -63,6 +66,7 @@ impl ConfigChangeState {
             arbiter: ArbiterRecord::load(state, cluster),
             path,
             lock: Mutex::new(lock.map(|lock| (lock, Instant::now()))),
+            releasing: Mutex::default(),
             wake_ups: bounded(1),
         }
     }
@@ -82,8 +86,10 @@ impl ConfigChangeState {
         (self.current_lock()).is_some_and(|lock| lock.held.contains(module))
     }
 
-    /// Acquires the lock for run `id`, unless that run holds it already.
+    /// Acquires the lock for run `id`, unless that run holds it already. Waits for a release that
+    /// is in progress.
     pub fn acquire(&self, id: Uuid) -> Result<(), LockError> {
+        let _releasing = self.releasing.lock();
         let mut slot = self.lock.lock();
         match &*slot {
             Some((lock, _)) if lock.id != id => return Err(LockError::Busy),
@@ -115,14 +121,20 @@ impl ConfigChangeState {
         Ok(())
     }
 
-    /// Removes and returns the lock of run `id`.
-    pub fn release(&self, id: Uuid) -> Option<ApplyLock> {
-        self.take_if(|lock, _| lock.id == id)
+    /// Removes the lock of run `id`, and passes it to `resume` before another run can acquire one.
+    /// Returns false if that run does not hold the lock.
+    pub fn release(&self, id: Uuid, resume: impl FnOnce(&ApplyLock)) -> bool {
+        let _releasing = self.releasing.lock();
+        let lock = self.take_if(|lock, _| lock.id == id);
+        lock.as_ref().map(resume).is_some()
     }
 
-    /// Removes and returns a lock that has expired.
-    pub fn release_expired(&self) -> Option<ApplyLock> {
-        self.take_if(|_, renewed_at| renewed_at.elapsed() >= LOCK_TIMEOUT)
+    /// Like [`ConfigChangeState::release`], for a lock that has expired.
+    pub fn release_expired(&self, resume: impl FnOnce(&ApplyLock)) {
+        let _releasing = self.releasing.lock();
+        if let Some(lock) = self.take_if(|_, renewed_at| renewed_at.elapsed() >= LOCK_TIMEOUT) {
+            resume(&lock);
+        }
     }
 
     /// Makes [`ConfigChangeState::wait_for_wake_up`] return.
@@ -149,5 +161,32 @@ impl ConfigChangeState {
 
     fn write(&self, lock: &ApplyLock) -> io::Result<()> {
         durable::replace_without_flush(&self.path, &serde_json::to_vec(lock)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: the next run saw a module that was about to resume as stopped.
+    #[test]
+    fn next_run_waits_until_the_modules_have_resumed() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path();
+        let text = "schema = 1\nname = 'lab'\nkey_file = 'cluster.key'\n\
+                    [[node]]\nname = 'a'\naddresses = ['10.0.0.1']\n";
+        std::fs::write(dir.join("cluster.toml"), text).unwrap();
+        let cluster = cluster_config::load_cluster(dir).unwrap();
+        let changes = ConfigChangeState::load(dir, dir, dir, &cluster);
+        let (first, second) = (Uuid::new_v4(), Uuid::new_v4());
+        changes.acquire(first).unwrap();
+        let (sender, acquired) = bounded(1);
+        std::thread::scope(|scope| {
+            assert!(changes.release(first, |_| {
+                scope.spawn(|| sender.send(changes.acquire(second)));
+                assert!(acquired.recv_timeout(Duration::from_millis(200)).is_err());
+            }));
+        });
+        acquired.recv().unwrap().unwrap();
     }
 }

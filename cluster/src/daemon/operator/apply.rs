@@ -24,7 +24,7 @@ use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 /// The timeout of a step that only reads. It is far below [`LOCK_TIMEOUT`], so that an unresponsive
@@ -32,6 +32,10 @@ use uuid::Uuid;
 pub const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of any other step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(25);
+/// The limit of the wait for modules to start after a lock. One may have a reason to stay stopped.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between checks during that wait, which may miss a notification.
+const RESUME_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which a daemon that must restart keeps running, so that its response is sent.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
@@ -235,10 +239,10 @@ fn schedule_restart(node: &Node) -> Result<(), Failure> {
 }
 
 fn unlock(node: &Node, id: Uuid, history: &History) -> Result<(), Failure> {
-    let Some(lock) = node.changes.release(id) else {
+    let resume = |lock: &ApplyLock| resume_after_lock(node, lock);
+    if !node.changes.release(id, resume) {
         return Ok(());
-    };
-    resume_after_lock(node, &lock);
+    }
     if let Some(files) = Files::load(node) {
         config_monitor::save_applied_files(node, &list_pending_changes(node, &files));
     }
@@ -253,14 +257,17 @@ fn unlock(node: &Node, id: Uuid, history: &History) -> Result<(), Failure> {
     })
 }
 
-/// Ends the effects of a lock that was released or has expired.
+/// Ends the effects of a lock that was released or has expired. Waits at most [`RESUME_TIMEOUT`]
+/// until the status shows that its modules are no longer stopped.
 pub fn resume_after_lock(node: &Node, lock: &ApplyLock) {
     node.modules.send_to_all(|| ModuleMessage::ArbiterChanged);
     let files = (!lock.held.is_empty()).then(|| Files::load(node)).flatten();
+    let mut resumed = Vec::new();
     for handle in lock.held.iter().filter_map(|name| node.modules.get(name)) {
         let name = &handle.module.name;
         if files.as_ref().is_none_or(|files| files.has_module(name)) {
             let _ = handle.inputs.send(ModuleMessage::Resume);
+            resumed.push(name.clone());
             continue;
         }
         // The thread still has the old nodes, whereas its peer may be paired with another.
@@ -268,6 +275,14 @@ pub fn resume_after_lock(node: &Node, lock: &ApplyLock) {
         let message =
             "the module stays stopped, because the configuration no longer lists this node";
         (node.status_store).log_notice(name, message, ReasonCode::Stopped);
+    }
+    let (store, started_at) = (&node.status_store, Instant::now());
+    let is_about_to_start = |name: &String| {
+        store.desired_state(name).started
+            && (store.local_module_status(name)).is_some_and(|status| status.state == State::Stop)
+    };
+    while resumed.iter().any(is_about_to_start) && started_at.elapsed() < RESUME_TIMEOUT {
+        store.wait_for_change(RESUME_POLL_INTERVAL);
     }
 }
 
