@@ -206,6 +206,9 @@ pub struct ModuleReport {
     pub can_fail_over: CanFailOver,
     pub replica: Option<Replica>,
     pub failure: Option<LastFailure>,
+    /// The application's last output, which may explain `failure`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub application_output: Option<String>,
     /// The checks that are being run.
     pub checks: Vec<CheckReport>,
 }

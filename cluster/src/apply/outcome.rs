@@ -2,6 +2,7 @@
 
 use crate::api::apply::{ModuleReport, NodeReport};
 use crate::api::status::CheckOutcome;
+use crate::health::describe_failure;
 use cluster_config::ModuleKind;
 use cluster_core::failover::{FailedComponent, ReasonCode, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,7 +148,7 @@ impl Expectation {
         {
             found.push(Progress::Failed(format!(
                 "{name} has failed on {node}: {}",
-                failure.reason
+                describe_failure(failure, report.application_output.as_deref())
             )));
         }
         for check in &report.checks {

@@ -24,7 +24,7 @@ use crate::api::codes::{FailoverReason, FindingCode};
 use crate::api::status::{ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus};
 pub use crate::api::status::{Finding, HealthSummary, Level};
 use cluster_config::{ModuleKind, QuorumBackend};
-use cluster_core::failover::{FailedComponent, ReasonCode, State};
+use cluster_core::failover::{FailedComponent, LastFailure, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
 use fsrepl::engine::control::api::{ResyncFailure, group_conflict_copies};
 use fsrepl_types::report::format_bytes;
@@ -602,18 +602,7 @@ impl MessageRenderer<'_> {
             }
             _ => return node_status.reason.clone(),
         };
-        // The application's output is irrelevant to a failure of the replica.
-        let output = node_status.application_output.as_deref().filter(|output| {
-            failure.component != FailedComponent::Copy && !failure.reason.contains(output)
-        });
-        match output {
-            Some(output) => format!(
-                "{}. Last output: \"{}\"",
-                failure.reason.trim_end_matches('.'),
-                output.trim_end_matches('.')
-            ),
-            None => failure.reason.trim_end_matches('.').to_owned(),
-        }
+        describe_failure(failure, node_status.application_output.as_deref())
     }
 
     fn describe_nodes_not_serving(&self) -> String {
@@ -682,6 +671,19 @@ impl MessageRenderer<'_> {
         } else {
             format!("{date} {clock} UTC")
         })
+    }
+}
+
+/// Returns the reason for `failure`, with the application's last `output` if that adds to it.
+pub(crate) fn describe_failure(failure: &LastFailure, output: Option<&str>) -> String {
+    let reason = failure.reason.trim_end_matches('.');
+    // The application's output is irrelevant to a failure of the replica.
+    let output = output.filter(|output| {
+        failure.component != FailedComponent::Copy && !failure.reason.contains(output)
+    });
+    match output.map(|output| output.trim_end_matches('.')) {
+        Some(output) => format!("{reason}. Last output: \"{output}\""),
+        None => reason.to_owned(),
     }
 }
 
@@ -988,12 +990,10 @@ fn report_missing_default_routes(module: &ModuleStatus, found: &mut Findings) {
 /// Reports unreplicated settings that differ between the nodes (drift), so that they are fixed
 /// before a failover exposes them.
 fn warn_about_differing_unreplicated_settings(module: &ModuleStatus, found: &mut Findings) {
-    let known: Vec<&ModuleOnNode> = module
-        .nodes
-        .iter()
-        .filter(|node_status| node_status.reachable && !node_status.drift_digests.is_empty())
+    let reachable: Vec<&ModuleOnNode> = (module.nodes.iter())
+        .filter(|node_status| node_status.reachable)
         .collect();
-    let [one, other] = known.as_slice() else {
+    let [one, other] = reachable.as_slice() else {
         return;
     };
     let [one, other] = [one, other].map(|side| (side.node.as_str(), &side.drift_digests));
@@ -1024,7 +1024,7 @@ pub fn describe_drift(
     };
     Some(format!(
         "{module} depends on files or settings that are not replicated and that differ between \
-         {one} and {other}: {}{more}. Make them identical, or clients will be affected after a \
+         {one} and {other}: {}{more}. Make them identical, or clients may be affected after a \
          failover",
         listed.join(", ")
     ))

@@ -344,5 +344,6 @@ fn build_module_report(node: &Node, module: &Module, status: PeerStatus) -> Modu
         reason: snapshot.here.reason,
         reason_code: snapshot.here.reason_code,
         failure: snapshot.here.trouble,
+        application_output: snapshot.here.application_output,
     }
 }
