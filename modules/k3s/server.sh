@@ -12,6 +12,7 @@ export UNIT_USED=
 
 find_server() {
     require_command k3s "install it with INSTALL_K3S_SKIP_ENABLE=true and INSTALL_K3S_SKIP_START=true, the same version on both nodes"
+    reject_own_unit "$K3S_UNIT"
     case $K3S_UNIT in
         none) ;;
         auto) if unit_exists k3s.service; then UNIT_USED=k3s.service; fi ;;

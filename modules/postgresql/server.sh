@@ -101,7 +101,8 @@ postmaster() {
 # Prints the PIDs of all processes of this server, including those that outlived the postmaster.
 processes() { servers_in_directory "$pg_real_data" "$PG_USER" postgres; }
 
-# run_query SQL: runs psql as PG_USER, ignoring any psqlrc file.
+# run_query SQL: runs psql as PG_USER, ignoring any psqlrc file. Errors omit the excerpt of the
+# statement, which may contain a secret.
 run_query() {
     # Use the socket directory, or the listen address if there is no socket.
     query_host=$(pid_file 5)
@@ -112,6 +113,6 @@ run_query() {
         printf 'the server is not running\n' >&2
         return 1
     }
-    PGCONNECT_TIMEOUT=$CHECK_SECONDS run_with_timeout "$CHECK_SECONDS" "$PG_USER" "$PG_BIN/psql" -X -q -A -t -w -v ON_ERROR_STOP=1 \
+    PGCONNECT_TIMEOUT=$CHECK_SECONDS run_with_timeout "$CHECK_SECONDS" "$PG_USER" "$PG_BIN/psql" -X -q -A -t -w -v ON_ERROR_STOP=1 -v VERBOSITY=terse \
         -h "$query_host" -p "$query_port" -d "${PG_DATABASE:-postgres}" -c "SET statement_timeout = '${CHECK_SECONDS}s'" -c "$1"
 }

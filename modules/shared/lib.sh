@@ -488,8 +488,16 @@ disable_units() {
     done
 }
 
-# unit_exists UNIT
-unit_exists() { systemd_is_running && [ -n "$1" ] && systemctl cat "$1" > /dev/null 2>&1; }
+# reject_own_unit UNIT: fails for the daemon's unit, which the scripts would otherwise stop.
+reject_own_unit() {
+    [ "${1%.service}" != understudy ] || fail "$1 is the unit of understudy itself: name the application's unit in [variables]"
+}
+
+# unit_exists UNIT: succeeds if systemd has the unit. See also reject_own_unit.
+unit_exists() {
+    reject_own_unit "$1"
+    systemd_is_running && [ -n "$1" ] && systemctl cat "$1" > /dev/null 2>&1
+}
 
 # unit_pid UNIT: prints the unit's main PID, or nothing if it has none.
 unit_pid() {
@@ -569,6 +577,8 @@ directories() {
 
 # is_replicated PATH: succeeds if PATH, with symlinks resolved, is in a replicated directory.
 is_replicated() {
+    # This also finds a directory whose name contains a colon, which `directories` would split.
+    case :${UNDERSTUDY_DIRECTORIES:-}: in *:"${1:-/}":*) return 0 ;; esac
     replicated_path=$(real_path "$1")
     directories | {
         while IFS= read -r replicated_dir; do
@@ -587,6 +597,12 @@ check_replicated() {
     if ! is_replicated "$2"; then
         report_problem "$1 is in $2, which is not replicated: it will be missing after a failover. Add a [[replicate]] table with directory = \"$2\" to the module"
     fi
+}
+
+# require_replicated VARIABLE PATH: fails if PATH, the application's main data, is not replicated.
+# Regardless of STRICT, such a module would protect nothing while its status is OK.
+require_replicated() {
+    is_replicated "$2" || fail "application not started: $1 places its data in $2, which is not replicated, so a failover would lose it. Correct $1, or add a [[replicate]] table with directory = \"$2\" to the module"
 }
 
 # report_problem TEXT: warns about a condition that can lose data, and counts it.

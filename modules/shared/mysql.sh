@@ -112,7 +112,7 @@ clear_leftovers() {
 # Finds tables outside the data directory before the server starts: symbolic links, and MariaDB's .isl files.
 # MySQL has no .isl files; check_directories covers its external tables.
 check_data_locations() {
-    check_replicated "the data directory" "$MYSQL_DATA"
+    require_replicated MYSQL_DATA "$MYSQL_DATA"
     find_as "$MYSQL_USER" "$MYSQL_DATA" -type l -o -name '*.isl' > "$APP_RUN/elsewhere"
     while IFS= read -r my_found; do
         if [ -L "$my_found" ]; then

@@ -378,19 +378,37 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     first.run_shell_command("understudy promote pg --accept first");
     pair.wait_in_sync(0);
 
+    let build_edit = |key: &str, value: &str| {
+        let digest = call("config?module=pg", &token, &Value::Null)["digest"].take();
+        let setting = json!({ "table": "variables", "key": key, "value": value });
+        json!({ "module": "pg", "digest": digest, "settings": [setting] })
+    };
+    let set_variable = |key: &str, value: &str, expected_state: &str| {
+        let mut edit = build_edit(key, value);
+        edit["confirm"] = call("config", &token, &edit)["id"].take();
+        let started = call("config", &token, &edit);
+        assert!(started["why"].is_null(), "{started}");
+        let task = poll_until_some(10 * REACTION_TIMEOUT, || {
+            Some(call("config/task", &token, &Value::Null)["task"].take())
+                .filter(|task| task.is_object() && task["state"] != "running")
+        });
+        let task = task.expect("the change ends");
+        assert_eq!(task["state"], expected_state, "{task}");
+        task.to_string()
+    };
+    let set_client_network = |network: &str| drop(set_variable("PG_CLIENTS", network, "done"));
+
+    // The trust rule of the fixture would hide the effect of the client network.
+    for node in &pair.nodes {
+        node.run_shell_command("sed -i '/ trust$/d' /etc/postgresql/15/main/pg_hba.conf");
+    }
+
     // Setting the client network afterwards makes the second node accept clients as well.
     let file = call("config?module=pg", &token, &Value::Null);
     assert_eq!(file["settings"]["variables"]["PG_CLIENTS"], "", "{file}");
-    let setting = json!({ "table": "variables", "key": "PG_CLIENTS", "value": "10.0.0.0/24" });
-    let mut edit = json!({ "module": "pg", "digest": file["digest"], "settings": [setting] });
-    edit["confirm"] = call("config", &token, &edit)["id"].take();
-    call("config", &token, &edit);
-    let task = poll_until_some(10 * REACTION_TIMEOUT, || {
-        Some(call("config/task", &token, &Value::Null)["task"].take())
-            .filter(|task| task.is_object() && task["state"] != "running")
-    });
-    let task = task.expect("the change ends");
-    assert_eq!(task["state"], "done", "{task}");
+    let refused = call("config", &token, &build_edit("PG_CLIENTS", "10.0.0.0"));
+    assert!(refused.to_string().contains("prefix length"), "{refused}");
+    set_client_network("10.0.0.0/24");
     pair.wait_in_sync(1);
     second
         .run_shell_command("runuser -u postgres -- psql -c \"CREATE USER shop PASSWORD 'secret'\"");
@@ -399,6 +417,38 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         pair.hub.run(["psql", "-XAtwc", "SELECT 42", database]),
         "42\n"
     );
+
+    // The rule for a previous value is replaced, even one that PostgreSQL cannot load.
+    first.run_shell_command(
+        "printf 'host all all %s scram-sha-256 # understudy\\n' 10.0.0.0/24 10.0.0.0 \
+         >> /etc/postgresql/15/main/pg_hba.conf",
+    );
+    let expect_rejection = || {
+        let login = format!("! psql -XAtwc 'SELECT 42' {database} 2>&1");
+        let output = pair.hub.run(["sh", "-c", &login]);
+        assert!(output.contains("no pg_hba.conf entry"), "{output}");
+    };
+    set_client_network("10.9.0.0/24");
+    pair.wait_in_sync(0);
+    expect_rejection();
+    set_client_network("");
+    pair.wait_in_sync(1);
+    expect_rejection();
+
+    // Values that would bypass the replication or stop the daemon are rolled back.
+    for node in &pair.nodes {
+        node.run_shell_command("pg_createcluster --start-conf manual 15 other");
+    }
+    for (key, value, cause) in [
+        ("PG_DATA", "/var/lib/postgresql/15/other", "not replicated"),
+        ("PG_UNIT", "understudy.service", "unit of understudy itself"),
+    ] {
+        let task = set_variable(key, value, "failed");
+        assert!(task.contains(cause), "{task}");
+        let find_primary = || pair.nodes.iter().find(|node| node.is_in_sync_primary());
+        poll_until_some(REACTION_TIMEOUT, find_primary).expect("an in-sync primary");
+        expect_rejection();
+    }
 }
 
 /// Returns the README's commands for two servers, each with its node name or `both`.

@@ -298,6 +298,55 @@ fn reports_unreplicated_wal_and_tablespaces() {
 }
 
 #[test]
+fn unreplicated_data_directory_prevents_the_start() {
+    with_database("module-postgresql-unreplicated", |mut database| {
+        let other = create_owned_dir(database.rig.host, "other", "postgres");
+        database.rig.set_replicated_directories(&[&other]);
+        (database.rig.run_script("start").assert_failure())
+            .assert_contains("which is not replicated")
+            .assert_contains("Correct PG_DATA");
+        database.rig.assert_not_running("postgres");
+    });
+}
+
+#[test]
+fn client_rule_follows_its_variable_and_keeps_its_position() {
+    with_database("module-postgresql-rule", |mut database| {
+        let path = database.data.join("pg_hba.conf");
+        let (local, reject) = ("local all all trust", "host all all 0.0.0.0/0 reject");
+        let rule = |network| format!("host all all {network} scram-sha-256 # understudy");
+        let mut restart_with = |network| {
+            database.rig.set_variable("PG_CLIENTS", network);
+            database.rig.run_script("start").assert_success();
+            database.rig.run_script("stop").assert_success();
+            fs::read_to_string(&path).unwrap()
+        };
+        // The last line has no newline.
+        fs::write(&path, local).unwrap();
+        let narrow = format!("{local}\n{}\n", rule("10.0.0.0/24"));
+        assert_eq!(restart_with("10.0.0.0/24"), narrow);
+        assert_eq!(restart_with("10.0.0.0/24"), narrow);
+
+        fs::write(&path, format!("{narrow}{reject}\n")).unwrap();
+        let wide = format!("{local}\n{}\n{reject}\n", rule("10.0.0.0/16"));
+        assert_eq!(restart_with("10.0.0.0/16"), wide);
+        assert_eq!(restart_with(""), format!("{local}\n{reject}\n"));
+    });
+}
+
+#[test]
+fn failed_check_omits_the_excerpt_of_its_query() {
+    with_database("module-postgresql-excerpt", |mut database| {
+        database.rig.run_script("start").assert_success();
+        let query = format!("SELECT missing('{}')", "secret".repeat(20));
+        database.rig.set_variable("CHECK_QUERY", &query);
+        (database.rig.run_script("check-sql").assert_failure())
+            .assert_contains("does not exist")
+            .assert_does_not_contain("LINE 1");
+    });
+}
+
+#[test]
 fn starts_despite_crash_leftovers() {
     with_database("module-postgresql-leftovers", |database| {
         let rig = &database.rig;
