@@ -179,7 +179,14 @@ impl<'a> Run<'a> {
     }
 
     fn restart_daemons(&self, nodes: &[String], expected: &Expectation) -> Result<(), Failure> {
-        let before = self.send_to_each(nodes, &NodeStep::RestartDaemon)?;
+        let before = self.send_to_each(nodes, &NodeStep::Inspect)?;
+        for node in nodes {
+            match self.send_step(node, NodeStep::RestartDaemon) {
+                // A daemon may exit before its response is sent. Its epoch shows the result.
+                Err(failure) if failure.kind != FailureKind::Unreachable => return Err(failure),
+                _ => {}
+            }
+        }
         self.wait_for_nodes(Duration::ZERO, |reports| {
             let is_old = |now: &&NodeReport| {
                 (before.iter()).any(|old| (&old.node, old.epoch) == (&now.node, now.epoch))
@@ -411,5 +418,50 @@ fn accept_resync(progress: Progress) -> Progress {
     match progress {
         Progress::Resyncing(_) => Progress::Done,
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use std::cell::Cell;
+
+    /// A daemon that restarts without responding to the request.
+    struct RestartingDaemon {
+        epoch: Cell<u64>,
+    }
+
+    impl Transport for RestartingDaemon {
+        fn send(&self, request: ApplyRequest) -> Result<Value, Failure> {
+            if matches!(request.step, NodeStep::RestartDaemon) {
+                self.epoch.set(self.epoch.get() + 1);
+                let reason = "it exited during the request";
+                return Err(Failure::new(FailureKind::Unreachable, "send", reason, ""));
+            }
+            Ok(json!(NodeReport {
+                node: "a".into(),
+                epoch: self.epoch.get(),
+                ..NodeReport::default()
+            }))
+        }
+
+        fn report(&self, _: Event<'_>) {}
+
+        fn is_cancelled(&self) -> bool {
+            false
+        }
+    }
+
+    /// Regression test: the lost response caused a rollback.
+    #[test]
+    fn restart_succeeds_without_a_response() {
+        let daemon = RestartingDaemon { epoch: 1.into() };
+        let nodes = ["a".to_owned()];
+        let mut run = Run::new(&daemon, SETTLE_TIMEOUT);
+        run.watched = nodes.to_vec();
+        let result = run.restart_daemons(&nodes, &Expectation::default());
+        assert!(result.is_ok(), "{result:?}");
+        assert_eq!(daemon.epoch.get(), 2);
     }
 }
