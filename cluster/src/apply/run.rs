@@ -286,8 +286,7 @@ impl<'a> Run<'a> {
             let has_moved = (select(reports, module).get(to)).is_some_and(|one| one.is_primary());
             // A node that leaves during its resync would keep an unusable copy.
             let leaves_too_early = is_leaving
-                && (select(reports, module).get(from))
-                    .is_some_and(|one| one.state != State::Second);
+                && (select(reports, module).get(from)).is_some_and(|one| !one.is_standing_by());
             match accept_resync(expected.assess(reports)) {
                 Progress::Done if !has_moved => {
                     Progress::Settling(format!("{module} has not moved to {to}"))
@@ -424,26 +423,16 @@ fn accept_resync(progress: Progress) -> Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::apply::ModuleReport;
     use serde_json::json;
     use std::cell::Cell;
 
-    /// A daemon that restarts without responding to the request.
-    struct RestartingDaemon {
-        epoch: Cell<u64>,
-    }
+    /// A daemon whose responses come from a function.
+    struct FakeDaemon<F>(F);
 
-    impl Transport for RestartingDaemon {
+    impl<F: Fn(ApplyRequest) -> Result<NodeReport, Failure>> Transport for FakeDaemon<F> {
         fn send(&self, request: ApplyRequest) -> Result<Value, Failure> {
-            if matches!(request.step, NodeStep::RestartDaemon) {
-                self.epoch.set(self.epoch.get() + 1);
-                let reason = "it exited during the request";
-                return Err(Failure::new(FailureKind::Unreachable, "send", reason, ""));
-            }
-            Ok(json!(NodeReport {
-                node: "a".into(),
-                epoch: self.epoch.get(),
-                ..NodeReport::default()
-            }))
+            self.0(request).map(|report| json!(report))
         }
 
         fn report(&self, _: Event<'_>) {}
@@ -456,12 +445,54 @@ mod tests {
     /// Regression test: the lost response caused a rollback.
     #[test]
     fn restart_succeeds_without_a_response() {
-        let daemon = RestartingDaemon { epoch: 1.into() };
+        let epoch = Cell::new(1);
+        let daemon = FakeDaemon(|request: ApplyRequest| {
+            if matches!(request.step, NodeStep::RestartDaemon) {
+                epoch.set(epoch.get() + 1);
+                let reason = "it exited during the request";
+                return Err(Failure::new(FailureKind::Unreachable, "send", reason, ""));
+            }
+            Ok(NodeReport {
+                node: "a".into(),
+                epoch: epoch.get(),
+                ..NodeReport::default()
+            })
+        });
         let nodes = ["a".to_owned()];
         let mut run = Run::new(&daemon, SETTLE_TIMEOUT);
         run.watched = nodes.to_vec();
         let result = run.restart_daemons(&nodes, &Expectation::default());
         assert!(result.is_ok(), "{result:?}");
-        assert_eq!(daemon.epoch.get(), 2);
+        assert_eq!(epoch.get(), 2);
+    }
+
+    /// Regression test: a secondary that was still joining left with an inconsistent copy.
+    #[test]
+    fn leaving_node_must_be_in_sync_after_the_switchover() {
+        let daemon = FakeDaemon(|request: ApplyRequest| {
+            let node = request.node.unwrap_or_default();
+            let state = if node == "a" {
+                State::Second
+            } else {
+                State::Alone
+            };
+            let module = ModuleReport {
+                state: state.into(),
+                is_ready: node == "b",
+                ..ModuleReport::default()
+            };
+            Ok(NodeReport {
+                node,
+                modules: [("db".to_owned(), module)].into(),
+                ..NodeReport::default()
+            })
+        });
+        let mut run = Run::new(&daemon, 2 * STABLE_TIME);
+        run.watched = vec!["a".into(), "b".into()];
+        let result = run.swap("db", ("a", "b"), true, &Expectation::default());
+        assert_eq!(
+            result.unwrap_err().reason,
+            "timed out: a is not in sync yet"
+        );
     }
 }
