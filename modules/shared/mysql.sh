@@ -127,6 +127,15 @@ check_data_locations() {
 start_process() {
     print_line "starting $PRODUCT on $MYSQL_DATA${UNIT_USED:+ as $UNIT_USED}"
     if [ -n "$UNIT_USED" ]; then
+        # A client may just have started the unit through its socket. MariaDB can hang if it gets
+        # SIGTERM while it starts, and its unit never sends SIGKILL.
+        case $(systemctl is-active "$UNIT_USED" 2> /dev/null || :) in
+            inactive | failed) ;;
+            *)
+                systemctl stop --no-block "$UNIT_USED" 2> /dev/null || :
+                systemctl kill --signal=KILL "$UNIT_USED" 2> /dev/null || :
+                ;;
+        esac
         systemctl stop "$UNIT_USED" 2> /dev/null || :
         start_unit "$UNIT_USED"
         return

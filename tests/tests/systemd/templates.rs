@@ -105,11 +105,24 @@ pub fn fail_over_mariadb(lab: &Arc<Lab>, image: &Path) {
         );
     }
 
-    // An operator restarts the server through its socket unit. After the module has stopped, that
-    // unit must not start the server for the next client.
+    // Regression test: `start` waited for a unit that was starting and ignored SIGTERM.
     let [one, two] = &pair.nodes;
     two.run_shell_command(
-        "set -e; understudy checks off app; systemctl stop mariadb; systemctl start mariadb.socket
+        "set -e; understudy checks off app; systemctl stop mariadb
+        echo 'trap \"\" TERM; rm /run/hang || exit 0; sleep 900' > /run/hang.sh; touch /run/hang
+        mkdir -p /run/systemd/system/mariadb.service.d
+        printf '[Service]\\nExecStartPre=+/bin/sh /run/hang.sh\\n' \
+            > /run/systemd/system/mariadb.service.d/hang.conf
+        systemctl daemon-reload; systemctl start --no-block mariadb
+        timeout 60 sh -c 'while [ -e /run/hang ]; do sleep 0.1; done'
+        UNDERSTUDY_MODULE=app UNDERSTUDY_DIRECTORIES=/var/lib/mysql MYSQL_DATA=/var/lib/mysql \
+            MYSQL_SOCKET=/run/mysqld/mysqld.sock timeout 120 /etc/understudy/modules/app/start",
+    );
+
+    // An operator restarts the server through its socket unit. After the module has stopped, that
+    // unit must not start the server for the next client.
+    two.run_shell_command(
+        "set -e; systemctl stop mariadb; systemctl start mariadb.socket
         mariadb-check --all-databases --extended > /run/check; ! grep -i error /run/check",
     );
     two.run_shell_command("understudy swap app");
@@ -154,7 +167,7 @@ fn fail_over(lab: &Arc<Lab>, pair: &mut Pair, application: &Application) {
     };
     wait_until_serving(pair, &mut writer, 0);
 
-    pair.nodes[0].run_shell_command("understudy swap app");
+    pair.nodes[0].run_shell_command("understudy swap app || { understudy log app; exit 1; }");
     wait_until_serving(pair, &mut writer, 1);
 
     pair.nodes[1].reboot();
