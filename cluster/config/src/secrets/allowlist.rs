@@ -1,7 +1,7 @@
 //! Classifies the values of a parsed configuration file. It works on plain TOML, so that a file
 //! that fails validation can still be included in a support bundle.
 
-use super::{REMOVED, Secrets};
+use super::REMOVED;
 use crate::templates::is_plain_template_variable;
 use std::collections::BTreeSet;
 use toml::{Table, Value};
@@ -59,8 +59,8 @@ pub(super) struct Values<'a> {
     pub(super) secret: Vec<String>,
     /// The paths of files that contain only a secret.
     pub(super) credential_files: Vec<String>,
-    /// If set, the templates' plain variables are kept, with these secrets masked.
-    variable_mask: Option<&'a Secrets>,
+    /// If set, the templates' plain variables are kept, after this function has masked them.
+    pub(super) variable_mask: Option<&'a dyn Fn(&str) -> String>,
 }
 
 impl Values<'_> {
@@ -145,8 +145,8 @@ impl Values<'_> {
             ("variables", _) if text.is_empty() && self.variable_mask.is_some() => return None,
             ("variables", name) if is_plain_template_variable(name) => {
                 let mask = self.variable_mask.filter(|_| !may_embed_credentials(&text));
-                if let Some(secrets) = mask {
-                    return Some(secrets.mask(&text));
+                if let Some(mask) = mask {
+                    return Some(mask(&text));
                 }
             }
             ("farm.weights" | "farm.priorities", _) => return None,
@@ -172,16 +172,6 @@ fn may_embed_credentials(text: &str) -> bool {
 /// key is not known to be free of secrets.
 pub fn redact_config(text: &str) -> String {
     Values::default().add_config(text)
-}
-
-/// Like [`redact_config`], but keeps the templates' variables for paths, names and numbers, so that
-/// a form can show them. `secrets` are masked in their values.
-pub fn redact_config_for_editing(text: &str, secrets: &Secrets) -> String {
-    let mut values = Values {
-        variable_mask: Some(secrets),
-        ..Values::default()
-    };
-    values.add_config(text)
 }
 
 /// Returns `url` without its user, password, parameters and fragment.

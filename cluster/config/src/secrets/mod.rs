@@ -7,7 +7,7 @@
 mod allowlist;
 mod mask;
 
-pub use allowlist::{redact_config, redact_config_for_editing, redact_url};
+pub use allowlist::{redact_config, redact_url};
 pub use mask::Secrets;
 
 use crate::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
@@ -16,6 +16,16 @@ use std::path::{Path, PathBuf};
 
 /// The text that replaces a secret.
 pub const REMOVED: &str = "(removed)";
+
+/// Like [`redact_config`], but keeps the templates' variables for paths, names and numbers, so that
+/// a form can show them. `secrets` are masked in their values.
+pub fn redact_config_for_editing(text: &str, secrets: &Secrets) -> String {
+    let mut values = allowlist::Values {
+        variable_mask: Some(&|value| secrets.mask(value)),
+        ..Default::default()
+    };
+    values.add_config(text)
+}
 
 /// Returns true if the configuration file `new` has a secret value that `old` lacks.
 pub(crate) fn has_new_secret(old: &str, new: &str) -> bool {
