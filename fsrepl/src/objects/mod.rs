@@ -25,11 +25,12 @@ pub use locks::{LockGuard, Locks};
 pub use table::Table;
 pub use times::{Housekeeper, Times, now as times_now};
 
-use crate::activity_log::{Aspect, DirtySet};
+use crate::activity_log::{Aspect, DirtySet, RegionKey};
 use crate::id::{ObjectId, Timestamp};
 use crate::image_copy::ImageTrackers;
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
+use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Stat};
 use rustix::io::Errno;
@@ -129,6 +130,21 @@ impl Objects {
             volume: RwLock::default(),
             image_trackers: ImageTrackers::default(),
         }
+    }
+
+    /// Returns the objects whose IDs are above `floor`, and the regions of the directory entries
+    /// that lead to them. A node that has no ID for such an object can find it only by its name.
+    pub fn list_objects_above(
+        &self,
+        floor: ObjectId,
+    ) -> (Vec<(ObjectId, Kind)>, FxHashSet<RegionKey>) {
+        let objects = (self.table).objects_in_range(ObjectId(floor.0 + 1), ObjectId(u64::MAX));
+        let entries = objects
+            .iter()
+            .filter_map(|(id, _)| self.table.with_entry(*id, |entry| entry.parent))
+            .map(|parent| RegionKey::for_object(Aspect::Entries, parent))
+            .collect();
+        (objects, entries)
     }
 
     /// Forgets all objects with IDs above `floor`, except the root, and closes their descriptors.

@@ -381,18 +381,11 @@ impl<'a> ResyncSource<'a> {
     /// missed an object, or if the secondary's dirty region was cleared before the high-water mark
     /// rose.
     fn add_new_objects_to_resync_plan(&mut self) -> Vec<(ObjectId, Kind)> {
-        let table = &self.volume.objects.table;
-        self.first_new_id = table.next_id();
+        let objects = &self.volume.objects;
+        self.first_new_id = objects.table.next_id();
         let id_high_water = self.plan.dirty.id_high_water;
-        let new_objects = table.objects_in_range(ObjectId(id_high_water.0 + 1), ObjectId(u64::MAX));
-        let parents: FxHashSet<ObjectId> = new_objects
-            .iter()
-            .filter_map(|(id, _)| table.with_entry(*id, |entry| entry.parent))
-            .collect();
-        let keys = parents
-            .into_iter()
-            .map(|dir| RegionKey::for_object(Aspect::Entries, dir));
-        let uncovered: Vec<RegionKey> = keys.filter(|key| !self.plan.dirty.covers(*key)).collect();
+        let (new_objects, mut uncovered) = objects.list_objects_above(id_high_water);
+        uncovered.retain(|key| !self.plan.dirty.covers(*key));
         self.plan.dirty = self
             .plan
             .dirty

@@ -1,6 +1,7 @@
 //! A pair without a cluster: a file system loses unflushed writes without a reboot.
 
 use crate::LIMIT;
+use crate::first_checkpoint::wait_for_first_checkpoint;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,13 +16,8 @@ use tests::survivors::list_conflict_copies;
 const CRASH_AT: &str = "UNDERSTUDY_TEST_FAIL";
 const CONTENT: &str = "acknowledged";
 
-/// Returns a pair that is in sync and has a file that neither node has flushed. `hook` is an
-/// environment variable for the primary's engine.
-fn start_pair_with_unflushed_file(
-    lab: &Arc<Lab>,
-    ack: &str,
-    hook: Option<(&str, &str)>,
-) -> (Pair, LoopDisk) {
+/// Returns a pair whose primary has yet to be started, and the primary's disk.
+fn start_secondary_for_primary_on_loop_disk(lab: &Arc<Lab>) -> (Pair, LoopDisk) {
     let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let disk = LoopDisk::create(a.dir.join("disk"), 64);
     disk.mount(&a);
@@ -29,15 +25,32 @@ fn start_pair_with_unflushed_file(
     let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
     pair.secondary = Some(pair.secondary_engine_command().spawn());
     pair.secondary().wait_ready();
+    (pair, disk)
+}
+
+/// Returns a pair that is in sync and has a file that neither node has flushed. `hook` is an
+/// environment variable for the primary's engine.
+fn start_pair_with_unflushed_file(
+    lab: &Arc<Lab>,
+    ack: &str,
+    hook: Option<(&str, &str)>,
+) -> (Pair, LoopDisk) {
+    let (mut pair, disk) = start_secondary_for_primary_on_loop_disk(lab);
     let mount = pair.primary_engine_command().args(["--ack", ack]);
     let (variable, value) = hook.unwrap_or((CRASH_AT, ""));
     pair.primary = Some(mount.env(variable, value).spawn());
     pair.primary().wait_ready();
     pair.wait_in_sync();
+    // A checkpoint follows every resync, and would flush the file.
+    wait_for_first_checkpoint(&pair);
+    write_unflushed_file(&pair);
+    (pair, disk)
+}
+
+fn write_unflushed_file(pair: &Pair) {
     fs::write(pair.mount_path().join("unflushed"), CONTENT).expect("write a file");
     let is_replicated = || fs::read(pair.replica_path().join("unflushed")).ok()?.pop();
     poll_until_some(DEFAULT_TIMEOUT, is_replicated).expect("the secondary receives the file");
-    (pair, disk)
 }
 
 fn remount_primary_disk(pair: &Pair, disk: &LoopDisk) {
@@ -131,6 +144,43 @@ fn page_cache_loss_on_async_primary_causes_conflict_copy() {
                 .args(["--ack", "async", "--alone"])
                 .spawn(),
         );
+        pair.primary().wait_ready();
+        pair.wait_in_sync();
+        assert_unflushed_file_is_in_conflict_copy(&pair);
+    });
+}
+
+/// Regression test: a file that is created while a checkpoint begins stays above the ID high-water
+/// mark, so writes to it are not logged, but its directory becomes clean. The conflict copy omitted
+/// the file, and the resync overwrote it.
+#[test]
+fn conflict_copy_includes_a_file_that_the_last_checkpoint_just_missed() {
+    run_scenario("cache-loss-missed", LIMIT, |lab| {
+        let (mut pair, disk) = start_secondary_for_primary_on_loop_disk(lab);
+        let prefix = pair.a.dir.join("hold").display().to_string();
+        let [at_start, at_ids] =
+            ["start", "ids-read"].map(|at| format!("{prefix}-checkpoint-{at}"));
+        let wait_until_held = |hold: &str| {
+            let is_held = || fs::read(hold).ok()?.pop();
+            poll_until_some(DEFAULT_TIMEOUT, is_held).expect("a checkpoint begins");
+        };
+        fs::write(&at_ids, "").expect("hold the first checkpoint");
+        let mount = (pair.primary_engine_command().args(["--ack", "memory"]))
+            .env("UNDERSTUDY_TEST_FLUSH_HOLD", &prefix)
+            .env("UNDERSTUDY_TEST_CHECKPOINT", "100ms");
+        pair.primary = Some(mount.spawn());
+        pair.primary().wait_ready();
+        wait_until_held(&at_ids);
+        fs::write(pair.mount_path().join("unflushed"), "").expect("create the file");
+        fs::write(&at_start, "").expect("hold the second checkpoint");
+        fs::remove_file(&at_ids).expect("release the first checkpoint");
+        wait_until_held(&at_start);
+        write_unflushed_file(&pair);
+
+        disk.force_fs_shutdown(&pair.a);
+        pair.primary.take().expect("the primary runs").kill();
+        remount_primary_disk(&pair, &disk);
+        pair.primary = Some(pair.primary_engine_command().args(["--alone"]).spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert_unflushed_file_is_in_conflict_copy(&pair);

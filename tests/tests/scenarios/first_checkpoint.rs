@@ -12,6 +12,18 @@ use tests::ledger::Workload;
 use tests::pair::Pair;
 use tests::rng::choose_and_print_seed;
 
+/// Waits until the checkpoint that follows the initial sync has cleared the dirty regions.
+pub fn wait_for_first_checkpoint(pair: &Pair) {
+    let cleared = poll_until_some(DEFAULT_TIMEOUT, || {
+        (!would_resync_compare_all_files(pair)).then_some(())
+    });
+    assert!(
+        cleared.is_some(),
+        "the whole tree is still dirty: {}",
+        pair.primary().stderr()
+    );
+}
+
 /// Regression test: an operation was always in flight when the checkpoint started, so the tree
 /// stayed dirty for further checkpoints.
 #[test]
@@ -35,14 +47,7 @@ fn first_checkpoint_clears_dirty_regions_of_initial_sync() {
             false,
         );
         pair.wait_in_sync();
-        let cleared = poll_until_some(DEFAULT_TIMEOUT, || {
-            (!would_resync_compare_all_files(&pair)).then_some(())
-        });
-        assert!(
-            cleared.is_some(),
-            "the whole tree is still dirty: {}",
-            pair.primary().stderr()
-        );
+        wait_for_first_checkpoint(&pair);
         workload.stop();
         pair.stop_and_compare();
     });

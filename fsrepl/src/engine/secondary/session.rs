@@ -419,14 +419,18 @@ impl Secondary {
             .iter()
             .map(|directory| directory.get_or_open_objects()))
         .collect::<io::Result<Vec<_>>>()?;
+        let needs_conflict_copy = (self.identity()).is_some_and(|it| it.needs_conflict_copy());
         let (timeout, from, admitted) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
                 return Ok(());
             };
             for (directory, admitted) in self.directories.iter().zip(&current.directories) {
-                directory
-                    .discard_object_ids_that_may_differ_on_primary(admitted, current.incarnation)?;
+                directory.discard_object_ids_that_may_differ_on_primary(
+                    admitted,
+                    current.incarnation,
+                    needs_conflict_copy,
+                )?;
             }
             (current.timeout, current.from, current.directories.clone())
         };

@@ -59,7 +59,9 @@ pub(super) fn run_housekeeping(shared: &PrimaryShared) {
 /// raised only if the same session was in sync throughout, because recovery may rely only on data
 /// that is on both nodes' disks.
 fn take_checkpoint(shared: &PrimaryShared) -> bool {
+    faults::block_while_held("checkpoint-start");
     let highest_ids = shared.highest_ids();
+    faults::block_while_held("checkpoint-ids-read");
     let directories = || shared.directories.iter().zip(highest_ids.iter().copied());
     for (directory, highest_id) in directories() {
         directory.activity_log.end_epoch(highest_id);

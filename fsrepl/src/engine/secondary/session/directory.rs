@@ -190,6 +190,7 @@ impl SecondaryDirectory {
         &self,
         admitted: &AdmittedDirectory,
         primary_run_id: Uuid,
+        needs_conflict_copy: bool,
     ) -> io::Result<()> {
         let objects = self.get_or_open_objects()?;
         if admitted.compare != Compare::Changed {
@@ -200,7 +201,15 @@ impl SecondaryDirectory {
                 .dirty_regions()
                 .id_high_water
                 .min(objects.table.id_high_water());
-            objects.forget_ids_above(admitted.id_high_water.min(local))?;
+            let floor = admitted.id_high_water.min(local);
+            if needs_conflict_copy {
+                // The copy looks for objects without an ID only in dirty directories. A checkpoint
+                // that just missed an object has cleared its directory, although later writes to
+                // the object are not logged. The marks must be durable before the IDs are gone.
+                let (_, entries) = objects.list_objects_above(floor.max(ObjectId::ROOT));
+                (self.activity_log.begin_op()).mark_regions_dirty(entries.into_iter())?;
+            }
+            objects.forget_ids_above(floor)?;
         }
         objects.table.set_primary_run_id(primary_run_id);
         Ok(())
