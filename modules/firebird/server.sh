@@ -30,12 +30,7 @@ find_server() {
                 if [ -z "$UNIT_USED" ] && unit_exists "$fb_unit"; then UNIT_USED=$fb_unit; fi
             done
             ;;
-        *)
-            if systemd_is_running; then
-                unit_exists "$FB_UNIT" || fail "systemd unit '$FB_UNIT' was not found: correct FB_UNIT, or set it to \"auto\" or \"none\""
-                UNIT_USED=$FB_UNIT
-            fi
-            ;;
+        *) use_configured_unit FB_UNIT "$FB_UNIT" ;;
     esac
 }
 

@@ -12,11 +12,10 @@ export UNIT_USED=
 
 find_server() {
     require_command k3s "install it with INSTALL_K3S_SKIP_ENABLE=true and INSTALL_K3S_SKIP_START=true, the same version on both nodes"
-    reject_own_unit "$K3S_UNIT"
     case $K3S_UNIT in
         none) ;;
         auto) if unit_exists k3s.service; then UNIT_USED=k3s.service; fi ;;
-        *) if systemd_is_running; then UNIT_USED=$K3S_UNIT; fi ;;
+        *) use_configured_unit K3S_UNIT "$K3S_UNIT" ;;
     esac
 }
 

@@ -71,12 +71,7 @@ find_unit() {
                 UNIT_USED=$pg_candidates
             fi
             ;;
-        *)
-            if systemd_is_running; then
-                unit_exists "$PG_UNIT" || fail "systemd unit '$PG_UNIT' was not found: correct PG_UNIT, or set it to \"auto\" or \"none\""
-                UNIT_USED=$PG_UNIT
-            fi
-            ;;
+        *) use_configured_unit PG_UNIT "$PG_UNIT" ;;
     esac
 }
 

@@ -15,8 +15,7 @@ export UNIT_USED=
 find_application() {
     if [ -n "$APP_UNIT" ]; then
         systemd_is_running || fail "APP_UNIT is set to $APP_UNIT, but systemd is not running on this node: set APP_COMMAND instead"
-        unit_exists "$APP_UNIT" || fail "systemd unit '$APP_UNIT' was not found on this node: install the application, or correct APP_UNIT"
-        UNIT_USED=$APP_UNIT
+        use_configured_unit APP_UNIT "$APP_UNIT"
     elif [ -n "$APP_COMMAND" ]; then
         require_user "$APP_USER"
     else

@@ -488,15 +488,18 @@ disable_units() {
     done
 }
 
-# reject_own_unit UNIT: fails for the daemon's unit, which the scripts would otherwise stop.
-reject_own_unit() {
-    [ "${1%.service}" != understudy ] || fail "$1 is the unit of understudy itself: name the application's unit in [variables]"
+# unit_exists UNIT: succeeds if systemd has the unit.
+unit_exists() {
+    systemd_is_running && [ -n "$1" ] && systemctl cat "$1" > /dev/null 2>&1
 }
 
-# unit_exists UNIT: succeeds if systemd has the unit. See also reject_own_unit.
-unit_exists() {
-    reject_own_unit "$1"
-    systemd_is_running && [ -n "$1" ] && systemctl cat "$1" > /dev/null 2>&1
+# use_configured_unit VARIABLE UNIT: sets UNIT_USED, unless systemd is not running. Fails if the unit
+# is missing, or is the daemon's, which the scripts would otherwise stop.
+use_configured_unit() {
+    [ "${2%.service}" != understudy ] || fail "$2 is the unit of understudy itself: name the application's unit in $1"
+    systemd_is_running || return 0
+    unit_exists "$2" || fail "systemd unit '$2' was not found on this node: install the application, or correct $1"
+    UNIT_USED=$2
 }
 
 # unit_pid UNIT: prints the unit's main PID, or nothing if it has none.
@@ -565,21 +568,18 @@ probe_with() {
 
 # ---- directories ---------------------------------------------------------------------------------
 
-# Prints the replicated directories, one per line. The variable separates them by colons or
-# newlines.
-directories() {
-    case ${UNDERSTUDY_DIRECTORIES:-} in
-        *"
-"*) printf '%s\n' "$UNDERSTUDY_DIRECTORIES" ;;
-        *) printf '%s\n' "${UNDERSTUDY_DIRECTORIES:-}" | tr ':' '\n' ;;
-    esac
-}
+# Prints the replicated directories, one per line. A name that contains a colon is split.
+directories() { printf '%s\n' "${UNDERSTUDY_DIRECTORIES:-}" | tr ':' '\n'; }
 
 # is_replicated PATH: succeeds if PATH, with symlinks resolved, is in a replicated directory.
 is_replicated() {
-    # This also finds a directory whose name contains a colon, which `directories` would split.
-    case :${UNDERSTUDY_DIRECTORIES:-}: in *:"${1:-/}":*) return 0 ;; esac
     replicated_path=$(real_path "$1")
+    # Search the unsplit list first, which also finds a directory whose name contains a colon.
+    replicated_ancestor=$replicated_path/
+    while [ "$replicated_ancestor" != "${replicated_ancestor%/*}" ]; do
+        replicated_ancestor=${replicated_ancestor%/*}
+        case :${UNDERSTUDY_DIRECTORIES:-}: in *:"${replicated_ancestor:-/}":*) return 0 ;; esac
+    done
     directories | {
         while IFS= read -r replicated_dir; do
             [ -n "$replicated_dir" ] || continue

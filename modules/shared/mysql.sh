@@ -67,12 +67,7 @@ find_server() {
                 fi
             done
             ;;
-        *)
-            if systemd_is_running; then
-                unit_exists "$MYSQL_UNIT" || fail "systemd unit '$MYSQL_UNIT' was not found: correct MYSQL_UNIT, or set it to \"auto\" or \"none\""
-                UNIT_USED=$MYSQL_UNIT
-            fi
-            ;;
+        *) use_configured_unit MYSQL_UNIT "$MYSQL_UNIT" ;;
     esac
 }
 

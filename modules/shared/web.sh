@@ -19,12 +19,7 @@ find_server() {
                 if [ -z "$UNIT_USED" ] && [ -z "$WEB_CONFIG" ] && unit_exists "$web_unit"; then UNIT_USED=$web_unit; fi
             done
             ;;
-        *)
-            if systemd_is_running; then
-                unit_exists "$WEB_UNIT" || fail "systemd unit '$WEB_UNIT' was not found: correct WEB_UNIT, or set it to \"auto\" or \"none\""
-                UNIT_USED=$WEB_UNIT
-            fi
-            ;;
+        *) use_configured_unit WEB_UNIT "$WEB_UNIT" ;;
     esac
 }
 

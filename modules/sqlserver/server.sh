@@ -19,11 +19,10 @@ find_server() {
         if [ -z "$sqlcmd" ] && has_command "$sqlcmd_found"; then sqlcmd=$sqlcmd_found; fi
     done
     [ -n "$sqlcmd" ] || fail "sqlcmd is not installed on this node: install the package mssql-tools18"
-    reject_own_unit "$MSSQL_UNIT"
     case $MSSQL_UNIT in
         none) ;;
         auto) if unit_exists mssql-server.service; then UNIT_USED=mssql-server.service; fi ;;
-        *) if systemd_is_running; then UNIT_USED=$MSSQL_UNIT; fi ;;
+        *) use_configured_unit MSSQL_UNIT "$MSSQL_UNIT" ;;
     esac
 }
 

@@ -309,6 +309,20 @@ fn unreplicated_data_directory_prevents_the_start() {
     });
 }
 
+/// Regression test: the colon also separates the replicated directories, so the start was refused.
+#[test]
+fn data_below_a_replicated_directory_with_a_colon_is_accepted() {
+    with_database("module-postgresql-colon", |mut database| {
+        let replicated = create_owned_dir(database.rig.host, "a:b", "postgres");
+        let data = replicated.join("data");
+        fs::rename(&database.data, &data).unwrap();
+        database.rig.set_variable("PG_DATA", path_as_str(&data));
+        database.rig.set_replicated_directories(&[&replicated]);
+        (database.rig.run_script("start").assert_success())
+            .assert_does_not_contain("not replicated");
+    });
+}
+
 #[test]
 fn client_rule_follows_its_variable_and_keeps_its_position() {
     with_database("module-postgresql-rule", |mut database| {
