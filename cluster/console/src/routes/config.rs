@@ -15,6 +15,7 @@ use cluster::api::SCHEMA;
 use cluster::daemon::console::DaemonHandle;
 use cluster::module::discovery::discover_applications;
 use cluster::module::unit_inspection::propose_module_for_service;
+use cluster::redaction::mask_failure;
 use cluster_config::load::{CLUSTER_FILE, MODULE_FILE, MODULES_DIR, list_module_names};
 use cluster_config::secrets::redact_config_for_editing;
 use cluster_config::settings::apply_settings;
@@ -22,6 +23,7 @@ use cluster_config::templates::Values;
 use cluster_config::topology::{TopologyEdit, compute_text_digest};
 use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::json;
+use std::cell::LazyCell;
 
 /// Returns the path and the text of a module's file, or of `cluster.toml`.
 fn read_file(daemon: &DaemonHandle, module: Option<&str>) -> Result<(String, String), Failure> {
@@ -87,13 +89,10 @@ pub async fn change_file(
         });
         let planned = change::plan_and_start(daemon, &edit, confirmation);
         let secrets = daemon.refresh_secrets();
-        let mask = |text: &mut String| *text = secrets.mask(text);
-        let mut plan = planned.map_err(|mut err| {
-            mask(&mut err.reason);
-            mask(&mut err.hint);
-            err
-        })?;
-        plan.warnings.iter_mut().for_each(mask);
+        let mut plan = planned.map_err(|err| mask_failure(&secrets, err))?;
+        for warning in &mut plan.warnings {
+            *warning = secrets.mask(warning);
+        }
         if input.confirm.is_some() {
             tracing::info!(by = principal.name, %from, path, "configuration change requested");
             if let Some(module) = &input.module {
@@ -116,7 +115,7 @@ pub async fn get_task(
 ) -> Result<ConfigTaskResponse, HttpFailure> {
     let read = |daemon: &DaemonHandle| {
         let mut task = change::read_task(daemon)?;
-        let secrets = daemon.refresh_secrets();
+        let secrets = LazyCell::new(|| daemon.refresh_secrets());
         for text in task.notes.iter_mut().chain(&mut task.error) {
             *text = secrets.mask(text);
         }
