@@ -653,13 +653,25 @@ impl StatusStore {
         modules: &'a [String],
         timeout: Duration,
     ) -> Option<&'a String> {
+        self.wait_while_any(modules, timeout, |name| self.is_status_pending(name))
+    }
+
+    /// Waits until `is_pending` is false for all `modules`. Returns one for which it is still true
+    /// after `timeout`.
+    pub fn wait_while_any<'a>(
+        &self,
+        modules: &'a [String],
+        timeout: Duration,
+        is_pending: impl Fn(&str) -> bool,
+    ) -> Option<&'a String> {
         let deadline = Instant::now() + timeout;
         loop {
-            let pending = modules.iter().find(|name| self.is_status_pending(name))?;
+            let pending = modules.iter().find(|name| is_pending(name))?;
             if Instant::now() >= deadline {
                 return Some(pending);
             }
-            // A first report that equals the placeholder does not count as a change.
+            // A notification can be missed, and there is none for a first report that equals the
+            // placeholder.
             self.wait_for_change(Duration::from_millis(20));
         }
     }

@@ -124,17 +124,12 @@ impl ConfigChangeState {
     /// Removes the lock of run `id`, and passes it to `resume` before another run can acquire one.
     /// Returns false if that run does not hold the lock.
     pub fn release(&self, id: Uuid, resume: impl FnOnce(&ApplyLock)) -> bool {
-        let _releasing = self.releasing.lock();
-        let lock = self.take_if(|lock, _| lock.id == id);
-        lock.as_ref().map(resume).is_some()
+        self.release_if(|lock, _| lock.id == id, resume)
     }
 
     /// Like [`ConfigChangeState::release`], for a lock that has expired.
     pub fn release_expired(&self, resume: impl FnOnce(&ApplyLock)) {
-        let _releasing = self.releasing.lock();
-        if let Some(lock) = self.take_if(|_, renewed_at| renewed_at.elapsed() >= LOCK_TIMEOUT) {
-            resume(&lock);
-        }
+        self.release_if(|_, renewed_at| renewed_at.elapsed() >= LOCK_TIMEOUT, resume);
     }
 
     /// Makes [`ConfigChangeState::wait_for_wake_up`] return.
@@ -148,15 +143,23 @@ impl ConfigChangeState {
         self.wake_ups.1.recv_timeout(timeout).is_ok()
     }
 
-    fn take_if(
+    fn release_if(
         &self,
         should_release: impl FnOnce(&ApplyLock, Instant) -> bool,
-    ) -> Option<ApplyLock> {
+        resume: impl FnOnce(&ApplyLock),
+    ) -> bool {
+        let _releasing = self.releasing.lock();
         let mut slot = self.lock.lock();
-        let (lock, _) = slot.take_if(|(lock, renewed_at)| should_release(lock, *renewed_at))?;
+        let Some((lock, _)) = slot.take_if(|(lock, renewed_at)| should_release(lock, *renewed_at))
+        else {
+            return false;
+        };
         // A file that remains only makes the next daemon wait until the lock expires again.
         let _ = std::fs::remove_file(&self.path);
-        Some(lock)
+        // The modules read the slot while they resume.
+        drop(slot);
+        resume(&lock);
+        true
     }
 
     fn write(&self, lock: &ApplyLock) -> io::Result<()> {

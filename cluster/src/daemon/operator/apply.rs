@@ -24,7 +24,7 @@ use fsrepl_types::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use uuid::Uuid;
 
 /// The timeout of a step that only reads. It is far below [`LOCK_TIMEOUT`], so that an unresponsive
@@ -34,8 +34,6 @@ pub const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STEP_TIMEOUT: Duration = Duration::from_secs(25);
 /// The limit of the wait for modules to start after a lock. One may have a reason to stay stopped.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between checks during that wait, which may miss a notification.
-const RESUME_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which a daemon that must restart keeps running, so that its response is sent.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
@@ -276,14 +274,12 @@ pub fn resume_after_lock(node: &Node, lock: &ApplyLock) {
             "the module stays stopped, because the configuration no longer lists this node";
         (node.status_store).log_notice(name, message, ReasonCode::Stopped);
     }
-    let (store, started_at) = (&node.status_store, Instant::now());
-    let is_about_to_start = |name: &String| {
+    let store = &node.status_store;
+    let is_about_to_start = |name: &str| {
         store.desired_state(name).started
             && (store.local_module_status(name)).is_some_and(|status| status.state == State::Stop)
     };
-    while resumed.iter().any(is_about_to_start) && started_at.elapsed() < RESUME_TIMEOUT {
-        store.wait_for_change(RESUME_POLL_INTERVAL);
-    }
+    store.wait_while_any(&resumed, RESUME_TIMEOUT, is_about_to_start);
 }
 
 /// Returns the current state of this node.
