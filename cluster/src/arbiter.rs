@@ -142,6 +142,8 @@ pub enum ArbiterDecision {
     Refused {
         /// The reason, for the operator.
         reason: String,
+        /// A later generation that neither node has, if that is the reason.
+        missing: Option<Generation>,
     },
     /// No response arrived within [`Profile::suspend_timeout`]. Suspended I/O requests must fail,
     /// and arbitration may be retried.
@@ -319,8 +321,9 @@ impl From<Answered> for ArbiterDecision {
     fn from(decision: Answered) -> ArbiterDecision {
         match decision {
             Answered::Granted { by, superseded } => ArbiterDecision::Granted { by, superseded },
-            Answered::Refused { reason } => ArbiterDecision::Refused {
+            Answered::Refused { reason, missing } => ArbiterDecision::Refused {
                 reason: reason.into(),
+                missing,
             },
         }
     }

@@ -151,7 +151,9 @@ fn peer_with_newer_data_refuses_consent() {
             address: "240.0.0.1".parse().unwrap(),
         },
     ));
-    assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("newer")));
+    assert!(
+        matches!(decision, ArbiterDecision::Refused { reason, .. } if reason.contains("newer"))
+    );
 }
 
 #[test]
@@ -247,7 +249,9 @@ fn witness_decides_when_the_peer_is_unreachable() {
     let mut rival = primary_that_lost_its_secondary();
     rival.node = NodeId(2);
     let decision = run_arbitration_for_candidate(&arbiter, rival, numbered_generation(3));
-    assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("quorum")));
+    assert!(
+        matches!(decision, ArbiterDecision::Refused { reason, .. } if reason.contains("quorum"))
+    );
 }
 
 #[test]

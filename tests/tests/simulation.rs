@@ -7,6 +7,7 @@ use tests::rng;
 use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
 mod partial_failures;
+mod restored_disks;
 mod transcripts;
 
 /// The number of simulated fault sequences in the full test tier, which take about a minute.

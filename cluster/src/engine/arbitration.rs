@@ -96,7 +96,7 @@ impl Arbiter for EngineArbiter {
                 );
                 ArbiterDecision::Granted { superseded }
             }
-            arbiter::ArbiterDecision::Refused { reason } => ArbiterDecision::Refused {
+            arbiter::ArbiterDecision::Refused { reason, .. } => ArbiterDecision::Refused {
                 cause: Cause::Superseded,
                 reason,
             },

@@ -2,7 +2,7 @@ use super::*;
 use crate::net::{CallError, KeyFingerprints, SharedKeys, compute_key_fingerprint};
 use cluster_core::NodeId;
 use cluster_core::quorum::witness::{
-    MAX_LINEAGE, MAX_SETS_PER_QUERY, Record, Reply, WitnessRequest,
+    Checkpoint, MAX_LINEAGE, MAX_SETS_PER_QUERY, Record, Reply, WitnessRequest,
 };
 use fsrepl_net::wire::{Key, KeyRing};
 use fsrepl_types::report::FailureKind;
@@ -95,6 +95,7 @@ fn build_claim_request(by: u16, from: u128, next: u128) -> WitnessRequest {
         by: NodeId(by),
         lineage: vec![generation_id(from)],
         next: generation_id(next),
+        checkpoint: None,
     }
 }
 
@@ -532,6 +533,7 @@ fn largest_messages_fit_size_limits() {
         by: NodeId(1),
         lineage,
         next: Uuid::from_u128(7),
+        checkpoint: None,
     };
     let request_message = WitnessQuery {
         module: Uuid::from_u128(1),
@@ -554,6 +556,10 @@ fn largest_messages_fit_size_limits() {
         primary: NodeId(u16::MAX),
         in_sync: vec![NodeId(u16::MAX); 2],
         version: u64::MAX,
+        checkpoint: Some(Checkpoint {
+            number: u64::MAX,
+            survives_power_cut: true,
+        }),
     };
     let encoded = encode_reply(&Reply::KnownMany {
         incarnation: Uuid::max(),

@@ -273,6 +273,7 @@ fn fuzz_etcd_responses(input: &[u8]) -> bool {
         by: NodeId(1),
         lineage: vec![ID],
         next: uuid::Uuid::from_bytes([8; 16]),
+        checkpoint: None,
     };
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {

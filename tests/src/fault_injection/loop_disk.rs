@@ -211,6 +211,15 @@ impl LoopDisk {
         fs::read(&self.device).expect("read the loop device")
     }
 
+    /// Returns the content of the device while it is mounted on `host`, like an LVM snapshot.
+    pub fn read_live_image(&self, host: &Host) -> Vec<u8> {
+        let _freeze = self.freeze(host, Duration::from_secs(60));
+        // File data bypasses the device's page cache, which may hold blocks of an earlier image.
+        rustix::fs::fadvise(&self.handle, 0, None, rustix::fs::Advice::DontNeed)
+            .expect("drop the device's cache");
+        fs::read(&self.device).expect("read the loop device")
+    }
+
     /// Overwrites the device, which must not be mounted, with a result of [`LoopDisk::read_image`].
     pub fn restore_image(&self, image: &[u8]) {
         assert!(self.wait_until_unused(Duration::from_secs(60)));

@@ -119,7 +119,7 @@ impl Contents {
 }
 
 /// Returns the entries of `directory` whose names start with `prefix`; none if it is unreadable.
-pub(super) fn list_entries_with_prefix(directory: &Path, prefix: &str) -> Vec<PathBuf> {
+pub fn list_entries_with_prefix(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix))

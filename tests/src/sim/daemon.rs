@@ -85,6 +85,7 @@ impl World {
         let epoch = u64::from(run);
         let boot = Uuid::from_u128(u128::from(host.boot) << 1 | node as u128);
         policy.failover = host.disk.failover;
+        policy.promises_only_flushes = self.config.write_behind;
         let peer = PeerMonitor::new(
             Self::node_id(1 - node),
             self.net.networks as u8,
@@ -412,6 +413,10 @@ impl World {
         let Some(request) = &mut daemon.arbitration else {
             return;
         };
+        let is_refusal = matches!(event, ArbitrationEvent::Witness(Reply::Refused { .. }));
+        if is_refusal && self.defects.ignores_witness_refusal {
+            return;
+        }
         let (send, decision) = request.handle_event(now, event);
         let (next, run) = (request.generation(), daemon.run);
         match decision {
@@ -420,11 +425,12 @@ impl World {
                 self.log.detail(self.now, node_name(node), || {
                     format!("is granted {} by {by:?}", abbreviate_generation(next))
                 });
+                self.check_grant_against_evidence(node, by);
                 self.run_controller(node, Input::Granted(superseded));
             }
-            Some(LeadDecision::Refused { reason }) => {
+            Some(LeadDecision::Refused { reason, missing }) => {
                 daemon.arbitration = None;
-                self.run_controller(node, Input::Event(Event::Refused(reason.into())));
+                self.run_controller(node, Input::Refused(reason.into(), missing));
             }
             None => self.send_arbitration_messages(node, Proc::Daemon, run, send),
         }
@@ -512,7 +518,13 @@ impl World {
             .map(|generation| (generation, u64::from(disk.session)));
         Stored {
             exists: disk.identity.is_some(),
-            replica: disk.replica.clone(),
+            replica: Replica {
+                checkpoint: disk
+                    .replica
+                    .checkpoint
+                    .filter(|_| !self.defects.ignores_checkpoints),
+                ..disk.replica.clone()
+            },
             session,
             unavailable: None,
         }
@@ -717,6 +729,7 @@ impl World {
         }) {
             return;
         }
+        self.hosts[node].evidence = self.collect_evidence_of_newer_data(node);
         let host = &self.hosts[node];
         from.replica = host.disk.replica.clone();
         let now = host.clock.local_time(self.now);
@@ -840,11 +853,7 @@ impl World {
         self.ledger
             .record_accepted_data_loss(node, self.hosts[node].disk.data.applied);
         self.accepted = true;
-        let reached = self.quorum_host.up
-            && self.now >= self.quorum_host.paused_until
-            && self.net.is_link_up(node, QUORUM_HOST, 0)
-            && self.net.is_link_up(QUORUM_HOST, node, 0);
-        if self.policy_of(node, Proc::Daemon).kind == QuorumKind::Witness && reached {
+        if self.is_witness_reachable(node) {
             let version = match self
                 .quorum_host
                 .witness

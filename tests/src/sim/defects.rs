@@ -27,6 +27,10 @@ pub struct Defects {
     pub secondary_forgets_lease: bool,
     /// The witness grants promotion requests without storing its decision.
     pub witness_forgets: bool,
+    /// A promotion with the peer's consent ignores a refusal by the witness.
+    pub ignores_witness_refusal: bool,
+    /// The daemons neither compare nor publish checkpoints.
+    pub ignores_checkpoints: bool,
     /// The fence agent reports success without cutting the power.
     pub fence_agent_lies: bool,
     /// A successful fencing of the peer is still relied on after the peer has come back.

@@ -46,6 +46,10 @@ pub(super) enum Frame {
     Op { op: u32, fsync: bool },
     /// From the secondary: the acknowledgement of an operation.
     Acked(u32),
+    /// To the secondary: it must flush and record the checkpoint with this number.
+    Checkpoint(u64),
+    /// From the secondary: the checkpoint is recorded.
+    CheckpointAcked(u64),
     /// To the secondary: a clean shutdown. It must flush and record that both copies are clean.
     Leave,
     /// From the secondary: the clean shutdown is recorded.

@@ -3,6 +3,7 @@
 use super::arbiter_change::ArbiterChoice;
 use super::daemon::Daemon;
 use super::engine::Engine;
+use super::evidence::Evidence;
 use super::health::{DeferredOutdate, DiskFault};
 use super::queue::Ms;
 use cluster_core::Moment;
@@ -130,6 +131,8 @@ pub(super) struct Host {
     /// True if the disk was rolled back to a snapshot, which the node cannot detect from the disk
     /// alone.
     pub rolled_back: bool,
+    /// The evidence against this node's latest promotion request.
+    pub evidence: Evidence,
     pub addresses: bool,
     /// The current failure of the replica's disk. A reboot does not end it.
     pub disk_fault: Option<DiskFault>,
@@ -163,6 +166,7 @@ impl Host {
             paused_until: [0; 3],
             crash_point: None,
             rolled_back: false,
+            evidence: Evidence::default(),
             addresses: false,
             disk_fault: None,
             deferred_outdate: None,

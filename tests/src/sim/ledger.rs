@@ -18,6 +18,8 @@ pub enum Rule {
     SplitBrain,
     /// A node started serving without all acknowledged operations.
     Stale,
+    /// A node was promoted although its peer or the witness had a record of newer data.
+    IgnoredEvidence,
     /// A node started serving an inconsistent copy.
     Inconsistent,
     /// Overwritten changes were not saved as a conflict copy.
@@ -137,6 +139,11 @@ impl Ledger {
     /// Records that the node's disk was rolled back and that nothing could detect it.
     pub fn allow_loss_from_undetected_rollback(&mut self, node: usize, has: Ops) {
         self.record_accepted_data_loss(node, has);
+    }
+
+    /// Records that a node starts alone after a power cut, in a mode that promises only flushes.
+    pub fn allow_loss_of_unflushed_writes(&mut self, has: Ops) {
+        self.excused |= self.acknowledged & !self.fsynced & !has;
     }
 
     /// Records that the node's copy is being overwritten with the peer's, and returns any

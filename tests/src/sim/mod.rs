@@ -6,13 +6,17 @@
 //! - `world`, `queue`: virtual time; `net`, `host`, `quorum_host`: links and machines;
 //! - `daemon`: the shell around the decision code; `engine`: the modelled engine; `app`: the
 //!   application; `health`: failed disks, engines and client networks;
-//! - `ledger`, `operator`: the checkers; [`defects`]: deliberate defects that they must detect.
+//! - `ledger`, `evidence`, `operator`: the checkers; [`defects`]: deliberate defects that they must
+//!   detect;
+//! - [`clones`]: a separate model of arbitration between three machines.
 
 mod app;
 mod arbiter_change;
+pub mod clones;
 mod daemon;
 pub mod defects;
 mod engine;
+mod evidence;
 mod faults;
 mod fence;
 mod health;

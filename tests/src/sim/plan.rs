@@ -404,6 +404,32 @@ impl Plan {
         }
     }
 
+    /// Returns the faults of [`Plan::from_seed`], during which one or both disks are imaged. The
+    /// site then loses power, and the images are restored.
+    pub fn with_restored_disks(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed ^ 0x1a_6e);
+        let mut plan = Plan::without_rollbacks(seed);
+        let restored = rng.pick(&[[true, false], [false, true], [true, true]]);
+        for (node, roll_back) in restored.into_iter().enumerate() {
+            let power_cut = Fault::PowerOff {
+                node,
+                loses_unflushed: true,
+                roll_back,
+                downtime: random_duration(&mut rng),
+            };
+            plan.faults
+                .push((rng.random_below(FAULT_WINDOW), Fault::Snapshot { node }));
+            plan.faults.push((FAULT_WINDOW, power_cut));
+        }
+        // The repair follows the last fault, so a late one lets a node try to start alone.
+        plan.faults.push((
+            FAULT_WINDOW + rng.random_below(FAULT_WINDOW),
+            Fault::AppFails { node: 0 },
+        ));
+        plan.faults.sort_by_key(|(at, _)| *at);
+        plan
+    }
+
     fn without_rollbacks(seed: u64) -> Plan {
         let mut plan = Plan::from_seed(seed);
         plan.faults.retain(|(_, fault)| {

@@ -1,7 +1,8 @@
 //! The quorum host, which is either a witness with its disk or a tiebreaker that responds to pings.
 
-use super::queue::{Body, Ms, QUORUM_HOST, SimEvent};
+use super::queue::{Body, Ms, Proc, QUORUM_HOST, SimEvent};
 use super::world::World;
+use cluster_core::quorum::QuorumKind;
 use cluster_core::quorum::witness::{Witness, WitnessRequest};
 use std::rc::Rc;
 use uuid::Uuid;
@@ -17,6 +18,15 @@ pub(super) struct QuorumHost {
 }
 
 impl World {
+    /// Returns true if the node uses a witness that would respond to it now.
+    pub(super) fn is_witness_reachable(&self, node: usize) -> bool {
+        self.policy_of(node, Proc::Daemon).kind == QuorumKind::Witness
+            && self.quorum_host.up
+            && self.now >= self.quorum_host.paused_until
+            && self.net.is_link_up(node, QUORUM_HOST, 0)
+            && self.net.is_link_up(QUORUM_HOST, node, 0)
+    }
+
     pub(super) fn deliver_to_quorum_host(&mut self, from: usize, body: Body) {
         if !self.quorum_host.up {
             return;

@@ -279,6 +279,7 @@ impl World {
             && peer.disk.started
             && !peer.disk.replica.rebooted;
         let alone = peer.daemon.is_none() || !newer || !self.net.is_connected();
+        // A rollback for which evidence exists has already failed `check_grant_against_evidence`.
         if std::mem::take(&mut self.hosts[node].rolled_back) && alone {
             self.ledger
                 .allow_loss_from_undetected_rollback(node, applied_ops);

@@ -59,6 +59,7 @@ fn build_new_generation_request(by: u16, next: u128) -> WitnessRequest {
         by: NodeId(by),
         lineage: vec![generation_id(1)],
         next: generation_id(next),
+        checkpoint: None,
     }
 }
 

@@ -35,6 +35,7 @@ mod directory_added;
 mod directory_held;
 mod disk_faults;
 mod disk_full;
+mod disk_images;
 mod encryption;
 mod engine_killed;
 mod etcd;

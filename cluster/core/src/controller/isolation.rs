@@ -138,6 +138,7 @@ mod tests {
                 primary,
                 in_sync: vec![primary],
                 version: 1,
+                checkpoint: None,
             }),
         })
     }

@@ -12,6 +12,7 @@
 //! daemon does this in `daemon/mirror/effects.rs`, and the simulator does it in virtual time, so
 //! simulated histories run the shipped code.
 
+mod checkpoint;
 mod engine;
 mod fence;
 mod isolation;
@@ -31,6 +32,7 @@ use crate::quorum::witness::WitnessRequest;
 use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent_to_peer_request};
 use crate::replica::{Candidate, DataState, Generation, LeaseHolder, Replica, Role};
 use crate::{Moment, NodeId};
+use checkpoint::CheckpointExchange;
 use isolation::Isolation;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -76,6 +78,9 @@ pub enum Input {
     /// [`Effect::RequestPromotion`] was granted. Holds the data generations that the peer had
     /// requested for its own promotion and has now abandoned.
     Granted(Vec<Generation>),
+    /// [`Effect::RequestPromotion`] was refused for this reason. Holds the generation that neither
+    /// node has, if there is one ([`crate::quorum::LeadDecision::Refused`]).
+    Refused(String, Option<Generation>),
     /// The peer requests consent to continue without this node.
     PeerRequest(ConsentRequest),
     /// This node's consent to the peer continuing alone ([`Effect::RecordConsent`]) is now on disk.
@@ -165,7 +170,7 @@ pub enum Effect {
     /// Probes the disks of the secondary before a failback (→ [`Event::SecondaryProbed`]).
     ProbeSecondary,
     /// Records the promotion intent and requests permission to become primary (→ [`Input::Stored`],
-    /// [`Input::Granted`], [`Event::Refused`]). The flag is true if the peer may have continued
+    /// [`Input::Granted`], [`Input::Refused`]). The flag is true if the peer may have continued
     /// without this node long ago.
     RequestPromotion(Candidate, bool),
     /// Cancels the outstanding promotion request.
@@ -306,6 +311,7 @@ pub struct Controller {
     /// example because an earlier daemon promoted it.
     has_all_acked_writes: Option<bool>,
     lease: LeaseState,
+    checkpoints: CheckpointExchange,
     /// Set while this node is a primary that may have been superseded and cannot find out itself.
     isolation: Option<Isolation>,
     stopping: StopProgress,
@@ -339,6 +345,7 @@ impl Controller {
             reclaimed: None,
             has_all_acked_writes: None,
             lease: LeaseState::new(epoch),
+            checkpoints: CheckpointExchange::default(),
             isolation: None,
             stopping: StopProgress::Idle,
             wants_addresses: false,
@@ -388,7 +395,14 @@ impl Controller {
                     self.dispatch_to_state_machine(Event::Granted);
                 }
             }
-            Input::PeerRequest(request) => self.handle_peer_request_to_run_alone(&request),
+            Input::Refused(reason, missing) => {
+                if let (Some(next), Some(from)) = (missing, self.stored.replica.current) {
+                    self.effects
+                        .push(Effect::Record(IdentityChange::YieldTo { next, from }));
+                }
+                self.dispatch_to_state_machine(Event::Refused(reason));
+            }
+            Input::PeerRequest(request) => self.handle_peer_request_to_run_alone(request),
             Input::ConsentRecorded(answer) => {
                 // The old replication session must end before this node sends its consent for the
                 // peer to continue alone.
@@ -398,6 +412,7 @@ impl Controller {
             Input::LeaseMessage(session, message) => self.on_lease_message(session, message),
             Input::Quorum(response, age) => {
                 self.confirm_role_if_quorum_agrees(&response);
+                self.track_witness_record(&response);
                 self.step_lease_state_machine(now.saturating_sub(age), &response)
             }
             Input::LeaseMoveFailed(session) => {
@@ -484,6 +499,7 @@ impl Controller {
         self.dispatch_to_state_machine(Event::Tick);
         self.step_lease_state_machine(self.now, &LeaseEvent::Tick);
         self.report_degraded_state_to_witness();
+        self.exchange_checkpoint_with_witness();
         self.limit_isolation_of_blocked_primary();
         if let StopProgress::Forced(since) = self.stopping
             && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
@@ -707,6 +723,7 @@ impl Controller {
             [
                 replica.generations_requested_but_not_granted(),
                 replica.current_and_past_generations(),
+                Vec::from_iter(replica.find_successor_unknown_to(local)),
             ]
             .concat()
         });
@@ -809,20 +826,20 @@ impl Controller {
 
     /// Handles the peer's request to continue without this node. Before consent is sent, it is
     /// durable on this node and the old session has ended.
-    fn handle_peer_request_to_run_alone(&mut self, request: &ConsentRequest) {
-        let mut party = self.machine.decision_inputs().to_primary_candidate();
-        party.replica = self
-            .machine
-            .decision_inputs()
-            .policy
-            .treat_async_primary_as_having_all_writes(self.stored.replica.clone());
+    fn handle_peer_request_to_run_alone(&mut self, mut request: ConsentRequest) {
+        let view = self.machine.decision_inputs();
+        let adjust = |replica| {
+            view.policy
+                .treat_async_primary_as_having_all_writes(replica)
+        };
+        let mut party = view.to_primary_candidate();
+        party.replica = adjust(self.stored.replica.clone());
+        // The request is not adjusted, because the requester's arbitration depends on its reboot.
+        request.from.replica = adjust(request.from.replica);
         let response = decide_consent_to_peer_request(
             &party,
-            request,
-            self.machine
-                .decision_inputs()
-                .policy
-                .auto_resolves_split_brain(),
+            &request,
+            view.policy.auto_resolves_split_brain(),
         );
         match response {
             ConsentResponse::No(_) => self.effects.push(Effect::Respond(response)),

@@ -4,6 +4,7 @@
 use super::State;
 use crate::heartbeat::Presence;
 use crate::node_health::{Component, Condition, HealthLevel};
+use crate::quorum::witness::Record;
 use crate::replica::{Candidate, Replica};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -100,6 +101,8 @@ pub enum Event {
     PeerStale(bool),
     /// Whether a verify or repair is running on this node.
     Verifying(bool),
+    /// The witness has reported its record of the module, or that it has none.
+    WitnessRecord(Option<Record>),
     /// Whether this node must not use its arbiter, because the peer may use another one (ADR 94).
     ArbiterSuspended(bool),
     /// The wait for [`Action::ProbeSecondary`] has ended. If a disk of the secondary hangs, the

@@ -309,6 +309,10 @@ impl Machine {
                 view.is_verifying = is_verifying;
                 None
             }
+            Event::WitnessRecord(record) => {
+                view.witness_record = record;
+                None
+            }
             Event::ArbiterSuspended(is_suspended) => {
                 view.is_arbiter_suspended = is_suspended;
                 None
@@ -509,6 +513,7 @@ impl Machine {
         if to == Phase::Stopped || to == Phase::Waiting {
             view.stop_requested = false;
             view.was_handed_over = false;
+            view.witness_record = None;
         }
         view.phase = to;
         view.overridden_generation = None;

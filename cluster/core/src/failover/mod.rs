@@ -241,6 +241,8 @@ pub struct Policy {
     pub failover: bool,
     /// True if the secondary may lack data that an application has flushed (`ack = async`).
     pub is_async: bool,
+    /// True if only flushed writes are promised to survive a failure (`ack = fsync`).
+    pub promises_only_flushes: bool,
     /// The node on which the module should preferably run.
     pub preferred: Option<NodeId>,
     /// True if the module returns to the preferred node automatically.
@@ -279,6 +281,7 @@ impl Policy {
             profile,
             failover: true,
             is_async: false,
+            promises_only_flushes: false,
             preferred: None,
             failback: false,
             max_restarts: 3,

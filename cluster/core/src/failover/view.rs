@@ -7,6 +7,7 @@ use crate::heartbeat::Presence;
 use crate::node_health::{HealthLevel, NodeHealth, time_to_detect_existing_fault};
 use crate::quorum::QuorumKind;
 use crate::quorum::fence::{Requirement, precondition_for_running_without_peer};
+use crate::quorum::witness::Record;
 use crate::replica::{
     Candidate, DataState, Election, Generation, LeaseHolder, NoWinnerReason, Relation, Replica,
     Role, compare_generation_histories, elect_primary,
@@ -120,6 +121,8 @@ pub struct View {
     /// The end of the current retry backoff. The node attempts neither promotion nor replication
     /// before then.
     pub backoff_until: Moment,
+    /// The witness's record, as read during the current wait after a power cut.
+    pub witness_record: Option<Record>,
 }
 
 impl View {
@@ -160,6 +163,7 @@ impl View {
             unavailable: None,
             health: NodeHealth::default(),
             backoff_until: Moment::ZERO,
+            witness_record: None,
         }
     }
 
@@ -362,7 +366,8 @@ impl View {
             }
             DataState::Uptodate
                 if !replica.has_all_acked_writes
-                    && (secondary || !self.policy.start_after_power_cut) =>
+                    && (secondary || !self.policy.start_after_power_cut)
+                    && !self.has_published_checkpoint() =>
             {
                 Some(PromotionBlocker::PowerCut)
             }
@@ -390,6 +395,27 @@ impl View {
             }
             DataState::Uptodate => None,
         }
+    }
+
+    /// Returns true if this node waits after a power cut, and the witness's record could end that.
+    pub fn needs_witness_record(&self) -> bool {
+        self.phase == Phase::Waiting
+            && self.policy.promises_only_flushes
+            && self.policy.kind == QuorumKind::Witness
+            && self.replica.rebooted
+            && self.promotion_blocker() == Some(PromotionBlocker::PowerCut)
+    }
+
+    /// Returns true if the witness's record shows that this replica has every flushed write, and
+    /// that no other write was promised. The witness compares the checkpoint again when it grants.
+    fn has_published_checkpoint(&self) -> bool {
+        self.witness_record.as_ref().is_some_and(|record| {
+            self.replica.current == Some(record.generation)
+                && record.checkpoint.is_some_and(|published| {
+                    published.survives_power_cut
+                        && self.replica.checkpoint >= Some(published.number)
+                })
+        })
     }
 
     /// Returns true if only the arbiter could let this node continue alone, and it is suspended.

@@ -3,7 +3,8 @@
 //!
 //! An engine makes this request when it loses its secondary, and suspends I/O meanwhile. The daemon
 //! makes it for every start as primary. The peer's consent is preferred. If the peer does not
-//! respond, the holder of the failover lease decides.
+//! respond, the holder of the failover lease decides. Either node may be a clone or a restored
+//! image, so a reachable witness must confirm the consent (ADR 113).
 //!
 //! This module also contains the peer's side, [`decide_consent_to_peer_request`]. Consent is
 //! irrevocable, and is durable before it is sent.
@@ -94,6 +95,9 @@ pub enum LeadDecision {
     Refused {
         /// The reason, as a message for the operator.
         reason: &'static str,
+        /// A later generation that neither node has, if that is the reason. Once it is recorded as
+        /// this replica's successor, only an operator can promote the replica.
+        missing: Option<Generation>,
     },
 }
 
@@ -101,11 +105,21 @@ pub enum LeadDecision {
 /// for one SYN retransmission, which occurs after one second.
 const PEER_CONNECT_TIME: Moment = Moment::from_millis(1_500);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum WitnessResponse {
     Pending,
+    /// The witness has no record, so it neither grants nor refuses the request.
+    Blank,
     Granted,
-    Refused(Moment),
+    Refused(Moment, witness::Record),
+}
+
+/// The peer's consent, which may still await the witness's confirmation.
+#[derive(Clone, Debug)]
+struct Consent {
+    received_at: Moment,
+    /// The generations that the peer had requested.
+    abandoned: Vec<Generation>,
 }
 
 /// Returns the claim with which a node informs the witness that it has continued with the peer's
@@ -122,6 +136,7 @@ pub fn build_witness_claim_for_current_generation(
         by,
         lineage: replica.current_and_past_generations(),
         next,
+        checkpoint: replica.checkpoint,
     })
 }
 
@@ -136,7 +151,9 @@ pub struct LeadRequest {
     quorum_queried_at: Option<Moment>,
     /// The time of the peer's last temporary refusal of consent.
     peer_refused_at: Option<Moment>,
-    peer_decision: Option<LeadDecision>,
+    /// The peer's permanent refusal.
+    peer_refusal: Option<LeadDecision>,
+    consent: Option<Consent>,
     witness_response: WitnessResponse,
     /// The times of the first and the last tiebreaker response in the current uninterrupted series.
     pongs: Option<(Moment, Moment)>,
@@ -169,7 +186,8 @@ impl LeadRequest {
             peer_queried_at: None,
             quorum_queried_at: None,
             peer_refused_at: None,
-            peer_decision: None,
+            peer_refusal: None,
+            consent: None,
             witness_response: WitnessResponse::Pending,
             pongs: None,
             peer_seen: false,
@@ -202,6 +220,10 @@ impl LeadRequest {
                 .fence
                 .map(|fence| fence.with_response_timeout_restarted(now)),
             is_arbiter_suspended: self.is_arbiter_suspended,
+            consent: self.consent.clone().map(|consent| Consent {
+                received_at: now,
+                ..consent
+            }),
             ..LeadRequest::new(
                 self.kind,
                 self.profile,
@@ -265,14 +287,22 @@ impl LeadRequest {
     fn on_peer_response(&mut self, now: Moment, response: ConsentResponse) {
         match response {
             ConsentResponse::Yes { abandoned } => {
-                self.peer_decision = Some(LeadDecision::Granted {
-                    by: Granter::Peer,
-                    superseded: abandoned,
-                })
+                self.consent.get_or_insert(Consent {
+                    received_at: now,
+                    abandoned,
+                });
             }
             ConsentResponse::No(LeadRefusal::Newer) => {
-                self.peer_decision = Some(LeadDecision::Refused {
+                self.peer_refusal = Some(LeadDecision::Refused {
                     reason: "the peer has continued with newer data",
+                    missing: None,
+                })
+            }
+            ConsentResponse::No(LeadRefusal::Competing(generation)) => {
+                self.peer_refusal = Some(LeadDecision::Refused {
+                    reason: "the peer has a record of newer data that neither node has; a disk was \
+                             restored from an image, or a node was cloned",
+                    missing: Some(generation),
                 })
             }
             ConsentResponse::No(
@@ -287,15 +317,19 @@ impl LeadRequest {
     }
 
     fn on_witness_reply(&mut self, now: Moment, reply: &witness::Reply) {
+        let is_undecided = matches!(
+            self.witness_response,
+            WitnessResponse::Pending | WitnessResponse::Blank
+        );
         match reply {
             witness::Reply::Granted { generation } if *generation == self.consent_request.next => {
                 self.witness_response = WitnessResponse::Granted
             }
-            witness::Reply::Refused { .. } if self.witness_response == WitnessResponse::Pending => {
-                self.witness_response = WitnessResponse::Refused(now)
+            witness::Reply::Refused { record } if is_undecided => {
+                self.witness_response = WitnessResponse::Refused(now, record.clone())
             }
-            // A witness without a record of this module cannot decide, and its reply to a read-only
-            // query neither grants nor refuses the request.
+            witness::Reply::Blank if is_undecided => self.witness_response = WitnessResponse::Blank,
+            // The reply to a read-only query neither grants nor refuses the request.
             _ => {}
         }
     }
@@ -371,9 +405,75 @@ impl LeadRequest {
                 && self.kind.remembers_which_node_may_be_primary())
     }
 
+    /// Returns how long a permission waits for an objection. It is short unless this node has
+    /// rebooted, because it delays a switchover or suspended I/O while the witness is down.
+    fn objection_timeout(&self) -> Duration {
+        if self.consent_request.from.replica.rebooted {
+            self.profile.witness_away
+        } else {
+            self.profile.resend * 2
+        }
+    }
+
+    /// Decides a request to which the peer has consented, or returns `None` while the witness may
+    /// still object.
+    fn confirm_consent(&self, now: Moment, consent: &Consent) -> Option<LeadDecision> {
+        let has_witness = self.kind == QuorumKind::Witness && !self.is_arbiter_suspended;
+        let is_overdue = now.saturating_sub(consent.received_at) >= self.objection_timeout();
+        let missing = match &self.witness_response {
+            WitnessResponse::Pending if has_witness && !is_overdue => return None,
+            WitnessResponse::Refused(_, record) => self.find_missing_generation(record, consent),
+            _ => None,
+        };
+        Some(match missing {
+            None => LeadDecision::Granted {
+                by: Granter::Peer,
+                superseded: consent.abandoned.clone(),
+            },
+            Some(_) => LeadDecision::Refused {
+                reason: "the quorum has a record of newer data that neither node has; a disk was \
+                         restored from an image or replaced, or a node was cloned",
+                missing,
+            },
+        })
+    }
+
+    /// Returns a generation for the data in `record` that neither node has, or `None` if the witness
+    /// has refused only because it does not know of the consent.
+    fn find_missing_generation(
+        &self,
+        record: &witness::Record,
+        consent: &Consent,
+    ) -> Option<Generation> {
+        let ConsentRequest { from, next } = &self.consent_request;
+        if from.replica.knows_generation(record.generation) {
+            // Later checkpoints have no generation of their own, so an unused ID stands for them.
+            let unused = Generation::from_u128(!next.as_u128());
+            record
+                .has_checkpoint_after(from.replica.checkpoint)
+                .then_some(unused)
+        } else {
+            (!consent.abandoned.contains(&record.generation)).then_some(record.generation)
+        }
+    }
+
+    /// Returns true while a rebooted holder of the lease waits for its peer, which may know that
+    /// the lease comes from a restored disk.
+    fn awaits_peer_objection(&self, now: Moment) -> bool {
+        let timeout = if self.peer_seen {
+            self.objection_timeout()
+        } else {
+            self.profile.peer_timeout
+        };
+        self.consent_request.from.replica.rebooted && now.saturating_sub(self.started_at) < timeout
+    }
+
     fn decide_grant_or_refusal(&self, now: Moment) -> Option<LeadDecision> {
-        if self.peer_decision.is_some() {
-            return self.peer_decision.clone();
+        if self.peer_refusal.is_some() {
+            return self.peer_refusal.clone();
+        }
+        if let Some(consent) = &self.consent {
+            return self.confirm_consent(now, consent);
         }
         let granted = |by| {
             Some(LeadDecision::Granted {
@@ -382,7 +482,7 @@ impl LeadRequest {
             })
         };
         if self.holds_valid_lease() {
-            return granted(Granter::LocalLease);
+            return granted(Granter::LocalLease).filter(|_| !self.awaits_peer_objection(now));
         }
         // Only the peer can grant the request while it holds the failover lease. If the peer has
         // recently refused consent, a node that is not serving waits as well; only a serving node
@@ -393,15 +493,16 @@ impl LeadRequest {
             return None;
         }
         let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
-        match (self.kind, self.witness_response) {
+        match (self.kind, &self.witness_response) {
             (QuorumKind::Witness, WitnessResponse::Granted) => granted(Granter::Witness),
             // The witness refused, because it has allowed the peer to continue. Wait before giving
             // up: the peer may still respond that it has abandoned that generation.
-            (QuorumKind::Witness, WitnessResponse::Refused(at))
-                if now.saturating_sub(at) >= self.profile.peer_timeout =>
+            (QuorumKind::Witness, WitnessResponse::Refused(at, _))
+                if now.saturating_sub(*at) >= self.profile.peer_timeout =>
             {
                 Some(LeadDecision::Refused {
                     reason: "the quorum has already allowed the other node to continue",
+                    missing: None,
                 })
             }
             (QuorumKind::Tiebreaker, _)
@@ -424,7 +525,7 @@ impl LeadRequest {
         let due =
             |at: Option<Moment>| at.is_none_or(|at| now.saturating_sub(at) >= self.profile.resend);
         let (query_peer, query_quorum) = (
-            due(self.peer_queried_at),
+            due(self.peer_queried_at) && self.consent.is_none(),
             due(self.quorum_queried_at) && self.may_query_quorum(now),
         );
         let mut messages = Vec::new();
@@ -440,23 +541,24 @@ impl LeadRequest {
                 }
                 QuorumKind::Tiebreaker => messages.push(ArbitrationMessage::Ping),
                 QuorumKind::Witness => {
-                    let Candidate { node, replica, .. } = &self.consent_request.from;
-                    let lineage = replica
-                        .current_and_past_generations()
-                        .into_iter()
-                        .chain(replica.abandoned_intents.iter().copied())
-                        .collect();
-                    messages.push(ArbitrationMessage::Witness(
-                        witness::WitnessRequest::Claim {
-                            by: *node,
-                            lineage,
-                            next: self.consent_request.next,
-                        },
-                    ));
+                    messages.push(ArbitrationMessage::Witness(self.build_claim()))
                 }
             }
         }
         messages
+    }
+
+    fn build_claim(&self) -> witness::WitnessRequest {
+        let ConsentRequest { from, next } = &self.consent_request;
+        let mut lineage = from.replica.current_and_past_generations();
+        lineage.extend(&from.replica.abandoned_intents);
+        lineage.extend(self.consent.iter().flat_map(|consent| &consent.abandoned));
+        witness::WitnessRequest::Claim {
+            by: from.node,
+            lineage,
+            next: *next,
+            checkpoint: from.replica.checkpoint,
+        }
     }
 
     fn build_fence_query(&self, now: Moment) -> Option<FenceQuery> {
@@ -470,6 +572,9 @@ impl LeadRequest {
     /// withdrawn, so a node that is not serving first waits for the peer's response. A primary with
     /// suspended I/O contacts the peer and the quorum at the same time.
     fn may_query_quorum(&self, now: Moment) -> bool {
+        if self.consent.is_some() {
+            return true;
+        }
         let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
         self.may_use_arbiter()
             && (self.consent_request.from.serving || peer_timed_out && !self.has_peer_refused(now))
@@ -509,6 +614,9 @@ impl std::fmt::Display for ConsentResponse {
             ConsentResponse::No(LeadRefusal::Leads) => {
                 "refused, because this node will become the primary"
             }
+            ConsentResponse::No(LeadRefusal::Competing(_)) => {
+                "refused, because this node was superseded by data that the peer does not have"
+            }
             ConsentResponse::No(LeadRefusal::Parted) => {
                 "refused, because the nodes' data has diverged or is unrelated"
             }
@@ -527,6 +635,8 @@ pub enum LeadRefusal {
     Leads,
     /// The histories have diverged (split brain) or are unrelated.
     Parted,
+    /// The responding node has yielded to this generation, of which the requester has no record.
+    Competing(Generation),
 }
 
 /// Decides whether this node consents to the peer's request.
@@ -549,9 +659,16 @@ pub fn decide_consent_to_peer_request(
     if local.replica.yielded_to == Some(consent_request.next) {
         return yes();
     }
+    if let Some(successor) = local.replica.find_successor_unknown_to(&peer.replica) {
+        return ConsentResponse::No(LeadRefusal::Competing(successor));
+    }
     match compare_generation_histories(&local.replica, &peer.replica) {
         Relation::Ahead => ConsentResponse::No(LeadRefusal::Newer),
         _ if local.serving => ConsentResponse::No(LeadRefusal::Serving),
+        // A primary that was restored together with its memory is still serving.
+        Relation::Same if peer.serving && peer.replica.checkpoints_behind(&local.replica) > 1 => {
+            ConsentResponse::No(LeadRefusal::Newer)
+        }
         Relation::Same if peer.serving => yes(),
         Relation::Behind | Relation::Empty => yes(),
         Relation::Unrelated => ConsentResponse::No(LeadRefusal::Parted),

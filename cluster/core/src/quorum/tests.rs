@@ -79,6 +79,7 @@ fn claim_request(by: u16, lineage: &[u128], next: u128) -> WitnessRequest {
         by: NodeId(by),
         lineage,
         next: numbered_generation(next),
+        checkpoint: None,
     }
 }
 
@@ -122,6 +123,84 @@ fn only_up_to_date_node_may_claim_primary_role() {
             .0,
         Reply::Granted { .. }
     ));
+}
+
+#[test]
+fn witness_refuses_an_image_from_before_the_published_checkpoint() {
+    let mut witness = make_witness_with_registered_pair();
+    let mut publish = |generation, number, survives_power_cut| {
+        let request = WitnessRequest::Publish {
+            generation: numbered_generation(generation),
+            checkpoint: witness::Checkpoint {
+                number,
+                survives_power_cut,
+            },
+        };
+        witness.handle_request(MODULE, &request).1
+    };
+    assert!(publish(1, 7, true));
+    assert!(!publish(1, 6, true), "a delayed request");
+    assert!(!publish(9, 8, true), "another generation");
+    assert!(publish(1, 7, false));
+    assert!(!publish(1, 7, true), "a failed flush is never forgotten");
+    let mut is_granted = |current, next, checkpoint| {
+        let claim = WitnessRequest::Claim {
+            by: NodeId(1),
+            lineage: vec![numbered_generation(current)],
+            next: numbered_generation(next),
+            checkpoint: Some(checkpoint),
+        };
+        matches!(
+            witness.handle_request(MODULE, &claim).0,
+            Reply::Granted { .. }
+        )
+    };
+    assert!(!is_granted(1, 2, 6));
+    assert!(
+        !is_granted(9, 1, 5),
+        "an image repeats the original request"
+    );
+    assert!(is_granted(1, 2, 7));
+    assert_eq!(witness.module_record(MODULE).unwrap().checkpoint, None);
+}
+
+#[test]
+fn primary_restored_with_its_memory_gets_no_consent() {
+    let (from, mut secondary) = in_sync_pair();
+    let request = ConsentRequest {
+        from,
+        next: numbered_generation(2),
+    };
+    for (checkpoint, is_refused) in [(1, false), (2, true)] {
+        secondary.replica.checkpoint = Some(checkpoint);
+        let response = decide_consent_to_peer_request(&secondary, &request, true);
+        assert_eq!(
+            response == ConsentResponse::No(LeadRefusal::Newer),
+            is_refused
+        );
+    }
+}
+
+/// The history of a node that restarts often loses the generation to which its peer consented.
+#[test]
+fn trimmed_history_is_not_mistaken_for_a_clone() {
+    let (primary, mut secondary) = in_sync_pair();
+    secondary
+        .replica
+        .consent_to_generation(numbered_generation(2));
+    assert_eq!(
+        secondary
+            .replica
+            .find_successor_unknown_to(&primary.replica),
+        Some(numbered_generation(2))
+    );
+    let mut identity = crate::replica::Identity::for_new_replica_set("n");
+    identity.current = numbered_generation(1);
+    for next in 2..200 {
+        identity.begin_generation(numbered_generation(next), &[], "boot".into());
+        let peer = Replica::from_identity(&identity, "boot", false);
+        assert_eq!(secondary.replica.find_successor_unknown_to(&peer), None);
+    }
 }
 
 #[test]
@@ -185,7 +264,8 @@ fn empty_or_oversized_generation_history_is_malformed() {
                 &WitnessRequest::Claim {
                     by: NodeId(1),
                     lineage,
-                    next: numbered_generation(2)
+                    next: numbered_generation(2),
+                    checkpoint: None,
                 }
             )
             .0,
@@ -251,6 +331,9 @@ fn secondary_consents_to_primary_continuing_alone() {
         moment_at_ms(10),
         ArbitrationEvent::Peer(consent_request.next, response),
     );
+    assert_eq!(decision, None, "the witness may still object");
+    let (_, decision) =
+        request.handle_event(moment_at_ms(10) + LAN.resend * 2, ArbitrationEvent::Tick);
     assert_eq!(
         decision,
         Some(LeadDecision::Granted {
@@ -370,7 +453,7 @@ fn lease_holder_needs_witness_confirmation_only_after_reboot() {
     );
     assert_eq!(
         start_primary_role_request(QuorumKind::None, &mut primary, 2)
-            .handle_event(moment_at_ms(0), ArbitrationEvent::Tick)
+            .handle_event(LAN.peer_timeout, ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
     );

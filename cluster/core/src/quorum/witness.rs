@@ -2,8 +2,8 @@
 //! compare-and-swap.
 //!
 //! Requests may be duplicated, delayed and reordered. The I/O layer makes a record durable before
-//! it replies. The witness never judges which node has better data. It grants one claim and reports
-//! the winner to all other claimants.
+//! it replies. The witness grants the first claim that continues its record, and reports the winner
+//! to all other claimants.
 
 use crate::NodeId;
 use crate::replica::Generation;
@@ -28,8 +28,41 @@ pub struct Record {
     /// The nodes that are in sync with this generation and may therefore request to start the next
     /// one.
     pub in_sync: Vec<NodeId>,
-    /// Incremented on every change.
+    /// Incremented on every change, except for that of `checkpoint`.
     pub version: u64,
+    /// The last checkpoint that the pair has published in this generation, if any. A generation has
+    /// at most one session that is in sync.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Checkpoint>,
+}
+
+impl Record {
+    /// Returns true if the recorded generation has a later checkpoint than `number`.
+    pub fn has_checkpoint_after(&self, number: Option<u64>) -> bool {
+        let numbers = self.checkpoint.zip(number);
+        numbers.is_some_and(|(published, number)| published.number > number)
+    }
+}
+
+/// A checkpoint that is on the disks of both nodes. A replica without it is an older disk image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    pub number: u64,
+    /// True if each disk holds everything that the pair has promised, even without its page cache:
+    /// the mode is `ack = "fsync"`, and no flush has failed.
+    pub survives_power_cut: bool,
+}
+
+impl Checkpoint {
+    /// Combines this checkpoint with the `published` one. The result does not depend on the order
+    /// in which requests arrive.
+    #[must_use]
+    pub fn merge(self, published: Option<Checkpoint>) -> Checkpoint {
+        published.map_or(self, |published| Checkpoint {
+            number: self.number.max(published.number),
+            survives_power_cut: self.survives_power_cut && published.survives_power_cut,
+        })
+    }
 }
 
 /// A request about one module, which is identified by the ID of its replica set.
@@ -51,6 +84,9 @@ pub enum WitnessRequest {
         lineage: Vec<Generation>,
         /// The generation to start.
         next: Generation,
+        /// The number of the node's last checkpoint, if it is known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        checkpoint: Option<u64>,
     },
     /// Registers a pair that is in sync.
     ///
@@ -79,12 +115,17 @@ pub enum WitnessRequest {
         /// The generation that it starts.
         next: Generation,
     },
+    /// Publishes a checkpoint. It has no effect unless `generation` is the recorded one.
+    Publish {
+        generation: Generation,
+        checkpoint: Checkpoint,
+    },
 }
 
 /// A reply from the witness.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The reply to `Query`.
+    /// The reply to `Query` and `Publish`.
     Known {
         /// The ID of the witness's storage. It changes if the witness loses its disk.
         incarnation: Uuid,
@@ -165,13 +206,20 @@ impl Witness {
     pub fn handle_request(&mut self, module: Uuid, request: &WitnessRequest) -> (Reply, bool) {
         let existing = self.modules.get(&module);
         match request {
-            WitnessRequest::Query => (
-                Reply::Known {
-                    incarnation: self.incarnation,
-                    record: existing.cloned(),
-                },
-                false,
-            ),
+            WitnessRequest::Query => (self.report_record(module), false),
+            WitnessRequest::Publish {
+                generation,
+                checkpoint,
+            } => {
+                let has_changed = match self.modules.get_mut(&module) {
+                    Some(record) if record.generation == *generation => {
+                        let merged = checkpoint.merge(record.checkpoint);
+                        record.checkpoint.replace(merged) != Some(merged)
+                    }
+                    _ => false,
+                };
+                (self.report_record(module), has_changed)
+            }
             WitnessRequest::QueryMany { sets } if sets.len() > MAX_SETS_PER_QUERY => {
                 (Reply::Malformed, false)
             }
@@ -188,21 +236,28 @@ impl Witness {
                     false,
                 )
             }
-            WitnessRequest::Claim { by, lineage, next } => match existing {
+            WitnessRequest::Claim {
+                by,
+                lineage,
+                next,
+                checkpoint,
+            } => match existing {
                 _ if lineage.is_empty() || lineage.len() > MAX_LINEAGE => (Reply::Malformed, false),
                 None => (Reply::Blank, false),
+                // The claimant is an image from during or just before the recorded generation.
+                Some(record)
+                    if [lineage[0], *next].contains(&record.generation)
+                        && record.has_checkpoint_after(*checkpoint) =>
+                {
+                    (refused_reply(record), false)
+                }
                 Some(record) if record.generation == *next && record.primary == *by => {
                     (granted_reply(*next), false)
                 }
                 Some(record) if may_grant_primary_claim(record, *by, lineage) => {
                     self.update_record(module, *next, *by, vec![*by])
                 }
-                Some(record) => (
-                    Reply::Refused {
-                        record: record.clone(),
-                    },
-                    false,
-                ),
+                Some(record) => (refused_reply(record), false),
             },
             WitnessRequest::Register {
                 incarnation,
@@ -222,12 +277,7 @@ impl Witness {
                     }
                     _ if *incarnation != self.incarnation => (Reply::Blank, false),
                     Some(_) if is_registered => (granted_reply(*generation), false),
-                    Some(record) if record.version != *version => (
-                        Reply::Refused {
-                            record: record.clone(),
-                        },
-                        false,
-                    ),
+                    Some(record) if record.version != *version => (refused_reply(record), false),
                     None if *version != 0 || self.modules.len() >= MAX_MODULES => {
                         (Reply::Blank, false)
                     }
@@ -238,15 +288,17 @@ impl Witness {
                 Some(record) if record.generation == *next && record.primary == *by => {
                     (granted_reply(*next), false)
                 }
-                Some(record) if record.version != *version => (
-                    Reply::Refused {
-                        record: record.clone(),
-                    },
-                    false,
-                ),
+                Some(record) if record.version != *version => (refused_reply(record), false),
                 None if *version != 0 || self.modules.len() >= MAX_MODULES => (Reply::Blank, false),
                 _ => self.update_record(module, *next, *by, vec![*by]),
             },
+        }
+    }
+
+    fn report_record(&self, module: Uuid) -> Reply {
+        Reply::Known {
+            incarnation: self.incarnation,
+            record: self.modules.get(&module).cloned(),
         }
     }
 
@@ -268,9 +320,16 @@ impl Witness {
                 primary,
                 in_sync,
                 version,
+                checkpoint: None,
             },
         );
         (granted_reply(generation), true)
+    }
+}
+
+fn refused_reply(record: &Record) -> Reply {
+    Reply::Refused {
+        record: record.clone(),
     }
 }
 

@@ -47,9 +47,10 @@ pub enum NoWinnerReason {
 }
 
 /// Returns true if `local` counts as up to date relative to `remote`, that is, if it has not
-/// consented to a generation that the peer has started.
+/// consented to a generation that the peer has started, and is not an older disk image.
 fn is_up_to_date_relative_to(local: &Replica, remote: &Replica) -> bool {
     match local.data {
+        _ if has_missed_checkpoint(local, remote) => false,
         DataState::Uptodate => true,
         DataState::Inconsistent => false,
         // A copy marked as outdated is in fact still current if the generation that this node
@@ -63,6 +64,22 @@ fn is_up_to_date_relative_to(local: &Replica, remote: &Replica) -> bool {
                     remote.intent == Some(next) || remote.abandoned_intents.contains(&next)
                 })
         }
+    }
+}
+
+/// Returns true if `local` may lack a checkpoint that `remote` completed in the same generation.
+///
+/// A crash during a checkpoint leaves the primary one behind, which cannot be distinguished from a
+/// disk image. The secondary is then at least as good, unless the primary has kept its page cache
+/// or has stopped cleanly.
+fn has_missed_checkpoint(local: &Replica, remote: &Replica) -> bool {
+    let has_crashed = (local.rebooted || !local.has_all_acked_writes) && !local.clean;
+    match local.checkpoints_behind(remote) {
+        0 => false,
+        1 => has_crashed,
+        // An asynchronous primary is compared as if it had not crashed. A secondary with its page
+        // cache is never an image, but its engine may have stopped reporting.
+        _ => has_crashed || local.role == Role::Primary,
     }
 }
 

@@ -92,6 +92,7 @@ impl Replica {
             },
             boot_id: if self.rebooted { PREVIOUS_BOOT } else { BOOT }.into(),
             intent: self.intent,
+            checkpoint: self.checkpoint.unwrap_or_default(),
             abandoned_intents: self.abandoned_intents.clone(),
             yielded_to: self.yielded_to,
             lease_holder: self.lease_holder,

@@ -17,6 +17,7 @@ pub use fsrepl_types::identity::{Identity, LeaseHolder, Role, Side};
 pub use fsrepl_types::report::DataState;
 
 use fsrepl_types::identity::Activity;
+use fsrepl_types::limits::IDENTITY_PINNED;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -79,6 +80,10 @@ pub struct Replica {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub is_unreadable: bool,
+    /// The number of the last checkpoint, which orders the replicas of one generation. The
+    /// secondary records it first. `None` if it is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<u64>,
 }
 
 impl Default for Replica {
@@ -97,6 +102,7 @@ impl Default for Replica {
             yielded_to: None,
             lease_holder: LeaseHolder::Peer,
             is_unreadable: false,
+            checkpoint: None,
         }
     }
 }
@@ -129,6 +135,34 @@ impl Replica {
             .collect()
     }
 
+    /// Returns true if this node has been in `generation`, or has requested or superseded it.
+    pub fn knows_generation(&self, generation: Generation) -> bool {
+        self.has_generation(generation)
+            || self.intent == Some(generation)
+            || self.abandoned_intents.contains(&generation)
+    }
+
+    /// Returns how many more checkpoints `peer` has recorded, or 0 if either number is unknown. A
+    /// running primary is at most one behind.
+    pub fn checkpoints_behind(&self, peer: &Replica) -> u64 {
+        let numbers = self.checkpoint.zip(peer.checkpoint);
+        numbers.map_or(0, |(own, other)| other.saturating_sub(own))
+    }
+
+    /// Returns the generation that outdated this replica if `peer` has no record of it.
+    ///
+    /// A node records its request before it sends it. A peer without that record is therefore a
+    /// clone or a restored image of the node that made the request.
+    pub fn find_successor_unknown_to(&self, peer: &Replica) -> Option<Generation> {
+        // A full history loses its oldest entries first, except for `base` and the pinned ones, so
+        // this many of the newest generations have no gaps.
+        const GAPLESS_GENERATIONS: usize = MAX_HISTORY - IDENTITY_PINNED;
+        let (current, successor) = (self.current?, self.yielded_to?);
+        let mut recent = peer.current_and_past_generations();
+        recent.truncate(GAPLESS_GENERATIONS);
+        (recent.contains(&current) && !peer.knows_generation(successor)).then_some(successor)
+    }
+
     /// Derives the summary from the replica's durable metadata, `identity`. `boot` is the current
     /// boot ID, which reveals a reboot. `durable` is true if acknowledged writes are on disk (`ack
     /// = "disk"`).
@@ -159,6 +193,7 @@ impl Replica {
             yielded_to: identity.yielded_to,
             lease_holder: identity.lease_holder,
             is_unreadable: false,
+            checkpoint: Some(identity.checkpoint),
         }
     }
 }

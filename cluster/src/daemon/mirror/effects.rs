@@ -410,12 +410,7 @@ impl Mirror {
             // outdated.
             return;
         }
-        candidate.replica = self
-            .controller
-            .failover_state_machine()
-            .decision_inputs()
-            .policy
-            .treat_async_primary_as_having_all_writes(self.disk.replica_state());
+        candidate.replica = self.disk.replica_state();
         let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
             let cause = "this node has no copy of the data".into();
             return inputs.push_back(Input::Event(Event::Refused(cause)));

@@ -182,7 +182,7 @@ impl Mirror {
         }
         let input = match decision {
             ArbiterDecision::Granted { superseded, .. } => Input::Granted(superseded),
-            ArbiterDecision::Refused { reason } => Input::Event(Event::Refused(reason)),
+            ArbiterDecision::Refused { reason, missing } => Input::Refused(reason, missing),
             ArbiterDecision::SuspendTimeout => Input::Event(Event::SuspendTimeout),
             ArbiterDecision::Cancelled => return,
         };

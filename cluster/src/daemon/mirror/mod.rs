@@ -557,6 +557,7 @@ pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
         .fence_config_if_used_instead_of_quorum()
         .is_some();
     policy.is_async = module.ack == Ack::Async;
+    policy.promises_only_flushes = module.ack == Ack::Fsync;
     policy.preferred = module.preferred;
     policy.failback = module.failback;
     policy.start_after_power_cut = module.start_after_power_cut;

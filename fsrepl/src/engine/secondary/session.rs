@@ -854,6 +854,8 @@ impl SessionObserver for Secondary {
             }
         })?;
         self.advance_identity_revision();
+        // The daemon needs the number to recognise an older image of the primary.
+        self.status.notify_watchers();
         Ok(())
     }
 

@@ -11,6 +11,9 @@ use cluster_core::replica::{Candidate, Generation};
 use cluster_core::replica::{Identity, Side};
 use std::rc::Rc;
 
+/// The number of operations between two checkpoints.
+const CHECKPOINT_INTERVAL: u32 = 8;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::sim) enum Mode {
     /// There is no session, and writes are acknowledged locally.
@@ -143,6 +146,19 @@ impl World {
             }
             Mode::Suspended | Mode::Refused => {}
         }
+        if mode == Mode::Mirror && op.is_multiple_of(CHECKPOINT_INTERVAL) {
+            let last = self.hosts[node].disk.replica.checkpoint.unwrap_or_default();
+            self.send_frame(node, Frame::Checkpoint(last + 1));
+        }
+    }
+
+    /// Completes a checkpoint that the secondary has recorded.
+    fn record_checkpoint_on_primary(&mut self, node: usize, number: u64) {
+        if !self.has_failed_disk(node) {
+            self.flush_disk(node);
+            self.update_identity(node, |identity| identity.checkpoint = number);
+        }
+        self.report_to_daemon(node);
     }
 
     /// Treats the early-acknowledged (write-behind) operations numbered below `before` as fully
@@ -233,7 +249,11 @@ impl World {
             (Frame::Copied, Mode::Syncing) => self.record_peer_in_sync_and_finish_resync(node),
             (Frame::InSync, Mode::FinishingSync) => {
                 primary.mode = Mode::Mirror;
-                self.report_to_daemon(node);
+                let last = self.hosts[node].disk.replica.checkpoint.unwrap_or_default();
+                self.record_checkpoint_on_primary(node, last + 1);
+            }
+            (Frame::CheckpointAcked(number), Mode::Mirror) => {
+                self.record_checkpoint_on_primary(node, number)
             }
             (Frame::Acked(op), Mode::FinishingSync | Mode::Mirror) => {
                 if let Some(at) = primary.pending.iter().position(|pending| pending.op == op) {
@@ -363,7 +383,7 @@ impl World {
                 });
                 self.continue_degraded(node, next, &superseded);
             }
-            Some(LeadDecision::Refused { reason }) => {
+            Some(LeadDecision::Refused { reason, .. }) => {
                 (primary.arbitration, primary.mode) = (None, Mode::Refused);
                 (primary.exit_cause, primary.loss_reason) =
                     (Some(Cause::Superseded), reason.into());

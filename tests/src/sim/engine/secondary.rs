@@ -82,6 +82,13 @@ impl World {
             }
             Frame::Op { op, fsync } => self.apply_operation(node, op, fsync),
             Frame::Done(sender) => self.complete_resync(node, &sender),
+            Frame::Checkpoint(number) => {
+                self.hosts[node].disk.data.flush();
+                if self.update_identity(node, |identity| identity.checkpoint = number) {
+                    self.report_to_daemon(node);
+                    self.send_frame(node, Frame::CheckpointAcked(number));
+                }
+            }
             Frame::Leave => {
                 self.hosts[node].disk.data.flush();
                 if self.update_identity(node, Identity::record_clean_close) {
@@ -163,6 +170,7 @@ impl World {
         let boot = self.hosts[node].boot_id();
         let adopt = |identity: &mut Identity| {
             identity.adopt_history(sender);
+            identity.checkpoint = sender.checkpoint + 1;
             identity.record_in_sync(Side::Secondary, boot);
         };
         if !self.update_identity(node, adopt) {

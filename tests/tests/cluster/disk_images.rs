@@ -1,0 +1,251 @@
+//! A node boots after a power cut, from a restored disk image, or as a clone. Only the first may
+//! serve without confirmation.
+
+use crate::SCENARIO_TIMEOUT;
+use serde_json::Value;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use tests::cluster::site::REACTION_TIMEOUT;
+use tests::cluster::vip_monitor::has_address;
+use tests::cluster::{MODULE, Node};
+use tests::engine::poll_until_some;
+use tests::fault_injection::check::AckMode;
+use tests::fault_injection::loop_disk::LoopDisk;
+use tests::fault_injection::record::list_entries_with_prefix;
+use tests::fault_injection::rig::Rig;
+use tests::lab::{Lab, run_scenario};
+
+/// Returns an in-sync pair with a witness. Node 0 is the primary, takes frequent checkpoints, and
+/// has committed the value `old`.
+fn start_pair(lab: &Arc<Lab>, ack: AckMode) -> Rig {
+    let mut rig = Rig::start(lab, ack, 1, true);
+    rig.site.wait_in_sync_with_primary(0);
+    rig.site.stop_module_on_both_nodes();
+    let primary = &mut rig.site.nodes[0];
+    primary.stop_daemon();
+    primary
+        .daemon_env
+        .push(("UNDERSTUDY_TEST_CHECKPOINT", "500ms".into()));
+    primary.start_daemon();
+    for node in &rig.site.nodes {
+        node.run_cli(["start", MODULE, "--node", node.name]);
+    }
+    rig.site.wait_in_sync_with_primary(0);
+    commit(&rig.site.nodes[0], "old");
+    rig
+}
+
+fn commit(node: &Node, value: &str) {
+    let mut file = File::create(node.mounted_dir().join("value")).expect("create the file");
+    file.write_all(value.as_bytes()).expect("write the value");
+    file.sync_all().expect("flush the value");
+}
+
+/// Commits `new`, and returns the number of a checkpoint that both nodes have completed since.
+fn commit_until_checkpoint(rig: &Rig) -> u64 {
+    let read_checkpoint = |node: &Node| {
+        let view = node.query_engine_view().expect("query the engine");
+        view["identity"]["checkpoint"]
+            .as_u64()
+            .expect("a checkpoint number")
+    };
+    let [primary, secondary] = &rig.site.nodes;
+    let before = read_checkpoint(secondary);
+    commit(primary, "new");
+    let find_later = || Some(read_checkpoint(primary)).filter(|number| *number > before);
+    poll_until_some(REACTION_TIMEOUT, find_later).expect("a checkpoint")
+}
+
+/// Waits until the witness's file (see `docs/formats.md`) holds checkpoint `number`.
+fn wait_until_published(rig: &Rig, number: u64) {
+    let read_number = |path: &Path| {
+        let text = fs::read_to_string(path).ok()?;
+        let content: Value = serde_json::from_str(text.lines().next()?).ok()?;
+        let record = content["memory"]["modules"].as_object()?.values().next()?;
+        record["checkpoint"]["number"].as_u64()
+    };
+    let find_record = || {
+        let files = list_entries_with_prefix(&rig.site.hub.dir.join("state/witness"), "");
+        files
+            .into_iter()
+            .find(|path| read_number(path) >= Some(number))
+    };
+    poll_until_some(REACTION_TIMEOUT, find_record).expect("a published checkpoint");
+}
+
+/// Images a node's disk. The host's I/O is frozen meanwhile.
+fn take_image(rig: &Rig, node: usize) -> Vec<u8> {
+    let image = rig
+        .data_disk(node, 0)
+        .read_live_image(&rig.site.nodes[node].host);
+    rig.site.wait_in_sync_with_primary(0);
+    image
+}
+
+fn assert_serves(node: &Node, value: &str) {
+    node.wait_for_status("a primary", REACTION_TIMEOUT, |status| {
+        status["phase"] == "Alone" || status["phase"] == "Prim"
+    });
+    let found = fs::read_to_string(node.mounted_dir().join("value"));
+    assert_eq!(found.expect("read the value"), value);
+}
+
+/// Asserts that the node waits with `code`, and is not promoted without confirmation.
+fn assert_needs_confirmation(rig: &Rig, node: &Node, code: &str) {
+    let status = node.wait_for_status(code, REACTION_TIMEOUT, |status| {
+        status["reason_code"] == code || status["state"] == "PRIM" || status["state"] == "ALONE"
+    });
+    assert_eq!(status["reason_code"], code, "{}", status["reason"]);
+    let (exit_code, output) = node.try_run_cli(["promote", MODULE]);
+    assert!(
+        exit_code == Some(3) && output.contains("--accept outdated"),
+        "{output}"
+    );
+    assert!(!has_address(
+        node.host.init_pid(),
+        rig.site.virtual_address()
+    ));
+}
+
+#[test]
+fn newer_secondary_serves_after_the_primary_is_restored() {
+    run_scenario("c-image-primary", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_pair(lab, AckMode::Memory);
+        let image = take_image(&rig, 0);
+        commit_until_checkpoint(&rig);
+        rig.cut_power(&[0, 1]);
+        rig.kill_witness();
+        rig.data_disk(0, 0).restore_image(&image);
+        (0..2).for_each(|node| rig.boot(node));
+        assert_serves(&rig.site.nodes[rig.site.wait_for_primary()], "new");
+    });
+}
+
+#[test]
+fn generation_that_only_the_witness_knows_needs_confirmation() {
+    run_scenario("c-image-generation", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_pair(lab, AckMode::Memory);
+        let image = take_image(&rig, 0);
+        rig.cut_power(&[1]);
+        commit(&rig.site.nodes[0], "new");
+        rig.cut_power(&[0]);
+        rig.data_disk(0, 0).restore_image(&image);
+        (0..2).for_each(|node| rig.boot(node));
+        for node in &rig.site.nodes {
+            assert_needs_confirmation(&rig, node, "unusable");
+        }
+        rig.site.nodes[1].run_cli(["promote", MODULE, "--accept", "outdated"]);
+        rig.site.wait_in_sync_with_primary(1);
+        assert_serves(&rig.site.nodes[1], "old");
+    });
+}
+
+/// Boots a clone of node 0 from `image` while the original serves alone, and asserts that it does
+/// not serve. The original is unplugged meanwhile, as if the clone had won the duplicate address.
+fn assert_clone_waits(rig: &Rig, image: &[u8]) {
+    let original = &rig.site.nodes[0];
+    commit(original, "new");
+    rig.site.set_port_forwarding(0, 0, false);
+    let mut clone = rig.site.start_spare_node("clone", 1);
+    (clone.name, clone.boots) = (original.name, original.boots + 1);
+    let disk = LoopDisk::create(clone.host.dir.join("disk"), image.len() as u64 >> 20);
+    disk.restore_image(image);
+    disk.mount(&clone.host);
+    let (data, config) = (
+        disk.mount_point().join("data"),
+        original.host.dir.join("config"),
+    );
+    clone.host.run([
+        Path::new("mount"),
+        Path::new("--bind"),
+        &data,
+        &clone.data[0],
+    ]);
+    clone
+        .host
+        .run([Path::new("cp"), Path::new("-a"), &config, &clone.host.dir]);
+    clone.start_daemon();
+    clone.send_local_module_request("start");
+    assert_needs_confirmation(rig, &clone, "unusable");
+
+    clone.power_off();
+    rig.site.set_port_forwarding(0, 0, true);
+    for host in [&rig.site.hub, &original.host, &rig.site.nodes[1].host] {
+        host.run(["ip", "neighbour", "flush", "all"]);
+    }
+    rig.site.nodes[1].send_local_module_request("start");
+    rig.site.nodes[1].wait_phase("Second", REACTION_TIMEOUT);
+    assert_serves(original, "new");
+}
+
+#[test]
+fn witness_overrules_the_consent_between_a_clone_and_the_peer() {
+    run_scenario("c-clone-witness", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_pair(lab, AckMode::Fsync);
+        let image = take_image(&rig, 0);
+        rig.cut_power(&[1]);
+        rig.site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        rig.site.set_port_forwarding(0, 0, false);
+        rig.boot(1);
+        assert_clone_waits(&rig, &image);
+    });
+}
+
+#[test]
+fn peer_does_not_consent_to_both_the_primary_and_its_clone() {
+    run_scenario("c-clone-consent", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_pair(lab, AckMode::Disk);
+        let image = take_image(&rig, 0);
+        rig.site.nodes[1].run_cli(["stop", MODULE, "--node", "b"]);
+        rig.site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        rig.kill_witness();
+        assert_clone_waits(&rig, &image);
+    });
+}
+
+fn assert_starts_alone_after_site_power_cut(name: &'static str, survivor: usize) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut rig = start_pair(lab, AckMode::Fsync);
+        let image = take_image(&rig, 1 - survivor);
+        wait_until_published(&rig, commit_until_checkpoint(&rig));
+        commit(&rig.site.nodes[0], "newest");
+        rig.cut_power(&[0, 1]);
+        rig.kill_witness();
+        rig.start_witness();
+
+        rig.data_disk(1 - survivor, 0).restore_image(&image);
+        rig.boot(1 - survivor);
+        assert_needs_confirmation(&rig, &rig.site.nodes[1 - survivor], "power_cut");
+        rig.cut_power(&[1 - survivor]);
+
+        rig.boot(survivor);
+        assert_serves(&rig.site.nodes[survivor], "newest");
+        rig.boot(1 - survivor);
+        rig.site.wait_in_sync_with_primary(survivor);
+    });
+}
+
+#[test]
+fn primary_starts_alone_after_a_power_cut_but_an_image_does_not() {
+    assert_starts_alone_after_site_power_cut("c-site-primary", 0);
+}
+
+#[test]
+fn secondary_starts_alone_after_a_power_cut_but_an_image_does_not() {
+    assert_starts_alone_after_site_power_cut("c-site-secondary", 1);
+}
+
+/// The mode in which the writes were acknowledged counts, not the one that is configured now.
+#[test]
+fn node_waits_after_a_power_cut_with_ack_memory() {
+    run_scenario("c-site-memory", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = start_pair(lab, AckMode::Memory);
+        wait_until_published(&rig, commit_until_checkpoint(&rig));
+        rig.cut_power(&[0, 1]);
+        rig.site.setup.ack = "fsync";
+        rig.boot(0);
+        assert_needs_confirmation(&rig, &rig.site.nodes[0], "power_cut");
+    });
+}
