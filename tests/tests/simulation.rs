@@ -271,6 +271,11 @@ fn simulator_detects_faulty_failover_decisions() {
         DATA_LOSS_RULES,
     );
     assert_defect_caught(
+        "forgets a stop",
+        with(defects::inject_forgetting_a_stop),
+        &[Rule::StopUndone],
+    );
+    assert_defect_caught(
         "never requests promotion",
         with(defects::inject_never_requesting_promotion),
         &[Rule::NotReady],

@@ -316,10 +316,7 @@ impl StatusStore {
     /// Reads the stored desired state of a module, and creates the writer for its changes.
     fn open_desired_state(&self, module: &str) -> (DesiredState, Arc<IoQueue<DesiredState>>) {
         let (module, path) = (module.to_owned(), self.desired_state_path(module));
-        let stored: DesiredState = fs::read(&path)
-            .ok()
-            .and_then(|text| serde_json::from_slice(&text).ok())
-            .unwrap_or_default();
+        let stored = self.read_desired_state(&module).unwrap_or_default();
         let writer = IoQueue::new(1, move |desired: DesiredState, _| {
             let written = serde_json::to_vec(&desired)
                 .map_err(io::Error::other)
@@ -329,6 +326,20 @@ impl StatusStore {
             }
         });
         (stored, Arc::new(writer))
+    }
+
+    /// Returns the saved desired state, or `None` if its file is missing or damaged.
+    fn read_desired_state(&self, module: &str) -> Option<DesiredState> {
+        serde_json::from_slice(&fs::read(self.desired_state_path(module)).ok()?).ok()
+    }
+
+    /// Returns true if the module is recorded as stopped. A missing or damaged record does not
+    /// count, so that its loss does not make the next daemon stop a running application.
+    pub fn is_stop_recorded(&self, module: &str) -> bool {
+        !self.desired_state(module).started
+            && self
+                .read_desired_state(module)
+                .is_some_and(|saved| !saved.started)
     }
 
     /// Removes a module that no longer runs on this node.

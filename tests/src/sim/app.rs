@@ -2,6 +2,8 @@
 //! requests is suspended.
 
 use super::host::AppState;
+use super::ledger::Rule;
+use super::log::node_name;
 use super::queue::SimEvent;
 use super::world::World;
 use cluster_core::controller::Input;
@@ -9,6 +11,10 @@ use cluster_core::failover::Event;
 
 impl World {
     pub(super) fn start_app(&mut self, node: usize) {
+        if self.hosts[node].app.must_stay_stopped {
+            let text = format!("{} starts the application after a stop", node_name(node));
+            self.record_failure(Rule::StopUndone, text);
+        }
         let delay = 20 + self.rng.random_below(60);
         let host = &mut self.hosts[node];
         host.app.run = host.next_run_id();

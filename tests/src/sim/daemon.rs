@@ -135,6 +135,11 @@ impl World {
         self.notify_controller_of_arbiter(node);
         self.read_replica_at_daemon_start(node);
         self.notify_controller_of_disk_state(node);
+        if self.hosts[node].disk.started {
+            self.hosts[node].app.must_stay_stopped = false;
+        } else {
+            self.run_controller(node, Input::Event(Event::Command(Command::Stop)));
+        }
         self.adopt_engine(node);
         let daemon = self.hosts[node].daemon.as_ref();
         let stopped = daemon.is_some_and(|daemon| {

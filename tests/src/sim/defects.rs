@@ -106,6 +106,12 @@ pub fn inject_promotion_without_arbitration(mut rows: Vec<Row>) -> Vec<Row> {
     rows
 }
 
+/// A node forgets a stop that a failure interrupts.
+pub fn inject_forgetting_a_stop(mut rows: Vec<Row>) -> Vec<Row> {
+    rows.retain(|row| row.when.description != "stop requested" || row.from == [Phase::HandOffer]);
+    rows
+}
+
 /// A waiting node never requests promotion.
 pub fn inject_never_requesting_promotion(mut rows: Vec<Row>) -> Vec<Row> {
     rows.retain(|row| row.to != Some(Phase::Asking));

@@ -99,6 +99,8 @@ pub(super) struct App {
     pub state: AppState,
     /// True if the application ignores stop requests.
     pub hangs: bool,
+    /// True from an accepted stop until the operator starts the module on this node.
+    pub must_stay_stopped: bool,
 }
 
 /// The point at which the host loses power during its next write of the replica's metadata.
@@ -160,6 +162,7 @@ impl Host {
                 run: 0,
                 state: AppState::Down,
                 hangs: false,
+                must_stay_stopped: false,
             },
             runs: 0,
             engine_run: 0,

@@ -26,6 +26,8 @@ pub enum Rule {
     NoConflictCopy,
     /// The nodes are in sync but their data differs.
     NotEqual,
+    /// The application started although the operator had stopped the module.
+    StopUndone,
     /// The cluster did not recover in time.
     NotReady,
     /// The cluster waits for an operator unnecessarily.

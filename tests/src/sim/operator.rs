@@ -151,7 +151,9 @@ impl World {
                 self.issue_non_destructive_recovery_commands();
             }
             self.run_until(self.now + POLL_INTERVAL);
-            if self.is_serving_and_in_sync() {
+            // The operator starts only a module that has stopped, so an unfinished stop times out.
+            let is_stopping = self.hosts.iter().any(|host| host.app.must_stay_stopped);
+            if !is_stopping && self.is_serving_and_in_sync() {
                 self.check_final_state();
                 return Some(self.now - started);
             }

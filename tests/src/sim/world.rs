@@ -203,6 +203,13 @@ impl World {
             self.log.info(self.now, node_name(node), || {
                 format!("refuses the command: {}", refusal.reason)
             });
+            return;
+        }
+        let app = &mut self.hosts[node].app;
+        match command {
+            Command::Start | Command::Promote(_) => app.must_stay_stopped = false,
+            Command::Stop | Command::StopAll => app.must_stay_stopped = true,
+            _ => {}
         }
     }
 

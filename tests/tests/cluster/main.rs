@@ -43,6 +43,7 @@ mod evidence;
 mod failback;
 mod farm;
 mod fencing;
+mod final_stop;
 mod first_start;
 mod flapping;
 mod guests;

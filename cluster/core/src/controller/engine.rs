@@ -3,7 +3,7 @@
 //! the next report.
 
 use super::{Controller, Effect, ScriptAction, ScriptContext};
-use crate::failover::{Event, Phase, ReasonCode, State};
+use crate::failover::{Command, Event, Phase, ReasonCode, State};
 use fsrepl_types::report::Cause;
 
 /// The status of an engine.
@@ -116,7 +116,8 @@ impl Controller {
         self.dispatch_to_state_machine(event_for_engine_exit(failure, last));
     }
 
-    /// Adopts an engine that kept running while the daemon was down.
+    /// Adopts an engine that kept running while the daemon was down. If a stop has been requested
+    /// before, the module continues to stop.
     pub(super) fn adopt_running_engine(&mut self, report: EngineReport, application_running: bool) {
         let (phase, in_sync) = match (report.primary, report.serving) {
             (true, true) if application_running => (
@@ -140,7 +141,8 @@ impl Controller {
         );
         (self.engine_running, self.report) = (true, report.clone());
         self.wants_addresses = phase.is_primary();
-        if phase == Phase::Starting {
+        let is_stopping = self.machine.decision_inputs().stop_requested;
+        if phase == Phase::Starting && !is_stopping {
             self.request_application_start(ScriptContext {
                 state: State::Alone,
                 next: State::Alone,
@@ -152,6 +154,9 @@ impl Controller {
         }
         self.dispatch_to_state_machine(Event::Replication(report.session));
         self.handle_exit_cause_in_primary_report(&report);
+        if is_stopping {
+            self.dispatch_to_state_machine(Event::Command(Command::Stop));
+        }
     }
 }
 

@@ -658,7 +658,6 @@ impl Controller {
             | Action::RecordFailure
             | Action::RecordFailover
             | Action::Backoff
-            | Action::ThenStop
             | Action::StartTimer(_) => return,
         };
         self.effects.push(effect);

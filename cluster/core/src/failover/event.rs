@@ -343,8 +343,6 @@ pub enum Action {
     RecordFailover,
     /// Wait briefly, so that an operation that fails immediately is not retried in a tight loop.
     Backoff,
-    /// Remain stopped when the current transition completes.
-    ThenStop,
     /// Start the timer of the phase.
     StartTimer(Timer),
 }
@@ -376,7 +374,6 @@ impl Action {
             Action::RecordFailure
                 | Action::RecordFailover
                 | Action::Backoff
-                | Action::ThenStop
                 | Action::StartTimer(_)
         )
     }
@@ -411,7 +408,6 @@ impl Action {
             Action::RecordFailure => "count the failure",
             Action::RecordFailover => "count the failover",
             Action::Backoff => "pause before retrying",
-            Action::ThenStop => "stay stopped afterwards",
             Action::StartTimer(Timer::Start) => "wait for the start",
             Action::StartTimer(Timer::Stop) => "wait for the stop",
             Action::StartTimer(Timer::Quiesce) => "wait for I/O to finish",

@@ -159,6 +159,7 @@ impl Machine {
         self.view.now = now;
         let mut steps = Vec::new();
         if let Some(trigger) = self.apply_event(event) {
+            self.view.stop_requested |= matches!(trigger, Trigger::Stop | Trigger::StopAll);
             self.apply_first_matching_transition(trigger, &mut steps);
         }
         if self.deadline.is_some_and(|deadline| now >= deadline) {
@@ -413,7 +414,8 @@ impl Machine {
         let view = &mut self.view;
         match command {
             Command::Start => {
-                view.stop_requested = false;
+                // A node in maintenance refuses the command.
+                view.stop_requested &= view.is_node_in_maintenance;
                 view.stops_all = false;
                 Some(Trigger::Start)
             }
@@ -510,8 +512,11 @@ impl Machine {
                 .reachable_peer()
                 .is_some_and(|advertised| advertised.offers);
         }
-        if to == Phase::Stopped || to == Phase::Waiting {
+        // Only a command of the operator leads out of this phase.
+        if view.phase == Phase::Stopped {
             view.stop_requested = false;
+        }
+        if to == Phase::Stopped || to == Phase::Waiting {
             view.was_handed_over = false;
             view.witness_record = None;
         }
@@ -530,7 +535,6 @@ impl Machine {
                     self.view.local_failovers.record(now, settle, 0);
                 }
                 Action::Backoff => self.view.backoff_until = now + self.view.policy.retry_backoff(),
-                Action::ThenStop => self.view.stop_requested = true,
                 // The primary may continue alone without a record of it on this node.
                 Action::AbandonEngine => self.view.was_in_sync = false,
                 Action::OverrideQuorum => {

@@ -14,7 +14,7 @@ use super::event::Action::{
     FailRequests, FencePeer, KillApplication, Offer, OverrideQuorum, ProbeSecondary, PromoteEngine,
     Quiesce, RecordFailover, RecordFailure, RecordOutdated, Refuse, RemoveAddresses,
     RequestPromotion, Resign, StartApplication, StartSecondary, StartSecondaryWithConflictCopy,
-    StartTimer, StopAcknowledging, StopApplication, StopEngine, ThenStop,
+    StartTimer, StopAcknowledging, StopApplication, StopEngine,
 };
 use super::event::{Timer, Trigger};
 use super::view::Guard;
@@ -70,11 +70,17 @@ const PRIMARY_PHASES: &[Phase] = &[
 ];
 const SECONDARY_PHASES: &[Phase] = &[Joining, Second];
 
+/// Rows that make a stop final (ADR 112). A failure can divert a stopping module to `Waiting`, from
+/// which it would take a role again.
+const FINAL_STOP_ROWS: &[Row] = rows_of![
+    &[Waiting], Evaluate, STOP_REQUESTED => Some(Stopped), [], "stopped by the operator", Stopped;
+    &[HandStop, HandSeal, HandOffer, Fencing, StopApp, StopSeal, Leaving], Promote, STOP_REQUESTED => None, [Refuse],
+        "the module is stopping; start it when it has stopped", Stopping;
+];
+
 /// Rows for a node in maintenance, which stays stopped. It begins to stop as it does for `stop`.
 const NODE_MAINTENANCE_ROWS: &[Row] = rows_of![
     &[Stopped], Evaluate, NODE_MAINTENANCE => None, [], "stopped for the maintenance of this node", NodeMaintenance;
-    // Some handovers end in this phase although a stop was requested.
-    &[Waiting], Evaluate, NODE_MAINTENANCE => Some(Stopped), [], "stopped for the maintenance of this node", NodeMaintenance;
     &[Stopped, HandStop, HandSeal, HandOffer, Fencing, StopApp, StopSeal, Leaving], Start, NODE_MAINTENANCE => None, [Refuse],
         "the node is in maintenance; run `understudy maintenance off` on it", NodeMaintenance;
     &[Stopped], Promote, NODE_MAINTENANCE => None, [Refuse], "the node is in maintenance; run `understudy maintenance off` on it", NodeMaintenance;
@@ -145,18 +151,18 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[Asking], StopAll, ALWAYS => Some(Stopped), [CancelPromotionRequest], "stopped by the operator", Stopped;
     &[Joining, Second], Stop, ALWAYS => Some(Leaving), [CloseSession, StartTimer(Timer::Offer)], "stopping; {peer} continues without a secondary", Leaving;
     &[Joining, Second], StopAll, ALWAYS => Some(Leaving), [StartTimer(Timer::Stop)], "waiting for {peer} to stop", Leaving;
-    &[Promoting], Stop, ALWAYS => Some(Fencing), [ThenStop, StopAcknowledging, RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
+    &[Promoting], Stop, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "stopped by the operator", Stopping;
-    &[Promoting], StopAll, ALWAYS => Some(Fencing), [ThenStop, StopAcknowledging, RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
+    &[Promoting], StopAll, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "stopped by the operator", Stopping;
-    &[Prim, Pausing], Stop, PEER_READY => Some(HandStop), [ThenStop, StopApplication, StartTimer(Timer::Stop)],
+    &[Prim, Pausing], Stop, PEER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
         "stopped by the operator; {peer} is taking over", HandingOver;
     SERVING_PHASES, Stop, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "stopped by the operator", Stopping;
     SERVING_PHASES, StopAll, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "stopped by the operator", Stopping;
     &[Returning], Stop, ALWAYS => Some(StopSeal), [Quiesce, StartTimer(Timer::Quiesce)], "stopped by the operator", Stopping;
     &[Returning], StopAll, ALWAYS => Some(StopSeal), [Quiesce, StartTimer(Timer::Quiesce)], "stopped by the operator", Stopping;
-    &[HandStop, HandSeal, HandOffer, Fencing], Stop, ALWAYS => None, [ThenStop], "stopped by the operator", Stopping;
-    &[HandStop, HandSeal, HandOffer, Fencing], StopAll, ALWAYS => None, [ThenStop], "stopped by the operator", Stopping;
+    &[HandStop, HandSeal, HandOffer, Fencing], Stop, ALWAYS => None, [], "stopped by the operator", Stopping;
+    &[HandStop, HandSeal, HandOffer, Fencing], StopAll, ALWAYS => None, [], "stopped by the operator", Stopping;
 
     &[Prim, Pausing], Swap, PEER_CONFIG_DIFFERS => None, [Refuse],
         "{peer} would run the module with a different configuration; run `understudy config apply`",
@@ -317,10 +323,12 @@ const HANDOVER_ROWS: &[Row] = rows_of![
     &[StopApp], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", Killing;
     &[StopSeal], Quiesced, GAVE_UP => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", GaveUp;
     &[StopSeal], EngineDied, GAVE_UP => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", GaveUp;
+    &[StopSeal], SuspendTimeout, GAVE_UP => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", GaveUp;
     &[StopSeal], Timeout, GAVE_UP => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", GaveUp;
     &[StopSeal], Quiesced, ALWAYS => Some(Stopped), [StopEngine], "stopped", Stopped;
     &[StopSeal], Refused, ALWAYS => Some(Stopped), [RecordOutdated, StopEngine], "stopped: {why}", Stopped;
     &[StopSeal], EngineDied, ALWAYS => Some(Stopped), [StopEngine], "stopped", Stopped;
+    &[StopSeal], SuspendTimeout, ALWAYS => Some(Stopped), [StopEngine], "stopped without a response from {arbiters}", Stopped;
     &[StopSeal], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped; the replication engine did not exit in time", Stopped;
 ];
 
@@ -402,6 +410,7 @@ const WAIT_ROWS: &[Row] = rows_of![
 /// Returns all rows, in order.
 pub fn build_transition_table() -> Vec<Row> {
     [
+        FINAL_STOP_ROWS,
         NODE_MAINTENANCE_ROWS,
         REPLACED_ROWS,
         UNAVAILABLE_ROWS,

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 mod backoff;
 mod maintenance;
+mod stop;
 
 fn moment_at_ms(ms: u64) -> Moment {
     Duration::from_millis(ms)

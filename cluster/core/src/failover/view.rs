@@ -108,7 +108,7 @@ pub struct View {
     /// True if the peer handed the primary role over cleanly and has not been in sync with this
     /// node since.
     pub was_handed_over: bool,
-    /// True if the module must stay stopped after the current transition.
+    /// True from a stop, in whatever phase it arrives, until the operator starts the module.
     pub stop_requested: bool,
     /// True if the module is stopping on both nodes.
     pub stops_all: bool,

@@ -11,7 +11,7 @@ use crate::engine::{
 use crate::module::stale::StaleError;
 use crate::module::systemd::Systemd;
 use cluster_core::controller::{EngineReport, Input};
-use cluster_core::failover::{Event, ReasonCode};
+use cluster_core::failover::{Command, Event, ReasonCode};
 use fsrepl::engine::control::api::{EngineView, RecordResponse, Request};
 use fsrepl::engine::mount::abort_fuse_connection;
 use fsrepl_types::report::{Cause, EngineReason, Failure, OpenEnum, State};
@@ -175,13 +175,17 @@ impl Mirror {
         if app_running {
             self.stale.mark_application_as_started_after_mount();
         }
+        self.checks.set_application_running(app_running);
+        // The earlier daemon may have died before it completed a stop.
+        if self.status_store.is_stop_recorded(&self.module.name) || self.node.maintenance.is_on() {
+            self.feed_event_to_controller(Event::Command(Command::Stop));
+        }
         self.feed_input_to_controller(Input::FoundRunning(to_engine_report(&view), app_running));
         if self.controller.should_hold_virtual_ips()
             && let Err(cause) = self.acquire_virtual_ips(self.controller.script_context().into())
         {
             tracing::error!(module = self.module.name, %cause, "failed to add the virtual address");
         }
-        self.checks.set_application_running(app_running);
         self.notify_controller_if_verify_state_changed(view.verifying);
     }
 

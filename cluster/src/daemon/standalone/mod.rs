@@ -107,6 +107,10 @@ impl Standalone {
         if self.app.adopt_running_application() {
             self.checks.set_application_running(true);
             self.handle_service_event(ServiceEvent::Adopted);
+            // The earlier daemon may have died before it completed a stop.
+            if self.status_store.is_stop_recorded(&self.module.name) {
+                self.handle_service_event(ServiceEvent::Stop);
+            }
         }
         loop {
             crate::watchdog::record_progress();
