@@ -195,6 +195,31 @@ pub fn detach_child_and_reset_inherited_state(
     unsafe { command.pre_exec(pre_exec) }
 }
 
+/// Makes the child of `command` send its PID through `gate`, and execute its program only after it
+/// has received one byte. Until then, the child dies with this process.
+pub fn gate_child_before_exec(
+    command: &mut std::process::Command,
+    mut gate: std::os::unix::net::UnixStream,
+) {
+    use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
+    use std::io::{Read, Write};
+    use std::os::unix::process::CommandExt;
+    let parent = getpid();
+    let pre_exec = move || {
+        // The child has inherited the other end of `gate`, so it would never see that end close.
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        if getppid() != Some(parent) {
+            return Err(Errno::SRCH.into());
+        }
+        gate.write_all(&std::process::id().to_ne_bytes())?;
+        gate.read_exact(&mut [0])?;
+        Ok(set_parent_process_death_signal(None)?)
+    };
+    // SAFETY: between fork and exec, the closure only makes system calls on stack memory. It does
+    // not allocate or take locks.
+    unsafe { command.pre_exec(pre_exec) };
+}
+
 /// The default soft and hard limits of a systemd service. The limits on processes and pending
 /// signals depend on the machine and are left unchanged.
 const SERVICE_LIMITS: [(libc::__rlimit_resource_t, libc::rlim_t, libc::rlim_t); 14] = {

@@ -18,6 +18,8 @@ pub const OUTPUT_POLL_MIN: Duration = Duration::from_millis(20);
 /// log.
 pub const OUTPUT_POLL_MAX: Duration = Duration::from_secs(2);
 
+/// The time for which a new process waits to be recorded before its start fails.
+pub const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which a foreground program must stay alive to count as started.
 pub const STARTUP_SETTLE_TIME: Duration = Duration::from_millis(250);
 /// The shortest interval for polling whether processes are still running. It doubles after each

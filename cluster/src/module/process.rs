@@ -14,7 +14,7 @@ pub use inherited::reap_inherited_children;
 pub use running::{RUNNING_COMMANDS, RunningCommands};
 
 use super::limits;
-use fsrepl::sys::detach_child_and_reset_inherited_state;
+use fsrepl::sys::{detach_child_and_reset_inherited_state, gate_child_before_exec};
 use procfs::FromRead;
 use procfs::process::Stat;
 use running::Registration;
@@ -27,6 +27,8 @@ use std::ffi::OsString;
 use std::fmt;
 use std::fs;
 use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -249,11 +251,40 @@ impl CommandSpec {
 
     /// Starts the command with stdout and stderr redirected to `output`.
     pub fn spawn(&self, output: &fs::File) -> io::Result<Process> {
+        self.spawn_recorded(output, |_| Ok(()))
+    }
+
+    /// Like [`CommandSpec::spawn`], but the program runs only after `record` has succeeded for its
+    /// process, so the death of the daemon cannot leave an unrecorded one behind.
+    pub fn spawn_recorded(
+        &self,
+        output: &fs::File,
+        record: impl FnOnce(ProcessIdentity) -> io::Result<()>,
+    ) -> io::Result<Process> {
         let mut command = self.build_command()?;
         command
             .stdout(output.try_clone()?)
             .stderr(output.try_clone()?);
-        Process::from_child(command.spawn()?)
+        let (mut gate, child_end) = UnixStream::pair()?;
+        child_end.set_read_timeout(Some(limits::RECORD_TIMEOUT))?;
+        gate_child_before_exec(&mut command, child_end);
+        // `Command::spawn` returns only when the child has passed the gate.
+        let spawner = std::thread::Builder::new()
+            .name("spawn".to_owned())
+            .spawn(move || command.spawn())?;
+        let mut pid = [0; 4];
+        let recorded = match gate.read_exact(&mut pid) {
+            Ok(()) => ProcessIdentity::from_pid(u32::from_ne_bytes(pid))
+                .ok_or_else(|| Errno::SRCH.into())
+                .and_then(record)
+                .and_then(|()| gate.write_all(&[1])),
+            // The child has not reached the gate, and the spawner reports why.
+            Err(_) => Ok(()),
+        };
+        // If this fails, a child that is still waiting times out.
+        let _ = gate.shutdown(Shutdown::Write);
+        let child = spawner.join().expect("`Command::spawn` should not panic");
+        Process::from_child(recorded.and(child)?)
     }
 
     /// Runs the command and fails unless it succeeds within `timeout`. `label` names the command in

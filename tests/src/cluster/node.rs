@@ -477,7 +477,8 @@ impl Node {
             .expect("the daemon restarts");
     }
 
-    fn wait_for_daemon_exit(&mut self) {
+    /// Waits until the daemon has exited.
+    pub fn wait_for_daemon_exit(&mut self) {
         let mut child = self.daemon.take().expect("the daemon was started");
         assert!(
             poll_until_some(DEFAULT_TIMEOUT, || child

@@ -75,6 +75,7 @@ mod samba;
 mod scripted_address;
 mod secondary_killed;
 mod several_directories;
+mod single_instance;
 mod snapshot_after_reboot;
 mod snapshot_restore;
 mod stale_instance;

@@ -125,6 +125,7 @@ impl Actor {
         running: Arc<AtomicBool>,
     ) -> io::Result<Actor> {
         let output = OutputReader::open(&spec.runtime_file_path("out"), spec.log.clone())?;
+        StartRecord::reserve_space(&spec.runtime_file_path("app.json"));
         Ok(Actor {
             spec,
             report,
@@ -259,12 +260,8 @@ impl Actor {
                 None => Err(LaunchError::SystemdNotRunning { unit }),
             },
         };
-        match spawned {
-            Ok(identity) => {
-                self.leader = (!self.is_systemd_unit()).then_some(identity);
-                self.save_application_process_record(false);
-            }
-            Err(err) => self.on_failed(err.to_string()),
+        if let Err(err) = spawned {
+            self.on_failed(err.to_string());
         }
     }
 
@@ -276,7 +273,7 @@ impl Actor {
             return;
         }
         self.enter_stage(ApplicationStage::Up);
-        self.save_application_process_record(true);
+        self.record_completed_start();
         self.wake_at = self.is_systemd_unit().then(Instant::now);
         if matches!(self.launch_method(), Some(Launch::Run(_))) {
             self.on_failed("the application is not running".to_owned());
@@ -299,7 +296,7 @@ impl Actor {
         purpose: ProcessPurpose,
         command: Vec<OsString>,
         context: &CallContext,
-    ) -> Result<ProcessIdentity, LaunchError> {
+    ) -> Result<(), LaunchError> {
         let name = match (purpose, self.launch_method()) {
             (ProcessPurpose::Main, _) => "the application".to_owned(),
             (_, Some(Launch::Unit(unit))) => format!("systemctl {} {unit}", purpose.action_name()),
@@ -321,7 +318,15 @@ impl Actor {
             environment,
             working_dir: self.spec.module_dir.clone(),
         };
-        let started = plan.spawn(self.output.file());
+        let mut leader = self.leader;
+        let started = plan.spawn_recorded(self.output.file(), |process| match purpose {
+            ProcessPurpose::Main | ProcessPurpose::Start => {
+                leader = (!self.is_systemd_unit()).then_some(process);
+                self.save_record(leader, false)
+            }
+            ProcessPurpose::Stop | ProcessPurpose::Force => Ok(()),
+        });
+        self.leader = leader;
         let process = started.map_err(|source| LaunchError::Spawn {
             name: name.clone(),
             program: plan.program_name(),
@@ -335,7 +340,7 @@ impl Actor {
         mut process: Process,
         purpose: ProcessPurpose,
         name: String,
-    ) -> Result<ProcessIdentity, LaunchError> {
+    ) -> Result<(), LaunchError> {
         let (token, identity, sender) = (self.next_token, process.identity, self.sender.clone());
         self.next_token += 1;
         let wait = move || {
@@ -358,12 +363,12 @@ impl Actor {
             name,
             killed: false,
         });
-        Ok(identity)
+        Ok(())
     }
 
     fn on_started(&mut self) {
         self.enter_stage(ApplicationStage::Up);
-        self.save_application_process_record(true);
+        self.record_completed_start();
         self.wake_at = self
             .is_systemd_unit()
             .then(|| Instant::now() + limits::UNIT_POLL_INTERVAL);
@@ -382,9 +387,17 @@ impl Actor {
             .store(stage != ApplicationStage::Down, Ordering::Release);
     }
 
-    fn save_application_process_record(&self, started: bool) {
+    fn record_completed_start(&self) {
+        if let Err(err) = self.save_record(self.leader, true) {
+            self.log(format!(
+                "the next daemon may restart the application: {err}"
+            ));
+        }
+    }
+
+    fn save_record(&self, leader: Option<ProcessIdentity>, started: bool) -> io::Result<()> {
         let launch = match self.launch_method() {
-            None => return,
+            None => return Ok(()),
             Some(Launch::Scripts { .. }) => "scripts",
             Some(Launch::Run(_)) => "run",
             Some(Launch::Unit(_)) => "unit",
@@ -392,15 +405,15 @@ impl Actor {
         let path = self.spec.runtime_file_path("app.json");
         let record = StartRecord {
             launch_digest: self.launch_digest.clone(),
-            ..StartRecord::new(launch, self.leader, started)
+            ..StartRecord::new(launch, leader, started)
         };
-        if let Err(error) = record.write(&path) {
-            self.log(format!(
-                "failed to write {}, which records the application's processes ({error}); a \
-                 restarted daemon will not find the application",
+        record.write(&path).map_err(|err| {
+            io::Error::other(format!(
+                "failed to write {}, which records the application's processes ({err}); check \
+                 that the run directory is writable and has free space",
                 path.display()
-            ));
-        }
+            ))
+        })
     }
 
     fn on_process_exit(&mut self, token: u64, end: ProcessExit) {

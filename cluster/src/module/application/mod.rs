@@ -8,6 +8,7 @@
 //! - The application never depends on the daemon process. It shares no pipe or process group with
 //!   it, and a record lets a restarted daemon find it
 //!   ([`ApplicationRunner::adopt_running_application`]).
+//! - That record exists before the application runs.
 //! - No call waits for a process.
 
 mod actor;
@@ -32,7 +33,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -242,13 +244,21 @@ impl StartRecord {
         }
     }
 
+    /// Creates a spare file for the record at `path`, so that the application can start even if
+    /// the run directory has filled up by then.
+    fn reserve_space(path: &Path) {
+        // If the cause persists, the start of the application reports it.
+        let _ = overwrite_spare_file(path, b"\n");
+    }
+
     /// Writes the record atomically, so that another daemon sees either the old or the new one.
     ///
     /// # Errors
     /// Returns any file system error.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let text = serde_json::to_vec(self).map_err(io::Error::other)?;
-        fsrepl::durable::replace_without_flush(path, &text)
+        overwrite_spare_file(path, &text)?;
+        fs::rename(spare_file_path(path), path)
     }
 
     /// Reads the record. Returns `None` if there is none or it is from another boot.
@@ -273,11 +283,28 @@ impl StartRecord {
         Ok((record.boot == current_boot_id()).then_some(record))
     }
 
-    /// Removes the record after the application has stopped.
+    /// Removes the record after the application has stopped. Its file becomes the spare file.
     pub fn remove(path: &Path) {
         // A missing file is not an error.
-        let _ = fs::remove_file(path);
+        let _ = fs::rename(path, spare_file_path(path)).or_else(|_| fs::remove_file(path));
     }
+}
+
+fn spare_file_path(record: &Path) -> PathBuf {
+    record.with_extension("spare")
+}
+
+/// Writes `content` without first truncating the file, which would release its block.
+fn overwrite_spare_file(record: &Path, content: &[u8]) -> io::Result<()> {
+    let mut options = File::options();
+    options
+        .write(true)
+        .create(true)
+        .mode(0o600)
+        .custom_flags(libc::O_NOFOLLOW);
+    let mut file = options.open(spare_file_path(record))?;
+    file.write_all(content)?;
+    file.set_len(content.len() as u64)
 }
 
 fn current_boot_id() -> String {
