@@ -261,6 +261,17 @@ pub struct NodePreview {
     pub unconfirmed_engines: Vec<String>,
     /// The results of the node's checks that do not prevent the change.
     pub warnings: Vec<String>,
+    /// The volumes that the node has loaded, and that the configuration lacks.
+    pub removed_volumes: Vec<RemovedVolume>,
+}
+
+/// A volume that a configuration removes from a module.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedVolume {
+    pub module: String,
+    pub name: String,
+    /// False if the node is known to have no image, so that nothing can have been written there.
+    pub has_image: bool,
 }
 
 /// A key whose value would change. Values are never reported, because they may be secret.

@@ -115,6 +115,8 @@ pub enum Request {
     SummarizeLocalData {
         module: String,
     },
+    /// Retires the replicated directories that a module's first start moves into volumes.
+    RetireSources(RetireRequest),
     /// Checks a proposed module on one node. Unless `dry_run` is set, also creates it and stops
     /// conflicting services. Returns [`setup::ModuleCheckResult`].
     ModulePrepare(setup::NewModule),
@@ -395,6 +397,17 @@ pub struct SupportBundle {
 pub struct TextFile {
     pub name: String,
     pub text: String,
+}
+
+/// The arguments of [`Request::RetireSources`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetireRequest {
+    pub module: String,
+    /// The directories, as given in `copy_from`.
+    pub sources: Vec<PathBuf>,
+    /// The current and past generations of the files that are copied.
+    pub generations: Vec<uuid::Uuid>,
+    pub dry_run: bool,
 }
 
 /// A summary of the data in a module's directories on one node.

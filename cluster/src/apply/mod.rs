@@ -13,13 +13,22 @@ mod run;
 
 pub use run::{Event, Transport};
 
-use crate::api::apply::{History, NodePreview, NodeStep, Source, Target};
+use crate::api::apply::{History, NodePreview, NodeStep, RemovedVolume, Source, Target};
 use crate::api::codes::FailureCode;
 use fsrepl_types::report::{Failure, FailureKind};
 use outcome::Expectation;
 use plan::{Plan, Purpose, Survey, build_plan};
 use run::{OPERATION, Run};
 use std::time::Duration;
+
+/// The result of a rollback in which no step has failed.
+enum Rollback {
+    Complete,
+    /// The named node was unreachable.
+    Partial(String),
+    /// Nothing was undone, because this volume may have been written.
+    Refused(RemovedVolume),
+}
 
 /// One run of `config apply`.
 pub struct Coordinator<'a> {
@@ -60,8 +69,8 @@ impl<'a> Coordinator<'a> {
     ///
     /// # Errors
     /// With the code `rolled_back`, a step has failed and the previous configuration is in effect
-    /// again on every node. With any other code, either nothing was changed or the rollback is
-    /// incomplete.
+    /// again on every node. With any other code, either nothing was changed, or the rollback is
+    /// incomplete or would have hidden data.
     pub fn execute(mut self, confirmed: &Plan) -> Result<(), Failure> {
         // Concurrent runs lock the nodes in the same order, so that one of them succeeds.
         let mut nodes = confirmed.nodes.clone();
@@ -151,8 +160,10 @@ impl<'a> Coordinator<'a> {
         self.run.ignore_cancellation();
         let attempt = || {
             self.run.wait_for_local_daemon()?;
-            let mut survey = self.survey(false)?;
-            survey.previews.retain(|(node, _)| nodes.contains(node));
+            let survey = self.survey_for_rollback(nodes)?;
+            if let Some(volume) = survey.find_used_volume(nodes) {
+                return Ok(Rollback::Refused(volume.clone()));
+            }
             if self.target.revision == rejected {
                 let reason =
                     "this node was already running the configuration, and has no earlier one";
@@ -171,17 +182,30 @@ impl<'a> Coordinator<'a> {
                 ..expected
             };
             self.run.perform(&survey, &plan, &self.target, &expected)?;
-            Ok(nodes.iter().find(|node| !plan.nodes.contains(node)))
+            let absent = nodes.iter().find(|node| !plan.nodes.contains(node));
+            Ok(absent
+                .cloned()
+                .map_or(Rollback::Complete, Rollback::Partial))
         };
         let (reason, result) = (describe_cause(cause), { attempt }());
         match result {
-            Ok(None) => {
+            Ok(Rollback::Complete) => {
                 let reason = format!("{reason}; the previous configuration is in effect again");
                 let hint = "remove the cause, and apply the change again";
                 Failure::new(FailureKind::Failed, OPERATION, reason, hint)
                     .with_code(FailureCode::RolledBack)
             }
-            Ok(Some(absent)) => Failure::new(
+            Ok(Rollback::Refused(RemovedVolume { module, name, .. })) => Failure::new(
+                FailureKind::Failed,
+                OPERATION,
+                format!(
+                    "{reason}; the change was not rolled back, because {module} may already have \
+                     written to volume {name}"
+                ),
+                "see `understudy status`, remove the cause but keep the volume, and run \
+                 `understudy config apply` again",
+            ),
+            Ok(Rollback::Partial(absent)) => Failure::new(
                 FailureKind::Failed,
                 OPERATION,
                 format!(
@@ -203,6 +227,30 @@ impl<'a> Coordinator<'a> {
                 "see `understudy status`, correct the files, and run `understudy config apply` again",
             ),
         }
+    }
+
+    /// Surveys `nodes`. A module that has yet to create the image of a new volume is stopped first,
+    /// because it could otherwise complete the image and write to it during the rollback.
+    fn survey_for_rollback(&mut self, nodes: &[String]) -> Result<Survey, Failure> {
+        let is_changed = |(node, _): &(String, NodePreview)| nodes.contains(node);
+        let mut survey = self.survey(false)?;
+        survey.previews.retain(is_changed);
+        let modules = survey.list_modules_losing_volumes();
+        if modules.is_empty() || survey.find_used_volume(nodes).is_some() {
+            return Ok(survey);
+        }
+        self.run.watch_nodes(&survey);
+        for (module, hosts) in modules {
+            for node in &hosts {
+                self.run
+                    .send_step(node, NodeStep::Lock { pins_lease: false })?;
+            }
+            self.run
+                .stop_module(module, &hosts, self.purpose != Purpose::CatchUp)?;
+        }
+        let mut survey = self.survey(false)?;
+        survey.previews.retain(is_changed);
+        Ok(survey)
     }
 
     /// Compares the target with every reachable node, and fixes the target's revision.

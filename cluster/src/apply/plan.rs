@@ -3,13 +3,15 @@
 //! A plan follows from what the nodes currently run, and not from what an earlier command did. The
 //! same function therefore plans a first run, the completion of an interrupted one, and a rollback.
 
-use crate::api::apply::{ModuleReport, NodePreview, NodeReport, PreviewedChange, WHOLE_MODULE};
+use crate::api::apply::{
+    ModuleReport, NodePreview, NodeReport, PreviewedChange, RemovedVolume, WHOLE_MODULE,
+};
 use cluster_config::ModuleKind;
 use cluster_config::changes::{Activation, ChangeKind, Coordination, VIRTUAL_IP_KEY_PREFIX};
 use cluster_core::failover::State;
 use fsrepl_types::report::OpenEnum;
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The reason for a run, which determines the preconditions.
@@ -341,6 +343,37 @@ impl Survey {
             .iter()
             .find(|module| !was_unresponsive(module)))
         .map(|module| format!("the engine of {module} on {node} does not report its settings"))
+    }
+
+    /// Returns a volume that the configuration removes, although the application may have written
+    /// to it on one of `nodes`.
+    pub fn find_used_volume(&self, nodes: &[String]) -> Option<&RemovedVolume> {
+        let is_lost = |node: &String| nodes.contains(node) && self.absent.contains(node);
+        self.previews
+            .iter()
+            .flat_map(|(_, preview)| &preview.removed_volumes)
+            .find(|volume| {
+                volume.has_image || self.wanted_nodes(&volume.module).iter().any(is_lost)
+            })
+    }
+
+    /// Returns the started modules that lose a volume, each with the nodes on which it does.
+    pub fn list_modules_losing_volumes(&self) -> BTreeMap<&str, Vec<String>> {
+        let mut modules = BTreeMap::<&str, Vec<String>>::new();
+        for (node, preview) in &self.previews {
+            let names: BTreeSet<&str> = preview
+                .removed_volumes
+                .iter()
+                .map(|volume| &*volume.module)
+                .collect();
+            for module in names
+                .into_iter()
+                .filter(|module| self.should_run(node, module))
+            {
+                modules.entry(module).or_default().push(node.clone());
+            }
+        }
+        modules
     }
 
     fn report(&self, node: &str) -> Option<&NodeReport> {

@@ -114,6 +114,11 @@ impl<'a> Run<'a> {
         .map(drop)
     }
 
+    /// Makes the following waits query the nodes that have responded to `survey`.
+    pub fn watch_nodes(&mut self, survey: &Survey) {
+        self.watched = survey.reports.iter().map(|one| one.node.clone()).collect();
+    }
+
     /// Performs all steps of `plan`. The nodes must be locked.
     pub fn perform(
         &mut self,
@@ -122,7 +127,7 @@ impl<'a> Run<'a> {
         target: &Target,
         expected: &Expectation,
     ) -> Result<(), Failure> {
-        self.watched = survey.reports.iter().map(|one| one.node.clone()).collect();
+        self.watch_nodes(survey);
         for step in &plan.steps {
             self.check_cancellation()?;
             if plan.has_changes() {
@@ -199,7 +204,8 @@ impl<'a> Run<'a> {
         .map(drop)
     }
 
-    fn stop_module(
+    /// Stops `module` on `nodes`, and waits. With `is_everywhere`, no node takes over.
+    pub fn stop_module(
         &self,
         module: &str,
         nodes: &[String],

@@ -1,7 +1,7 @@
 //! Validates a configuration on this node, and compares it with what the node runs.
 
 use super::config::collect_config_files;
-use crate::api::apply::{NodePreview, PreviewedChange};
+use crate::api::apply::{NodePreview, PreviewedChange, RemovedVolume};
 use crate::arbiter::{QuorumClient, QuorumHandle};
 use crate::daemon::node::Node;
 use crate::daemon::pending_changes::{
@@ -11,8 +11,10 @@ use crate::daemon::quorum_poller::probe_quorum;
 use cluster_config::check::{self, ConfigFinding, Severity};
 use cluster_config::push::{Candidate, FileImage, compute_revision};
 use cluster_config::topology::list_mirror_nodes;
-use cluster_config::{Cluster, Module, Problem, Quorum};
+use cluster_config::{Cluster, Module, Problem, Quorum, ReplicateConfig};
 use cluster_core::replica::Role;
+use fsrepl::engine::mount::has_engine_mount;
+use fsrepl::engine::records::registry::Registry;
 use fsrepl::engine::volume::has_user_files;
 use fsrepl::identity::META_DIR;
 use fsrepl_net::wire::KeyRing;
@@ -71,7 +73,18 @@ pub fn preview_config(
         changes: Vec::new(),
         unconfirmed_engines: Vec::new(),
         warnings,
+        removed_volumes: Vec::new(),
     };
+    for mut module in staged_modules {
+        module.resolve_volume_directories(&node.config.paths.state);
+        for volume in list_removed_volumes(node, &module) {
+            preview.removed_volumes.push(RemovedVolume {
+                module: module.name.clone(),
+                has_image: !volume.is_image_missing(),
+                name: volume.name,
+            });
+        }
+    }
     let files = Files::with_keys(node, cluster, modules.map_err(invalid)?).ok_or_else(|| {
         let hint = "run `understudy config check` there";
         build_failure(node, "a key file is missing or invalid", hint)
@@ -114,6 +127,9 @@ fn check_node(
             && running.is_none_or(|handle| handle.module.digest != module.digest)
     });
     (modules.iter_mut()).for_each(|module| module.resolve_volume_directories(state));
+    for module in &modules {
+        check_superseded_directories(node, module)?;
+    }
     let has_cluster_changed = cluster.digest != node.config.digest.get();
     let mut findings = match has_cluster_changed {
         true => check::check_local_node(cluster, &modules, local),
@@ -159,6 +175,56 @@ fn announce_failback(node: &Node, cluster: &Cluster, module: &Module) -> Option<
             cluster.node_name(destination)
         )
     })
+}
+
+/// Returns the volumes of the loaded module whose images `module` does not use.
+fn list_removed_volumes(node: &Node, module: &Module) -> Vec<ReplicateConfig> {
+    let loaded = node.modules.get(&module.name);
+    let mut tables = loaded.map_or_else(Vec::new, |handle| handle.module.replicate.clone());
+    tables.retain(|old| {
+        old.volume.is_some()
+            && module
+                .replicate
+                .iter()
+                .all(|new| new.directory != old.directory)
+    });
+    tables
+}
+
+/// Rejects a return to files that have been copied into a volume, and have not changed with it.
+fn check_superseded_directories(node: &Node, module: &Module) -> Result<(), Failure> {
+    let registry = Registry::new(&node.config.paths.state);
+    for path in module.replicate.iter().map(|table| &table.directory) {
+        // The mount of an engine may block, and that engine has made the same check.
+        if !has_engine_mount(path)
+            && let Ok(path) = path.canonicalize()
+            && let Err(failure) = registry.ensure_not_retired(&path)
+        {
+            return Err(build_failure(node, failure.without_hint(), &failure.hint));
+        }
+    }
+    // A source that was never replicated has no record. The application would simply find it again.
+    let uncovers_source = |table: &ReplicateConfig| {
+        table.volume.as_ref().is_some_and(|volume| {
+            volume.mount.is_some() && volume.mount == volume.copy_from && !table.is_image_missing()
+        })
+    };
+    let name = &module.name;
+    if node.status_store.desired_state(name).started
+        && let Some(volume) = list_removed_volumes(node, module)
+            .into_iter()
+            .find(uncovers_source)
+    {
+        let reason = format!(
+            "without volume {}, {name} would use the old files in its `copy_from` again",
+            volume.name
+        );
+        let hint = format!(
+            "keep the volume; to give up what was written to it, run `understudy stop {name}` first"
+        );
+        return Err(build_failure(node, reason, &hint));
+    }
+    Ok(())
 }
 
 /// Rejects a new directory that has files on the secondary, which would refuse to replicate.

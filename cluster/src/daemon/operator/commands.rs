@@ -339,6 +339,9 @@ pub fn run_local_command(
             ));
         }
     };
+    if command == Command::Promote(Some(Accept::First)) {
+        super::migration::retire_old_replica_set(node, &handle, args.dry_run)?;
+    }
     // The dry run and the command share one timeout, so that the client does not give up first.
     let deadline = Instant::now() + COMMAND_TIMEOUT;
     let dry_run = || {

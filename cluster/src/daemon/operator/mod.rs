@@ -13,6 +13,7 @@ pub mod history;
 mod key_rotation;
 mod keys;
 mod maintenance;
+mod migration;
 mod offline_edits;
 mod push_failure;
 mod push_notes;
@@ -166,6 +167,10 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
         )?),
         Request::SummarizeLocalData { module } => {
             to_json(first_start::summarize_local_data(node, &module)?)
+        }
+        Request::RetireSources(request) => {
+            migration::retire_local_sources(node, &request)?;
+            to_json(Confirmed { schema: SCHEMA })
         }
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(&node.config, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),

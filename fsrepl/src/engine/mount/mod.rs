@@ -136,13 +136,14 @@ pub(super) fn load_replica_metadata(
 ///
 /// # Errors
 /// The copy is unreadable, or the directory is registered as a replica and the copy is missing or
-/// belongs to another replica.
+/// belongs to another replica, or the directory is retired.
 pub(super) fn read_replica_metadata_in_directory(
     directory: &DirectoryOptions,
     path: &Path,
     root: OwnedFd,
     registry: &Registry,
 ) -> Result<Location, Failure> {
+    registry.ensure_not_retired(path)?;
     let mut location = read_registered_location(&directory.name, path, root, registry)?;
     if location.record.is_none() {
         // The source matters only on the node that creates the image, which reports this error.
@@ -155,8 +156,8 @@ pub(super) fn read_replica_metadata_in_directory(
 /// Returns `None` unless that source used to be replicated.
 ///
 /// # Errors
-/// See [`read_replica_metadata_in_directory`]. Typically, the source's disk is not mounted.
-pub(super) fn read_metadata_of_volume_source(
+/// The copy is missing, unreadable or foreign. Typically, the source's disk is not mounted.
+pub fn read_metadata_of_volume_source(
     directory: &DirectoryOptions,
     registry: &Registry,
 ) -> Result<Option<Record>, Failure> {

@@ -198,6 +198,9 @@ fn run_replicated(
             tracing::warn!(%err, "failed to cancel an unfinished move into a conflict copy");
         }
         registry.register(&options.name, tree.path(), set)?;
+        if let Some(volume) = &directory.options.volume {
+            registry.retire_volume_source(&options.name, volume)?;
+        }
     }
     let probed = (shared.directories.iter()).map(|one| (&*one.options.path, &one.meta_dir));
     let probes = DiskProbes::new(probed)

@@ -4,6 +4,7 @@
 use crate::limits::IDENTITY_FILE;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::volume::VolumeOptions;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -24,6 +25,9 @@ pub struct ReplicaRecord {
     pub dir: String,
     /// The replicated set to which it belongs.
     pub set: Uuid,
+    /// True if a volume has taken the directory's place, so that its files may be outdated.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retired: bool,
 }
 
 /// The records in a state directory.
@@ -55,11 +59,57 @@ impl Registry {
             name: name.to_owned(),
             dir: dir.to_string_lossy().into_owned(),
             set,
+            retired: false,
         };
-        if matches!(self.lookup(dir), Ok(Some(known)) if known == record) {
+        self.store(dir, &record)
+    }
+
+    /// Returns the canonical path and the record of the directory from which `volume` is filled,
+    /// if that directory used to belong to the replica `name`.
+    pub fn find_volume_source(
+        &self,
+        name: &str,
+        volume: &VolumeOptions,
+    ) -> Result<Option<(PathBuf, ReplicaRecord)>, Failure> {
+        let Some(source) = &volume.copy_from else {
+            return Ok(None);
+        };
+        let dir = source.canonicalize().unwrap_or_else(|_| source.clone());
+        let record = self.lookup(&dir)?.filter(|record| record.name == name);
+        Ok(record.map(|record| (dir, record)))
+    }
+
+    /// Durably retires the directory that [`Registry::find_volume_source`] finds, if any (ADR 112).
+    pub fn retire_volume_source(&self, name: &str, volume: &VolumeOptions) -> Result<(), Failure> {
+        let Some((dir, mut record)) = self.find_volume_source(name, volume)? else {
+            return Ok(());
+        };
+        record.retired = true;
+        self.store(&dir, &record)
+    }
+
+    /// Refuses `dir`, which must be canonical, if it is retired.
+    pub fn ensure_not_retired(&self, dir: &Path) -> Result<(), Failure> {
+        if !self.lookup(dir)?.is_some_and(|record| record.retired) {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&record).expect("plain data should serialize to JSON");
+        Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot use {}", dir.display()),
+            "it was moved into a volume, and lacks everything that was written since",
+            format!(
+                "configure that volume again; to return to the old files instead, stop the \
+                 module and remove {} on both nodes",
+                self.record_file_path(dir).display()
+            ),
+        ))
+    }
+
+    fn store(&self, dir: &Path, record: &ReplicaRecord) -> Result<(), Failure> {
+        if matches!(self.lookup(dir), Ok(Some(known)) if known == *record) {
+            return Ok(());
+        }
+        let bytes = serde_json::to_vec(record).expect("plain data should serialize to JSON");
         self.write_record_atomically(&self.record_file_path(dir), &bytes)
             .map_err(|error| self.build_io_failure("write", &error))
     }

@@ -5,6 +5,7 @@ mod console;
 mod disk_errors;
 mod faults;
 mod lifecycle;
+mod migration;
 mod mounts;
 
 use std::fs;

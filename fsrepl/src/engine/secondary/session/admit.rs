@@ -416,6 +416,11 @@ impl Secondary {
                 .registry
                 .register(&self.options.name, &directory.path, sender.set))
             .map_err(|failure| record_failed(failure.without_hint()))?;
+            if let Some(volume) = &directory.options.volume {
+                self.registry
+                    .retire_volume_source(&self.options.name, volume)
+                    .map_err(|failure| record_failed(failure.without_hint()))?;
+            }
         }
         // Report the directory with the most expensive comparison, because it determines how long
         // the resync takes.
