@@ -104,6 +104,37 @@ fn simulator_detects_faulty_fencing() {
     }
 }
 
+/// The number of seeds for a module without data, in the full test tier.
+const DATALESS_HISTORIES: u64 = 3_000;
+
+#[test]
+fn module_without_data_has_one_primary_and_recovers() {
+    let first = rng::choose_and_print_seed("without data");
+    let simulator = Simulator::without_data(Defects::default());
+    for n in 0..testbed::scale_case_count_to_test_tier(DATALESS_HISTORIES) {
+        let seed = first.wrapping_add(n);
+        for plan in [Plan::without_rollbacks(seed), Plan::with_fencing(seed)] {
+            if let Some(failure) = &simulator.run_fault_plan(&plan, Verbosity::Off).failure {
+                panic!("{}", simulator.explain_failure(&plan, failure));
+            }
+        }
+    }
+}
+
+#[test]
+fn simulator_detects_two_primaries_without_data() {
+    let simulator = Simulator::without_data(Defects {
+        fence_agent_lies: true,
+        ..Defects::default()
+    });
+    assert!((0..CONTROL_HISTORIES).any(|seed| {
+        let outcome = simulator.run_fault_plan(&Plan::with_fencing(seed), Verbosity::Off);
+        outcome
+            .failure
+            .is_some_and(|failure| failure.rule == Rule::SplitBrain)
+    }));
+}
+
 /// The number of simulated fault sequences with changes of the arbiter, in the full test tier.
 const ARBITER_CHANGE_HISTORIES: u64 = 6_000;
 

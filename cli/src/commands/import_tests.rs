@@ -357,11 +357,8 @@ fn imports_keepalived_instance() {
 
     run_import(dir.path(), &["keepalived", &file, "--instance", "spare"]).expect("imported");
     let (module, notes) = load_imported_module(dir.path(), "spare");
-    assert_eq!(module.kind, ModuleKind::Service);
-    assert_notes_contain(
-        &notes,
-        &["this module stays on one. Import it again with `--directory DIR`"],
-    );
+    assert!(module.kind == ModuleKind::Mirror && module.is_dataless);
+    assert_notes_contain(&notes, &["the module replicates no data"]);
 }
 
 /// Distributions put each instance in a separate included file. If includes were ignored, the

@@ -187,6 +187,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         depends_on,
         ack,
         replicate,
+        is_dataless,
         resync_max_rate,
         snapshot_budget,
         low_latency,
@@ -248,7 +249,11 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
     found.compare("transport", transport, &new.transport, Switchover);
     found.compare("idmap", idmap, &new.idmap, Switchover);
 
-    compare_directories(&mut found, replicate, &new.replicate);
+    // The two forms share no directory, and therefore no generations.
+    found.compare("replicate", is_dataless, &new.is_dataless, WhileStopped);
+    if *is_dataless == new.is_dataless {
+        compare_directories(&mut found, replicate, &new.replicate);
+    }
     compare_virtual_ips(&mut found, *kind, virtual_ips, &new.virtual_ips);
     match (application, &new.application) {
         (Some(before), Some(after)) => compare_applications(&mut found, before, after),

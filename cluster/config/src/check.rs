@@ -408,6 +408,10 @@ fn check_program_is_executable(
 }
 
 fn check_directories(module: &Module, findings: &mut ConfigFindings<'_>) {
+    // The daemon creates the internal directory.
+    if module.is_dataless {
+        return;
+    }
     for replicate in &module.replicate {
         let directory = &replicate.directory;
         // The daemon creates the default directory of a volume.

@@ -34,6 +34,9 @@ pub struct Module {
     /// The replicated directories, followed by those that hold the images of volumes. They form one
     /// consistency group (mirrors only).
     pub replicate: Vec<ReplicateConfig>,
+    /// True for a mirror that is declared to have no data. `replicate` then holds one internal
+    /// directory, which stores only the generations.
+    pub is_dataless: bool,
     /// The maximum resync rate in bytes per second. `None` means unlimited.
     pub resync_max_rate: Option<u64>,
     /// The maximum size of the secondary's pre-resync snapshot in bytes. 0 disables the snapshot,
@@ -68,8 +71,8 @@ pub struct Module {
 }
 
 impl Module {
-    /// Makes the default directories of the volumes absolute, given this node's state directory.
-    /// Call this before accessing them.
+    /// Makes the default directories of the volumes, or the internal directory of a mirror without
+    /// data, absolute, given this node's state directory. Call this before accessing them.
     pub fn resolve_volume_directories(&mut self, state: &Path) {
         let state = std::path::absolute(state).unwrap_or_else(|_| state.to_owned());
         for replicate in &mut self.replicate {
@@ -83,6 +86,7 @@ impl Module {
     pub fn application_directories(&self) -> Vec<PathBuf> {
         let select = |replicate: &ReplicateConfig| match &replicate.volume {
             Some(volume) => volume.mount.clone(),
+            None if self.is_dataless => None,
             None => Some(replicate.directory.clone()),
         };
         self.replicate.iter().filter_map(select).collect()
@@ -186,6 +190,17 @@ pub struct ReplicateConfig {
 }
 
 impl ReplicateConfig {
+    /// Returns the internal directory of a mirror without data, relative to the state directory.
+    pub fn for_dataless_module(module: &str) -> ReplicateConfig {
+        ReplicateConfig {
+            name: "generations".into(),
+            directory: Path::new("generations").join(module),
+            exclude: Vec::new(),
+            require: Vec::new(),
+            volume: None,
+        }
+    }
+
     /// Returns the name of the table in `module.toml`.
     pub fn table_name(&self) -> &'static str {
         if self.volume.is_some() {

@@ -194,6 +194,12 @@ impl<'d> Section<'d> {
             .collect()
     }
 
+    /// Returns true if `key` is present and is `[]`.
+    pub(super) fn is_empty_list(&self, key: &'static str) -> bool {
+        self.get(key)
+            .is_some_and(|value| matches!(value.value, DeValue::Array(list) if list.is_empty()))
+    }
+
     /// Reports each of `keys` that is present although it is not allowed `context`. See
     /// [`Value::reject_key`].
     pub(super) fn reject_keys_if_present(&self, keys: &[&'static str], context: &str, hint: &str) {

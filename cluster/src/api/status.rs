@@ -224,6 +224,9 @@ pub struct ModuleStatus {
     pub failover: bool,
     pub checks_on: bool,
     pub directories: Vec<PathBuf>,
+    /// The module is a mirror that is configured without data.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub dataless: bool,
     /// The state of each directory, if the module has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub directory_states: Vec<Directory>,

@@ -15,8 +15,8 @@ pub fn describe_promotion_loss(
 ) -> String {
     let text = describe_data_loss(accept, module, target, copies.last_sync.as_deref());
     match build_snapshot_warning_before_promotion(&module.name, copies) {
-        Some(note) => format!("{text}; {note}"),
-        None => text,
+        Some(note) if !module.dataless => format!("{text}; {note}"),
+        _ => text,
     }
 }
 
@@ -38,6 +38,10 @@ pub fn describe_data_loss(
         .map(|time| format!(" (at {time} or later)"))
         .unwrap_or_default();
     match accept {
+        _ if module.dataless => format!(
+            "nothing, because the module has no data; but if {other} is serving it, it then runs \
+             on both nodes"
+        ),
         Accept::First => format!(
             "the current content of {directories} on {other}, which is replaced by a copy from \
              {target}, the sync source"

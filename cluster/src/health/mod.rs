@@ -6,6 +6,7 @@
 
 pub mod backup;
 pub mod data_loss;
+mod dataless;
 mod evidence;
 mod farm_evidence;
 mod farm_network;
@@ -379,8 +380,12 @@ struct MessageRenderer<'a> {
 impl MessageRenderer<'_> {
     fn render(&self, case: Case) -> HealthSummary {
         let (level, code, situation, lost, next_step) = messages::health_message_template_for(case);
+        let templates = match self.module.dataless {
+            true => dataless::adapt_templates(case, [situation, lost, next_step]),
+            false => [situation, lost, next_step].map(str::to_owned),
+        };
         let [situation, lost, next_step] =
-            [situation, lost, next_step].map(|text| self.expand_placeholders(text, case));
+            templates.map(|text| self.expand_placeholders(&text, case));
         HealthSummary {
             level,
             code: code.into(),

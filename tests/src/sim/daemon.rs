@@ -736,9 +736,9 @@ impl World {
         }
         self.hosts[node].evidence = self.collect_evidence_of_newer_data(node);
         let host = &self.hosts[node];
-        from.replica = host.disk.replica.clone();
         let now = host.clock.local_time(self.now);
         let policy = self.policy_of(node, Proc::Daemon);
+        from.replica = policy.adjust_for_arbitration(host.disk.replica.clone());
         let request = LeadRequest::new(
             policy.kind,
             policy.profile,

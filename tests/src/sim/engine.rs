@@ -415,7 +415,10 @@ impl World {
         let next =
             self.now + self.config.write_every / 2 + self.rng.random_below(self.config.write_every);
         let host = &mut self.hosts[node];
-        if host.app.run != run || host.app.state != AppState::Running {
+        if host.app.run != run
+            || host.app.state != AppState::Running
+            || self.config.policy.is_dataless
+        {
             return;
         }
         self.queue.push(next, SimEvent::Write { node, run });

@@ -430,7 +430,7 @@ impl Plan {
         plan
     }
 
-    fn without_rollbacks(seed: u64) -> Plan {
+    pub fn without_rollbacks(seed: u64) -> Plan {
         let mut plan = Plan::from_seed(seed);
         plan.faults.retain(|(_, fault)| {
             !matches!(

@@ -40,6 +40,17 @@ impl Simulator {
         }
     }
 
+    /// Like [`Simulator::new`], for a module without data. Its plans must not restore disks.
+    pub fn without_data(bad: Defects) -> Simulator {
+        let start = |mut config: Config| {
+            config.policy.is_dataless = true;
+            start_in_sync_pair(config, bad, Verbosity::Off)
+        };
+        Simulator {
+            initial_worlds: build_cluster_configs().into_iter().map(start).collect(),
+        }
+    }
+
     /// Runs one simulation with the faults of `plan`.
     pub fn run_fault_plan(&self, plan: &Plan, verbosity: Verbosity) -> Outcome {
         let mut world = self.initial_worlds[plan.config].clone();

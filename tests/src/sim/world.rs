@@ -280,6 +280,14 @@ impl World {
         self.log.detail(self.now, node_name(node), || {
             "starts a new generation".into()
         });
+        if self.config.policy.is_dataless {
+            let peer = &self.hosts[1 - node].disk.replica;
+            let has_rival = peer.lease_holder == cluster_core::replica::LeaseHolder::Here;
+            if has_rival && !may_diverge && !self.accepted {
+                self.record_failure(Rule::SplitBrain, "both nodes may serve alone".into());
+            }
+            return;
+        }
         let applied_ops = self.hosts[node].disk.data.applied;
         let peer = &self.hosts[1 - node];
         let newer = peer.disk.replica.data == cluster_core::replica::DataState::Uptodate

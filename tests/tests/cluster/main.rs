@@ -31,6 +31,7 @@ mod console_recovery;
 mod containers;
 mod daemon_killed;
 mod databases;
+mod dataless;
 mod directory_added;
 mod directory_held;
 mod disk_faults;

@@ -165,13 +165,9 @@ fn migrate_from_keepalived(pair: &Pair) {
         node.run_shell_command("systemctl start shop; systemctl enable --now keepalived");
         wait_for_response_then_submit_order(pair, VIRTUAL_IP, "node1: tea milk", "");
     }
-    run_documented_commands(&[one, two], &["mkdir -p /srv/edge"]);
     run_documented_commands(
         &[one],
-        &[
-            "understudy import keepalived /etc/keepalived/keepalived.conf --directory /srv/edge \
-             --name edge",
-        ],
+        &["understudy import keepalived /etc/keepalived/keepalived.conf --name edge"],
     );
     run_documented_commands(
         &[one],

@@ -522,6 +522,9 @@ fn print_initial_sync_report(
     replace: Option<&str>,
     global: &Global,
 ) -> EngineResult {
+    if module.dataless {
+        return Ok(());
+    }
     let request = Request::InspectFirstStart {
         module: module.name.clone(),
         node: target.map(str::to_owned),

@@ -54,10 +54,10 @@ impl<'a> ModuleControl<'a> {
         let status = node::fetch_module_status(global, name)?;
         let invalid =
             |reason: &str, hint| Failure::new(FailureKind::Usage, &operation, reason, hint);
-        if !status.is_mirror() {
+        if !status.is_mirror() || status.dataless {
             return Err(invalid(
                 "it has no replicated data",
-                "specify a mirror module",
+                "specify a mirror module that has a directory or a volume",
             ));
         }
         let mut module = cluster_config::load_cluster(&global.config)

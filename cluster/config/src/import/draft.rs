@@ -19,8 +19,8 @@ pub(super) struct Draft {
     pub(super) boot: &'static str,
     pub(super) ack: Option<&'static str>,
     pub(super) resync_max_rate: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) replicate: Vec<Replicate>,
+    /// An empty list declares a mirror without data.
+    pub(super) replicate: Option<Vec<Replicate>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) virtual_ip: Vec<VirtualIp>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -110,7 +110,7 @@ impl Draft {
             boot: "last",
             ack: None,
             resync_max_rate: None,
-            replicate: Vec::new(),
+            replicate: None,
             virtual_ip: Vec::new(),
             load_balancing: Vec::new(),
             farm: None,
@@ -130,12 +130,19 @@ impl Draft {
                 .unwrap_or_default()
                 .to_owned()
         };
-        let taken = self
-            .replicate
+        let tables = self.replicate.get_or_insert_default();
+        let taken = tables
             .iter()
             .any(|other| last_component(&other.directory) == last_component(&replicate.directory));
         let name = taken.then(|| replicate.directory.trim_matches('/').replace('/', "-"));
-        self.replicate.push(Replicate { name, ..replicate });
+        tables.push(Replicate { name, ..replicate });
+    }
+
+    /// Declares that the mirror has no data, and returns a note for the operator.
+    pub(super) fn declare_dataless(&mut self) -> &'static str {
+        (self.replicate, self.ack) = (Some(Vec::new()), None);
+        "the module replicates no data (`replicate = []`). If the application writes files that \
+         must survive a failover, import it again with `--directory DIR`"
     }
 
     /// Adds a check. Its name appears in messages, so it is sanitised and made unique.

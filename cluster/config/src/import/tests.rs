@@ -208,3 +208,17 @@ fn address_labels_are_translated_or_reported() {
     assert!(read_file(&import, "module.toml").contains("label = \"eth0:1\""));
     assert!(read_file(&import, "README.md").contains("to do: f:6: label: web was not imported"));
 }
+
+#[test]
+fn safekit_mirror_has_no_data_only_if_it_names_no_directory() {
+    let context = ImportContext {
+        directories: Vec::new(),
+        ..build_context()
+    };
+    for (body, is_dataless) in [("", true), ("<rfs><replicated dir='c:/db'/></rfs>", false)] {
+        let text = format!("<safe><service mode='mirror'>{body}</service></safe>");
+        let import = safekit::import_module("f", &text, None, Vec::new(), &context).unwrap();
+        let module = read_file(&import, "module.toml");
+        assert_eq!(module.contains("replicate = []"), is_dataless, "{module}");
+    }
+}

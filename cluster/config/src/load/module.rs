@@ -45,6 +45,9 @@ const MIRROR_KEYS: [&str; 12] = [
     "start_after_power_cut",
 ];
 
+/// The keys that make promises about data, and therefore contradict `replicate = []`.
+const DATA_KEYS: [&str; 3] = ["ack", "backup", "start_after_power_cut"];
+
 /// The keys that are valid only for a farm.
 const FARM_KEYS: [&str; 2] = ["load_balancing", "farm"];
 
@@ -85,7 +88,7 @@ pub(super) fn read_module(
         kind,
         nodes: &nodes,
     };
-    let mirror = read_mirror_settings(root, &context);
+    let mirror = read_mirror_settings(root, &context, name);
     let boot = root.get("boot").map_or(Some(Boot::Last), |value| {
         value.parse_keyword(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
     });
@@ -127,6 +130,7 @@ pub(super) fn read_module(
         depends_on,
         ack: mirror.ack,
         replicate: mirror.replicate,
+        is_dataless: mirror.is_dataless,
         resync_max_rate: mirror.resync_max_rate,
         snapshot_budget: mirror.keep_budget,
         low_latency: mirror.low_latency,
@@ -219,6 +223,7 @@ struct MirrorKeys {
     failback: bool,
     ack: Ack,
     replicate: Vec<crate::ReplicateConfig>,
+    is_dataless: bool,
     resync_max_rate: Option<u64>,
     keep_budget: Option<u64>,
     low_latency: bool,
@@ -227,7 +232,11 @@ struct MirrorKeys {
     start_after_power_cut: bool,
 }
 
-fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys> {
+fn read_mirror_settings(
+    root: &Section<'_>,
+    context: &ModuleContext<'_>,
+    name: &str,
+) -> Option<MirrorKeys> {
     if context.kind != ModuleKind::Mirror {
         root.reject_keys_if_present(
             &MIRROR_KEYS,
@@ -239,6 +248,7 @@ fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Opti
             failback: false,
             ack: Ack::default(),
             replicate: Vec::new(),
+            is_dataless: false,
             resync_max_rate: None,
             keep_budget: None,
             low_latency: false,
@@ -265,7 +275,13 @@ fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Opti
         .map_or(Some(Transport::default()), |value| {
             value.parse_keyword(&Transport::CHOICES)
         });
-    let replicate = read_replicated_dirs(root, context);
+    let is_dataless = root.is_empty_list("replicate") && root.get("volume").is_none();
+    let replicate = if is_dataless {
+        root.reject_keys_if_present(&DATA_KEYS, "in a mirror without data", "remove it");
+        vec![ReplicateConfig::for_dataless_module(name)]
+    } else {
+        read_replicated_dirs(root, context)
+    };
     let resync_max_rate = root
         .get("resync_max_rate")
         .map(|value| value.parse_with(parse::RATE, parse::parse_rate));
@@ -282,6 +298,7 @@ fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Opti
         failback: failback?,
         ack: ack?,
         replicate,
+        is_dataless,
         resync_max_rate: resync_max_rate.unwrap_or_default(),
         keep_budget: keep_budget.unwrap_or_default(),
         low_latency: low_latency?,
@@ -306,7 +323,8 @@ fn read_preferred_node(root: &Section<'_>, context: &ModuleContext<'_>) -> Optio
 fn read_ack_mode(root: &Section<'_>) -> Option<Ack> {
     let Some(value) = root.get("ack") else {
         // A block device guarantees only flushed data, so waiting for each write gains nothing.
-        let has_only_volumes = root.get("replicate").is_none();
+        let has_only_volumes = root.get("volume").is_some()
+            && (root.get("replicate").is_none() || root.is_empty_list("replicate"));
         return Some(if has_only_volumes {
             Ack::Fsync
         } else {
@@ -537,7 +555,8 @@ pub(super) fn read_replicated_dirs(
         root.report_problem_with_key(
             "replicate",
             "a mirror needs a directory to replicate",
-            "add a [[replicate]] table with `directory`, or a [[volume]] table",
+            "add a [[replicate]] table with `directory`, or a [[volume]] table; if the module has \
+             no data, set `replicate = []`",
         );
     }
     if let Some(section) = sections.get(limits::MAX_DIRECTORIES) {

@@ -95,3 +95,25 @@ fn added_volume_must_not_overlap_another_module() {
         "{err}"
     );
 }
+
+#[test]
+fn only_an_empty_list_without_volumes_declares_a_module_without_data() {
+    let load = |keys: &str| {
+        let dir = TempConfigDir::new();
+        dir.write_module("m", &format!("{HEADER}{keys}"));
+        load_module(dir.path(), "m", &dir.load_cluster_config())
+    };
+    let module = load("replicate = []").unwrap();
+    assert!(module.is_dataless && module.application_directories().is_empty());
+    let module = load("replicate = []\n[[volume]]\nname = 'v'\nsize = '1GB'").unwrap();
+    assert_eq!((module.is_dataless, module.ack), (false, Ack::Fsync));
+    for keys in [
+        "",
+        "volume = []",
+        "replicate = [1]",
+        "replicate = {}",
+        "replicate = []\nack = 'async'",
+    ] {
+        assert!(load(keys).is_err(), "{keys}");
+    }
+}

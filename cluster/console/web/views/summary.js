@@ -135,7 +135,7 @@ export function moduleFacts(module) {
     copyable(address.split("/")[0]), " ", !node ? t("nowhere") : module.kind === "farm" ? t("shared") : t("on_node", { node }));
   return h("div", { class: "columns" },
     facts(
-      isMirror && [t("protected_paths"), module.directories.map((path) => h("div", {}, copyable(path)))],
+      isMirror && !module.dataless && [t("protected_paths"), module.directories.map((path) => h("div", {}, copyable(path)))],
       module.virtual_ips.length > 0 && [t("virtual_ip"), module.virtual_ips.map(describeAddress)],
       isMirror && [t("last_backup"), lastBackup(module)]),
     isMirror && facts([t("free_space"), freeSpace(module)]));

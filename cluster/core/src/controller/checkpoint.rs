@@ -34,7 +34,10 @@ impl Controller {
     /// cut. Sends at most one request per poll interval.
     pub(super) fn exchange_checkpoint_with_witness(&mut self) {
         let view = self.machine.decision_inputs();
-        if view.policy.kind != QuorumKind::Witness || self.now < self.checkpoints.next_request_at {
+        if view.policy.kind != QuorumKind::Witness
+            || view.policy.is_dataless
+            || self.now < self.checkpoints.next_request_at
+        {
             return;
         }
         let effect = if view.needs_witness_record() {

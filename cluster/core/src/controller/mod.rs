@@ -827,14 +827,15 @@ impl Controller {
     /// durable on this node and the old session has ended.
     fn handle_peer_request_to_run_alone(&mut self, mut request: ConsentRequest) {
         let view = self.machine.decision_inputs();
-        let adjust = |replica| {
-            view.policy
-                .treat_async_primary_as_having_all_writes(replica)
-        };
         let mut party = view.to_primary_candidate();
-        party.replica = adjust(self.stored.replica.clone());
-        // The request is not adjusted, because the requester's arbitration depends on its reboot.
-        request.from.replica = adjust(request.from.replica);
+        party.replica = view.policy.adjust_for_election(self.stored.replica.clone());
+        // Without data, a newer generation does not keep the peer from starting while the
+        // application is still being stopped here.
+        party.serving |= party.replica.is_dataless
+            && party.replica.lease_holder == LeaseHolder::Here
+            && matches!(self.machine.phase(), Phase::Fencing | Phase::StopSeal);
+        // The requester omits this adjustment, because its arbitration depends on its reboot.
+        request.from.replica = view.policy.favour_async_primary(request.from.replica);
         let response = decide_consent_to_peer_request(
             &party,
             &request,

@@ -572,7 +572,12 @@ impl Machine {
             QuorumKind::None => self.peer_name.clone(),
             kind => format!("{} or {}", self.peer_name, kind.description()),
         };
+        let conflict_copy = match view.policy.is_dataless {
+            true => "",
+            false => "; local changes are saved as a conflict copy",
+        };
         template
+            .replace("{conflict_copy}", conflict_copy)
             .replace("{peer}", &self.peer_name)
             .replace("{arbitrating}", arbitrating)
             .replace("{arbiters}", &arbiters)

@@ -24,7 +24,7 @@ pub use view::{FailedComponent, Guard, LastFailure, View};
 
 use crate::heartbeat::Profile;
 use crate::quorum::QuorumKind;
-use crate::replica::{Replica, Role};
+use crate::replica::{LeaseHolder, Replica, Role};
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -260,17 +260,45 @@ pub struct Policy {
     pub start_after_power_cut: bool,
     /// True if the module has block volumes.
     pub has_volumes: bool,
+    /// True if the module is configured without data, so that its generations only determine which
+    /// node may serve (ADR 114).
+    pub is_dataless: bool,
 }
 
 impl Policy {
-    /// Adjusts a node's replica state for comparison with that of the other node.
-    pub fn treat_async_primary_as_having_all_writes(&self, mut replica: Replica) -> Replica {
+    /// Adjusts this node's replica state for comparison with that of the other node.
+    pub fn adjust_for_election(&self, replica: Replica) -> Replica {
+        self.favour_async_primary(self.adjust_for_arbitration(replica))
+    }
+
+    /// Makes an asynchronous primary compare as if it had not crashed.
+    pub fn favour_async_primary(&self, mut replica: Replica) -> Replica {
         if self.is_async && replica.role == Role::Primary {
             // With `ack = async`, only the primary's disk is certain to have all flushed data, so
             // even a power cut on the primary does not make the secondary's copy preferable.
             (replica.has_all_acked_writes, replica.rebooted) = (true, false);
         }
         replica
+    }
+
+    /// Removes the parts of this node's replica state that protect only data, if there is none.
+    pub fn adjust_for_arbitration(&self, mut replica: Replica) -> Replica {
+        if self.is_dataless {
+            replica.checkpoint = None;
+            (replica.is_dataless, replica.has_all_acked_writes) = (true, true);
+        }
+        if self.ignores_lease_of_lost_peer() && replica.lease_holder == LeaseHolder::Peer {
+            replica.lease_holder = LeaseHolder::Quorum;
+        }
+        replica
+    }
+
+    /// Returns true if a node may start although its lost peer holds the failover lease. Without a
+    /// witness or fencing, a partition leads to two primaries anyway, so the lease protects only data.
+    pub fn ignores_lease_of_lost_peer(&self) -> bool {
+        self.is_dataless
+            && !self.kind.remembers_which_node_may_be_primary()
+            && !self.arbitrates_by_fencing
     }
 
     /// Creates a policy with the defaults of `module.toml`.
@@ -290,14 +318,15 @@ impl Policy {
             stop_timeout: Duration::from_secs(60),
             start_after_power_cut: false,
             has_volumes: false,
+            is_dataless: false,
         }
     }
 
     /// Returns true if split brain is resolved automatically, in favour of the node that was
     /// primary before the split. That applies when the quorum keeps no record of its decisions and
-    /// can therefore allow both partitioned nodes to continue.
+    /// can therefore allow both partitioned nodes to continue, or when no data is at stake.
     pub fn auto_resolves_split_brain(&self) -> bool {
-        !self.kind.remembers_which_node_may_be_primary()
+        self.is_dataless || !self.kind.remembers_which_node_may_be_primary()
     }
 
     /// Returns the duration of a timer. The restart delay depends on the failure history instead

@@ -35,7 +35,7 @@ pub struct Row {
     pub actions: &'static [Action],
     /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`,
     /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}`, `{unavailable}`,
-    /// `{health}` and `{replaced}` are substituted.
+    /// `{health}`, `{conflict_copy}` and `{replaced}` are substituted.
     pub because: &'static str,
     /// The stable reason code.
     pub code: ReasonCode,
@@ -217,8 +217,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Promoting], Evaluate, SUPERSEDED_NOT_OVERRIDDEN => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "{peer} has continued with newer data", Superseded;
     PRIMARY_PHASES, Evaluate, LOSES_SPLIT => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
-        "split brain: {peer} was the last primary and continues; local changes are saved as \
-         a conflict copy", SplitLost;
+        "split brain: {peer} was the last primary and continues{conflict_copy}", SplitLost;
     &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote the node whose data you want to keep, with --accept split", SplitServing;
     // The check may have begun to fail in an earlier phase, such as during the promotion.
     SERVING_PHASES, Evaluate, CHECK_FAILS_NO_MAINTENANCE => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
@@ -363,7 +362,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], CheckWait, ALWAYS => None, [], "the check `{check}` is failing; the service is suspended", CheckWaits;
     &[Waiting], Evaluate, PEER_SERVES => Some(Joining), [StartSecondary], "replicating from {peer}", Joining;
     &[Waiting], Evaluate, PEER_SERVES_SPLIT => Some(Joining), [StartSecondaryWithConflictCopy],
-        "split brain: {peer} is primary; local changes are saved as a conflict copy", SplitLost;
+        "split brain: {peer} is primary{conflict_copy}", SplitLost;
     &[Waiting], Evaluate, NO_LEADER_UNRELATED => None, [], "the data on this node and the data on {peer} have no common history", Unrelated;
     &[Waiting], Evaluate, PEER_SERVES_OTHER => None, [], "{peer} is primary with data that differs from this node's; an operator must choose which data to keep", Split;
     &[Waiting], Evaluate, CHECK_FAILS => None, [], "the check `{check}` is failing; the service is suspended", CheckWaits;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 mod backoff;
+mod dataless;
 mod maintenance;
 mod stop;
 

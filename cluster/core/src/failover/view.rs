@@ -180,9 +180,7 @@ impl View {
     pub fn to_primary_candidate(&self) -> Candidate {
         Candidate {
             node: self.node,
-            replica: self
-                .policy
-                .treat_async_primary_as_having_all_writes(self.replica.clone()),
+            replica: self.policy.adjust_for_election(self.replica.clone()),
             willing: !self.phase.is_stopping_or_handing_over()
                 && !self.is_cooling_down()
                 && self.blocking_check.is_none()
@@ -359,6 +357,7 @@ impl View {
         let secondary = replica.role != Role::Primary;
         match replica.data {
             _ if replica.current.is_none() => Some(PromotionBlocker::NoData),
+            _ if self.policy.is_dataless => self.promotion_blocker_without_data(),
             DataState::Inconsistent => Some(PromotionBlocker::Inconsistent),
             DataState::Outdated => Some(PromotionBlocker::Outdated),
             DataState::Uptodate if replica.lease_holder == LeaseHolder::Peer => {
@@ -431,6 +430,25 @@ impl View {
             && precondition_for_running_without_peer(&self.replica) == Requirement::Consent
     }
 
+    /// Like [`View::promotion_blocker`], for a module without data. A newer replica is no reason to
+    /// wait, but a peer that may be serving still is.
+    fn promotion_blocker_without_data(&self) -> Option<PromotionBlocker> {
+        let replica = &self.replica;
+        let has_yielded =
+            replica.data != DataState::Uptodate || replica.lease_holder == LeaseHolder::Peer;
+        if has_yielded && (self.is_arbiter_suspended || !self.policy.ignores_lease_of_lost_peer()) {
+            Some(PromotionBlocker::LeaseAtPeer)
+        } else if self.needs_suspended_arbiter() {
+            Some(PromotionBlocker::ArbiterSuspended)
+        } else if self.promotion_needs_peer_consent() {
+            Some(PromotionBlocker::ConsentNeeded)
+        } else if !self.policy.failover && (has_yielded || replica.role != Role::Primary) {
+            Some(PromotionBlocker::FailoverOff)
+        } else {
+            None
+        }
+    }
+
     /// Returns the `--accept` value that a promotion currently requires, or `None` if it needs
     /// none.
     pub fn accept_flag_required_for_promotion(&self) -> Option<Accept> {
@@ -439,7 +457,9 @@ impl View {
             .filter(|peer| !peer.candidate.replica.is_unreadable);
         match (readable_peer, self.compare_data_with_peer()) {
             _ if self.replica.current.is_none() => Some(Accept::First),
-            _ if self.replica.data == DataState::Inconsistent => Some(Accept::Inconsistent),
+            _ if self.replica.data == DataState::Inconsistent && !self.policy.is_dataless => {
+                Some(Accept::Inconsistent)
+            }
             (Some(_), Some(Relation::Diverged { .. } | Relation::Unrelated)) => Some(Accept::Split),
             (Some(_), _) if self.elect_primary() == Some(Election::Local) => None,
             (Some(_), _) => Some(Accept::Outdated),
@@ -627,7 +647,9 @@ guards! {
         is_superseded(view) && !view.health.disk.is_healthy()
     };
     SUPERSEDED_NOT_OVERRIDDEN "peer has newer data, and the operator has not overridden it" |view| {
-        is_superseded(view) && !view.is_promotion_forced_despite_newer_peer_data()
+        // Without data, the newer node has consented, and stays ahead until the engine has started.
+        let has_no_rival = view.policy.is_dataless && view.serving_peer().is_none();
+        is_superseded(view) && !has_no_rival && !view.is_promotion_forced_despite_newer_peer_data()
     };
     LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split_brain;
     BOTH_SERVE "both are primary, no automatic resolution" |view| {

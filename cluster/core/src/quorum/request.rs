@@ -597,7 +597,8 @@ pub enum ConsentResponse {
     /// Consent is given, and the responding node is outdated from now on. It abandons its own
     /// requests for a new generation, so it ignores a later grant of any of them.
     Yes {
-        /// The generations that the responding node had requested and now abandons.
+        /// The generations that the responding node had requested and now abandons, and any others
+        /// that the requester supersedes ([`Replica::generations_superseded_by`]).
         abandoned: Vec<Generation>,
     },
     No(LeadRefusal),
@@ -650,7 +651,9 @@ pub fn decide_consent_to_peer_request(
     resolves_split_brain: bool,
 ) -> ConsentResponse {
     let yes = || ConsentResponse::Yes {
-        abandoned: local.replica.generations_requested_but_not_granted(),
+        abandoned: local
+            .replica
+            .generations_superseded_by(&consent_request.from.replica),
     };
     let peer = &consent_request.from;
     // If this node has already consented to this generation, consent again. Check `yielded_to` (the
@@ -663,6 +666,14 @@ pub fn decide_consent_to_peer_request(
         return ConsentResponse::No(LeadRefusal::Competing(successor));
     }
     match compare_generation_histories(&local.replica, &peer.replica) {
+        // Only a module without data elects the older replica. A request for a generation in the
+        // history is a delayed one.
+        Relation::Ahead
+            if elect_primary(local, peer, resolves_split_brain) == Election::Peer
+                && !local.replica.has_generation(consent_request.next) =>
+        {
+            yes()
+        }
         Relation::Ahead => ConsentResponse::No(LeadRefusal::Newer),
         _ if local.serving => ConsentResponse::No(LeadRefusal::Serving),
         // A primary that was restored together with its memory is still serving.

@@ -92,6 +92,48 @@ pub fn elect_primary(
     peer: &Candidate,
     resolves_split_brain: bool,
 ) -> Election {
+    let by_data = elect_by_data(local_candidate, peer, resolves_split_brain);
+    if !are_interchangeable(local_candidate, peer) {
+        return by_data;
+    }
+    let has_consent = |one: &Candidate, other: &Candidate| {
+        one.replica.intent.is_some() && one.replica.intent == other.replica.yielded_to
+    };
+    match (local_candidate.willing, peer.willing, by_data) {
+        (true, false, _) => Election::Local,
+        (false, true, _) => Election::Peer,
+        (false, false, _) => Election::NoWinner(NoWinnerReason::Unwilling),
+        (true, true, Election::NoWinner(_)) => elect_by_role_or_lowest_node_id(
+            has_consent(local_candidate, peer),
+            has_consent(peer, local_candidate),
+            local_candidate,
+            peer,
+        ),
+        (true, true, winner) => winner,
+    }
+}
+
+/// Returns true if either node may be elected regardless of its generation, because the module has
+/// no data and no primary.
+fn are_interchangeable(local: &Candidate, peer: &Candidate) -> bool {
+    let is_eligible = |one: &Candidate, other: &Candidate| {
+        let replica = &one.replica;
+        // A clone may be serving in a generation that neither node has.
+        let is_successor_known = replica
+            .yielded_to
+            .is_none_or(|next| other.replica.knows_generation(next));
+        replica.is_dataless && replica.current.is_some() && !one.serving && is_successor_known
+    };
+    is_eligible(local, peer)
+        && is_eligible(peer, local)
+        && compare_generation_histories(&local.replica, &peer.replica) != Relation::Unrelated
+}
+
+fn elect_by_data(
+    local_candidate: &Candidate,
+    peer: &Candidate,
+    resolves_split_brain: bool,
+) -> Election {
     let (local, remote) = (&local_candidate.replica, &peer.replica);
     match compare_generation_histories(local, remote) {
         Relation::Empty => Election::NoWinner(NoWinnerReason::FirstStart),

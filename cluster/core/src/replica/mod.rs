@@ -72,6 +72,14 @@ pub struct Replica {
     /// The holder of the failover lease, which may start the next generation.
     #[serde(rename = "right")]
     pub lease_holder: LeaseHolder,
+    /// True if the module is configured without data on this node
+    /// ([`crate::failover::Policy::adjust_for_arbitration`]).
+    #[serde(
+        rename = "dataless",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub is_dataless: bool,
     /// True if the node has a replica but cannot read its metadata, for example because no disk is
     /// mounted. The other fields then have their defaults, and the replica may be the newest.
     #[serde(
@@ -101,6 +109,7 @@ impl Default for Replica {
             abandoned_intents: Vec::new(),
             yielded_to: None,
             lease_holder: LeaseHolder::Peer,
+            is_dataless: false,
             is_unreadable: false,
             checkpoint: None,
         }
@@ -115,6 +124,24 @@ impl Replica {
                 .history
                 .iter()
                 .any(|past| past.generation == generation)
+    }
+
+    /// Returns the generations that `peer` supersedes if this node consents to its request. Without
+    /// data, these include the ones in which this node has continued without the peer.
+    pub fn generations_superseded_by(&self, peer: &Replica) -> Vec<Generation> {
+        let mut superseded = self.generations_requested_but_not_granted();
+        if self.is_dataless
+            && peer.is_dataless
+            && !self.current.is_some_and(|own| peer.has_generation(own))
+        {
+            let lineage = self.current_and_past_generations().into_iter();
+            superseded.extend(
+                lineage
+                    .take_while(|&generation| Some(generation) != peer.current)
+                    .filter(|&generation| !peer.has_generation(generation)),
+            );
+        }
+        superseded
     }
 
     /// Returns the current generation and the previous ones, newest first.
@@ -192,6 +219,7 @@ impl Replica {
             abandoned_intents: identity.abandoned_intents.clone(),
             yielded_to: identity.yielded_to,
             lease_holder: identity.lease_holder,
+            is_dataless: false,
             is_unreadable: false,
             checkpoint: Some(identity.checkpoint),
         }

@@ -82,7 +82,7 @@ struct OfflineState {
 
 impl OfflineState {
     fn read(module: &str, directories: &[DirectoryOptions], state: &Path) -> OfflineState {
-        create_default_directories(directories, state);
+        create_default_directories(module, directories, state);
         let copies = conflict_commands::list_readable_copies_offline(directories).kept;
         let mut unavailable = None;
         let identity = open_write_protected(module, directories, state).map(|mut offline| {

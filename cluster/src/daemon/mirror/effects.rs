@@ -321,7 +321,8 @@ impl Mirror {
         self.start_engine(RoleSpec::Primary(GenerationSpec {
             generation,
             superseded,
-            accepted,
+            // An unfinished resync of nothing needs no confirmation.
+            accepted: accepted || self.module.is_dataless,
         }))
     }
 
@@ -410,7 +411,12 @@ impl Mirror {
             // outdated.
             return;
         }
-        candidate.replica = self.disk.replica_state();
+        candidate.replica = self
+            .controller
+            .failover_state_machine()
+            .decision_inputs()
+            .policy
+            .adjust_for_arbitration(self.disk.replica_state());
         let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
             let cause = "this node has no copy of the data".into();
             return inputs.push_back(Input::Event(Event::Refused(cause)));

@@ -198,6 +198,7 @@ impl Mirror {
         status.may_lack_writes = self.module.ack == Ack::Async
             || self.controller.has_all_acked_writes() == Some(false)
             || self.disk.is_replica() && !self.disk.replica_state().has_all_acked_writes;
+        status.may_lack_writes &= !self.module.is_dataless;
         if !evidence.is_serving {
             return;
         }

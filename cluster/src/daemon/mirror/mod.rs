@@ -561,6 +561,7 @@ pub fn build_failover_policy(config: &LocalConfig, module: &Module) -> Policy {
     policy.preferred = module.preferred;
     policy.failback = module.failback;
     policy.start_after_power_cut = module.start_after_power_cut;
+    policy.is_dataless = module.is_dataless;
     policy.has_volumes = !module.volume_devices().is_empty();
     if let Some(app) = &module.application {
         policy.max_restarts = app.max_restarts;

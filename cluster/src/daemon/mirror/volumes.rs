@@ -2,7 +2,7 @@
 //! The engine attaches and mounts them (ADR 81).
 
 use crate::module::process::{ProcessIdentity, signal_process};
-use cluster_config::Module;
+use cluster_config::{Module, ReplicateConfig};
 use fsrepl::engine::mount::holders::Holder;
 use fsrepl::engine::mount::volume_users::find_users;
 use fsrepl::engine::mount::{self, attachments, volume};
@@ -12,14 +12,20 @@ use rustix::process::Signal;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Creates the missing image directories inside the state directory `state`. A directory elsewhere
-/// is left to the operator, because its disk may not be mounted.
-pub(super) fn create_default_directories(directories: &[DirectoryOptions], state: &Path) {
+/// Creates the missing image directories, or the internal directory of a mirror without data, inside
+/// the state directory `state`. A directory elsewhere is left to the operator, because its disk may
+/// not be mounted.
+pub(super) fn create_default_directories(
+    module: &str,
+    directories: &[DirectoryOptions],
+    state: &Path,
+) {
     let state = std::path::absolute(state).unwrap_or_else(|_| state.to_owned());
+    let internal = state.join(ReplicateConfig::for_dataless_module(module).directory);
     for directory in directories {
         let path = &directory.path;
-        if directory.volume.is_some() && path.starts_with(&state) && !mount::has_engine_mount(path)
-        {
+        let is_image = directory.volume.is_some() && path.starts_with(&state);
+        if (is_image || *path == internal) && !mount::has_engine_mount(path) {
             // The caller opens the directory next, and reports if it is missing.
             let _ = (std::fs::DirBuilder::new().recursive(true).mode(0o700)).create(path);
         }

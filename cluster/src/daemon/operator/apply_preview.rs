@@ -239,6 +239,10 @@ fn check_added_directories(node: &Node, module: &Module) -> Result<(), Failure> 
     let Some(running) = node.modules.get(&module.name).filter(|_| is_secondary) else {
         return Ok(());
     };
+    // The source of a module's first directory is chosen at its first start.
+    if running.module.is_dataless {
+        return Ok(());
+    }
     let is_new =
         |path: &&PathBuf| (running.module.replicate.iter()).all(|one| one.directory != **path);
     let mut added = module

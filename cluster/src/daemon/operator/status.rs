@@ -385,11 +385,15 @@ fn build_module_status(
                 let configured = module.replicate.iter();
                 configured.map(|one| one.directory.clone()).collect()
             }),
+        dataless: module.is_dataless,
         directory_states: snapshot.directories.clone(),
         space: handle.measurements.list_space(Instant::now()),
         farm: node.modules.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };
+    if module.is_dataless {
+        value.directories.clear();
+    }
     if let Some(remote) = check_statuses_of_remote_primary(node, &value) {
         // Include failing local checks, because they may prevent this node from taking over.
         value.checks = remote

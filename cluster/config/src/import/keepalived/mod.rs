@@ -1,9 +1,8 @@
 //! Imports a VRRP instance from `keepalived.conf`: its addresses, tracked scripts and notify
 //! scripts. The keywords are those of keepalived.conf(5).
 //!
-//! keepalived moves addresses but no data. With `--directory`, the result is a module of kind
-//! `mirror`, which fails over as the VRRP instance did. Without it, the result is a module of kind
-//! `service`, which stays on one node.
+//! keepalived moves addresses but no data, so the result is a mirror without data unless
+//! `--directory` is given.
 
 mod parser;
 mod scripts;
@@ -80,18 +79,10 @@ pub fn import_module(
         import_error(format!("{file}:{line}: {reason}"), "correct the file")
     })?;
     let (unit, parts) = select_instance(name, &all, instance_name)?;
-    let kind = if context.directories.is_empty() {
-        ModuleKind::Service
-    } else {
-        ModuleKind::Mirror
-    };
+    let kind = ModuleKind::Mirror;
     let mut draft = Draft::new(kind, context.select_nodes(kind)?);
-    if kind == ModuleKind::Service {
-        let text = "keepalived moved the address between nodes, but this module stays on one. \
-             Import it again with `--directory DIR` to create a mirror that fails over with the \
-             contents of DIR. An empty directory is enough. A `service` module does not add the \
-             address";
-        notes.add_action_required_note(parts[0].line, unit, text);
+    if context.directories.is_empty() {
+        notes.add_info(parts[0].line, unit, draft.declare_dataless());
     }
     for directory in &context.directories {
         draft.add_directory(Replicate {
@@ -343,7 +334,7 @@ impl<'a> InstanceReader<'a> {
             address: format_cidr(ip, prefix.unwrap_or(host_prefix)),
             interface: interface.map(str::to_owned),
             label: label.map(str::to_owned),
-            on_loss: (self.draft.kind == ModuleKind::Mirror).then_some("failover"),
+            on_loss: Some("failover"),
             reset_connections: None,
         });
     }

@@ -60,12 +60,22 @@ pub fn import_module(
         });
     }
     let line = reader.line_number(service);
-    if draft.kind == ModuleKind::Mirror && draft.replicate.is_empty() {
-        let note = "it replicates nothing, but a mirror needs at least one directory: import it \
-             again with `--directory DIR`. An empty directory is enough";
-        reader
-            .notes
-            .add_action_required_note(line, "<service>", note);
+    if draft.kind == ModuleKind::Mirror && draft.replicate.is_none() {
+        // A module whose directories could not be imported still has data.
+        if service
+            .descendants()
+            .any(|node| node.has_tag_name("replicated"))
+        {
+            let note =
+                "none of its directories was imported: import it again with `--directory DIR`";
+            reader
+                .notes
+                .add_action_required_note(line, "<service>", note);
+        } else {
+            reader
+                .notes
+                .add_info(line, "<service>", draft.declare_dataless());
+        }
     }
     draft.replace_unsupported_on_failure_actions();
     let files = match draft.application {

@@ -58,12 +58,12 @@ pub(super) fn perform_step(node: &Arc<Node>, request: &BackupRequest) -> Result<
 /// may still buffer.
 fn locate_secondary(node: &Arc<Node>, module: &Module) -> Result<BackupLocation, Failure> {
     let (name, operation) = (&module.name, format!("cannot back up {}", module.name));
-    if module.kind != ModuleKind::Mirror {
+    if module.kind != ModuleKind::Mirror || module.is_dataless {
         return Err(Failure::new(
             FailureKind::Usage,
             operation,
             "it has no replicated data",
-            "specify a mirror module",
+            "specify a mirror module that has a directory or a volume",
         ));
     }
     let is_secondary = |one: &ModuleOnNode| one.reachable && one.state == State::Second;
