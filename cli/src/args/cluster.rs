@@ -110,7 +110,7 @@ Examples:
   First start, with the data on node2:         understudy promote db --node node2 --accept first
   The primary is lost, and this copy is older: understudy promote db --accept outdated
 
-Without --accept, a node is promoted only if no data can be lost. Otherwise the command is refused
+Without --accept, a node is promoted only if it is up to date. Otherwise the command is refused
 and shows the --accept value that is required. The possible loss is printed before it is accepted.
 
 At the first start, the content of both nodes is shown. A node whose directories are empty, smaller

@@ -7,11 +7,12 @@ use crate::api::backup::{BackupStatus, RestoreState};
 use crate::api::codes::{FailoverReason, FindingCode, HealthCode};
 use crate::api::history::Space;
 use cluster_config::changes::{Activation, ChangeKind};
-use cluster_config::{ModuleKind, QuorumBackend};
+use cluster_config::{Module, ModuleKind, QuorumBackend};
 use cluster_core::failover::{LastFailure, Readiness, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
 use cluster_core::node_health::Condition;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, Lag, Resync, ResyncFailure};
+use fsrepl::engine::options::Ack;
 use fsrepl::snapshot::SnapshotStatus;
 use fsrepl_types::report::{DataState, OpenEnum};
 use schemars::JsonSchema;
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
-use strum::Display;
+use strum::{Display, EnumString, IntoStaticStr, VariantNames};
 use uuid::Uuid;
 use vip::farm::FarmStatus;
 
@@ -205,6 +206,9 @@ pub struct ModuleStatus {
     pub nodes: Vec<ModuleOnNode>,
     pub resync: Option<Resync>,
     pub can_fail_over: CanFailOver,
+    /// The writes that survive a failover of a mirror.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guarantee: Option<OpenEnum<WriteGuarantee>>,
     #[serde(deserialize_with = "deserialize_null_as_empty")]
     pub virtual_ips: Vec<Address>,
     #[serde(deserialize_with = "deserialize_null_as_empty")]
@@ -418,9 +422,41 @@ pub struct Service {
     /// The downtime before this start of the service, in seconds.
     #[serde(rename = "away_seconds")]
     pub downtime_seconds: Option<f64>,
-    /// Whether the node had every acknowledged write.
+    /// Whether the node had every write that `guarantee` covers.
     #[serde(rename = "whole")]
     pub had_all_acked_writes: Option<bool>,
+    /// The guarantee that applied to this start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guarantee: Option<OpenEnum<WriteGuarantee>>,
+}
+
+/// The writes of an application that survive a failure. Stronger guarantees compare as greater.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, EnumString, IntoStaticStr, VariantNames,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum WriteGuarantee {
+    /// Only the writes that have reached the secondary, whether or not they were flushed.
+    Replicated,
+    /// All flushed writes.
+    Flushed,
+    /// All acknowledged writes.
+    Acknowledged,
+}
+
+impl WriteGuarantee {
+    /// Returns the guarantee of a mirror for a failover or, with `is_cache_lost`, for the loss of
+    /// the only page cache that held its writes.
+    pub fn for_module(module: &Module, is_cache_lost: bool) -> WriteGuarantee {
+        // The kernel caches writes to a volume before the engine receives them.
+        let has_volume = module.replicate.iter().any(|entry| entry.volume.is_some());
+        match module.ack {
+            Ack::Async => WriteGuarantee::Replicated,
+            Ack::Disk if !has_volume => WriteGuarantee::Acknowledged,
+            Ack::Memory if !has_volume && !is_cache_lost => WriteGuarantee::Acknowledged,
+            Ack::Disk | Ack::Memory | Ack::Fsync => WriteGuarantee::Flushed,
+        }
+    }
 }
 
 /// Whether the other node could take over.

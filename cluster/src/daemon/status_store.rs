@@ -144,10 +144,11 @@ impl ModuleEntry {
     /// unreachable.
     fn build_start_time_and_downtime_record(
         &self,
-        had_all_writes: Option<bool>,
+        service: Service,
         lost: Option<SystemTime>,
     ) -> Service {
         let now = SystemTime::now();
+        let had_all_writes = service.had_all_acked_writes;
         let until = self.backdate_to_last_success(self.served_until.max(lost));
         // If `had_all_writes` is `None`, the module was already serving when this daemon started,
         // so the start time is unknown.
@@ -159,7 +160,7 @@ impl ModuleEntry {
         Service {
             since,
             downtime_seconds: downtime,
-            had_all_acked_writes: had_all_writes,
+            ..service
         }
     }
 
@@ -395,9 +396,7 @@ impl StatusStore {
                 had_all_acked_writes: new.had_all_acked_writes,
                 ..old.clone()
             }),
-            (None, Some(new)) => {
-                Some(entry.build_start_time_and_downtime_record(new.had_all_acked_writes, lost))
-            }
+            (None, Some(new)) => Some(entry.build_start_time_and_downtime_record(new, lost)),
         };
         snapshot.application_output = snapshot
             .trouble

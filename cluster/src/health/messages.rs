@@ -16,11 +16,12 @@
 //! | `{retry}` | ` at 17:44:30 UTC`, the time of the next attempt, if it is known |
 //! | `{swap}` | [`SWAP_TO_FIXED_PEER`], if the peer is an in-sync secondary |
 //! | `{why}` | the cause of the failure, with the application's last output |
-//! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`NO_DATA_LOST`], where they apply |
+//! | `{followed}`, `{complete}` | [`STILL_REPLICATING`] and [`describe_guarantee`], where they apply |
 //! | `{lost}` | the known data loss while a node is serving; see [`data_loss_text`] |
 
 use super::Level::{self, Critical, Ok, Warning};
 use crate::api::codes::HealthCode;
+use crate::api::status::WriteGuarantee;
 
 /// The advice for a failing primary whose peer could take over. A `reset` of both nodes would give
 /// the primary all its restarts again, and so delay the handover.
@@ -636,16 +637,25 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
 }
 
 /// Returns the text for the `{lost}` placeholder, which states whether data was lost.
-/// `had_all_writes` is true if the node had all acknowledged writes when it became primary.
-/// `no_split_brain` is true if the peer cannot also have continued.
-pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'static str {
-    match (had_all_writes, no_split_brain) {
-        (Some(true), true) => "No acknowledged writes were lost.",
-        (Some(true), false) => {
+/// `had_all_writes` is true if the node had all writes that `guarantee` covers when it became
+/// primary. `no_split_brain` is true if the peer cannot also have continued.
+pub fn data_loss_text(
+    had_all_writes: Option<bool>,
+    no_split_brain: bool,
+    guarantee: Option<WriteGuarantee>,
+) -> &'static str {
+    match (had_all_writes, guarantee) {
+        (Some(true), Some(WriteGuarantee::Acknowledged)) if !no_split_brain => {
             "{node} has all writes that were acknowledged while the nodes were connected. If \
              {peer} is partitioned and still serving clients, its changes are saved as a conflict \
              copy when it reconnects."
         }
+        (Some(true), Some(WriteGuarantee::Flushed)) if !no_split_brain => {
+            "{node} has all writes that were flushed while the nodes were connected. If {peer} is \
+             partitioned and still serving clients, its changes are saved as a conflict copy when \
+             it reconnects."
+        }
+        (Some(true), _) => describe_guarantee(guarantee),
         (Some(false), _) => {
             "Changes may be missing: {node} was promoted without proof that it had the newest data."
         }
@@ -662,9 +672,20 @@ pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes wa
 /// the secondary is in sync and still connected.
 pub const STILL_REPLICATING: &str = "{peer} is still in sync and receives every change.";
 
-/// The statement about data loss (placeholder `{complete}`) if both nodes are reachable, one is
-/// up to date, and neither may lack acknowledged writes.
-pub const NO_DATA_LOST: &str = "No acknowledged writes were lost.";
+/// Returns the strongest statement about data loss that `guarantee` supports, for a replica that is
+/// known to be up to date. It is empty if the guarantee is unknown.
+pub fn describe_guarantee(guarantee: Option<WriteGuarantee>) -> &'static str {
+    match guarantee {
+        Some(WriteGuarantee::Acknowledged) => "No acknowledged writes were lost.",
+        Some(WriteGuarantee::Flushed) => {
+            "No flushed writes were lost. Unflushed writes may not survive a failure."
+        }
+        Some(WriteGuarantee::Replicated) => {
+            "The most recent writes may not survive a failover, even if they were flushed."
+        }
+        None => "",
+    }
+}
 
 /// The statement of an outage, with which the templates for a module that is not served begin.
 pub const IS_DOWN: &str = "{module} is down: {down}";

@@ -22,7 +22,7 @@ pub mod snapshot;
 mod tests;
 
 use crate::api::codes::{FailoverReason, FindingCode};
-use crate::api::status::{ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus};
+use crate::api::status::{ClusterStatus, ModuleOnNode, ModuleStatus, QuorumStatus, WriteGuarantee};
 pub use crate::api::status::{Finding, HealthSummary, Level};
 use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{FailedComponent, LastFailure, ReasonCode, State};
@@ -419,10 +419,13 @@ impl MessageRenderer<'_> {
                 && !node_status.may_lack_writes
                 && !node_status.flush_failed
         };
-        let complete = all.iter().all(is_intact)
-            && all
-                .iter()
-                .any(|node_status| node_status.data_state() == Some(DataState::Uptodate));
+        let is_uptodate = |node: &ModuleOnNode| node.data_state() == Some(DataState::Uptodate);
+        let complete = match self.module.guarantee.as_ref().and_then(OpenEnum::known) {
+            _ if !all.iter().all(is_intact) || !all.iter().any(is_uptodate) => None,
+            guarantee if all.iter().all(is_uptodate) => guarantee,
+            // A node that ran alone does not report the loss of its page cache.
+            guarantee => guarantee.min(Some(WriteGuarantee::Flushed)),
+        };
         let quorum = if self.quorum.description.is_empty() {
             "the quorum"
         } else {
@@ -456,7 +459,8 @@ impl MessageRenderer<'_> {
             let has_failed_flush = self.node.is_some_and(|node| node.flush_failed);
             let had_all_writes =
                 (service.had_all_acked_writes).filter(|had_all| !(*had_all && has_failed_flush));
-            messages::data_loss_text(had_all_writes, no_split_brain)
+            let guarantee = service.guarantee.as_ref().and_then(OpenEnum::known);
+            messages::data_loss_text(had_all_writes, no_split_brain, guarantee)
         };
         let mut text = text
             .replace("{unknown}", messages::MAY_BE_DOWN)
@@ -492,10 +496,7 @@ impl MessageRenderer<'_> {
                     ""
                 },
             )
-            .replace(
-                "{complete}",
-                if complete { messages::NO_DATA_LOST } else { "" },
-            )
+            .replace("{complete}", messages::describe_guarantee(complete))
             .replace(
                 "{since}",
                 &self

@@ -11,10 +11,10 @@ fn fixed_test_time() -> SystemTime {
 /// Returns a status in which `node1` is primary and in sync with `node2`.
 fn make_healthy_status() -> Value {
     json!({
-        "name": "pg", "kind": "mirror", "failover": true, "checks_on": true,
+        "name": "pg", "kind": "mirror", "failover": true, "checks_on": true, "guarantee": "acknowledged",
         "nodes": [
             { "node": "node1", "state": "PRIM", "readiness": "ready", "reason_code": "in_sync", "data": "uptodate", "reachable": true,
-              "session": true, "service": { "since": "2026-11-23T17:44:00Z", "away_seconds": null, "whole": true } },
+              "session": true, "service": { "since": "2026-11-23T17:44:00Z", "away_seconds": null, "whole": true, "guarantee": "acknowledged" } },
             { "node": "node2", "state": "SECOND", "readiness": "ready", "reason_code": "in_sync", "data": "uptodate", "reachable": true,
               "session": true },
         ],
@@ -581,11 +581,40 @@ fn resync_without_progress_is_not_reported_as_catching_up() {
 }
 
 #[test]
+fn no_summary_claims_more_than_the_guarantee() {
+    for guarantee in ["flushed", "replicated", "of_a_later_version"] {
+        for is_peer_reachable in [true, false] {
+            let mut module = make_healthy_status();
+            module["guarantee"] = json!(guarantee);
+            module["nodes"][0]["service"]["guarantee"] = json!(guarantee);
+            module["nodes"][1]["reachable"] = json!(is_peer_reachable);
+            let module: ModuleStatus = serde_json::from_value(module).unwrap();
+            let renderer = MessageRenderer {
+                module: &module,
+                quorum: &QuorumStatus::default(),
+                node: module.state_on_node("node1"),
+                peer: module.state_on_node("node2"),
+                now: fixed_test_time(),
+            };
+            for &case in messages::ALL {
+                let text = renderer.render(case).to_string();
+                let has_claim = text.contains("were lost") || text.contains("has all writes");
+                assert!(!text.contains("acknowledged"), "{text}");
+                assert!(guarantee == "flushed" || !has_claim, "{text}");
+            }
+        }
+    }
+}
+
+#[test]
 fn absence_of_data_loss_is_stated_only_if_it_is_known() {
     let change = json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped" });
     let stopped = override_node_status_fields(make_healthy_status(), 0, &change);
     let stopped = override_node_status_fields(stopped, 1, &change);
-    assert_eq!(evaluate_status_json(&stopped).lost, messages::NO_DATA_LOST);
+    assert_eq!(
+        evaluate_status_json(&stopped).lost,
+        "No acknowledged writes were lost."
+    );
     for doubt in [
         json!({ "may_lack_writes": true }),
         json!({ "reachable": false }),
@@ -593,11 +622,9 @@ fn absence_of_data_loss_is_stated_only_if_it_is_known() {
         let module = override_node_status_fields(stopped.clone(), 1, &doubt);
         assert_eq!(evaluate_status_json(&module).lost, "", "{doubt}");
     }
-    let partitioned = messages::data_loss_text(Some(true), false);
-    assert!(
-        !partitioned.contains(messages::NO_DATA_LOST),
-        "{partitioned}"
-    );
+    let partitioned =
+        messages::data_loss_text(Some(true), false, Some(WriteGuarantee::Acknowledged));
+    assert!(!partitioned.contains("were lost"), "{partitioned}");
 }
 
 #[test]

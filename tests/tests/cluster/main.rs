@@ -57,6 +57,7 @@ mod joining;
 mod key_rotation;
 mod link_cut;
 mod live_settings;
+mod loss_statement;
 mod lossy_network;
 mod maintenance;
 mod many_modules;

@@ -310,6 +310,8 @@ pub struct Controller {
     /// Whether this node had all acknowledged writes when it became primary. `None` if unknown, for
     /// example because an earlier daemon promoted it.
     has_all_acked_writes: Option<bool>,
+    /// True if this node ran without its peer and was rebooted before it last became primary.
+    has_rebooted_alone: bool,
     lease: LeaseState,
     checkpoints: CheckpointExchange,
     /// Set while this node is a primary that may have been superseded and cannot find out itself.
@@ -344,6 +346,7 @@ impl Controller {
             last_contact: None,
             reclaimed: None,
             has_all_acked_writes: None,
+            has_rebooted_alone: false,
             lease: LeaseState::new(epoch),
             checkpoints: CheckpointExchange::default(),
             isolation: None,
@@ -474,6 +477,12 @@ impl Controller {
     /// `None` if that is unknown.
     pub fn has_all_acked_writes(&self) -> Option<bool> {
         self.has_all_acked_writes
+    }
+
+    /// Returns true if a reboot before the last promotion may have lost unflushed writes that only
+    /// this node had.
+    pub fn has_rebooted_alone(&self) -> bool {
+        self.has_rebooted_alone
     }
 
     /// Returns true if no timer is pending.
@@ -699,6 +708,7 @@ impl Controller {
             && !accepted;
         self.has_all_acked_writes =
             (!unknown).then_some(!accepted && !may_lack_writes && local.has_all_acked_writes);
+        self.has_rebooted_alone = local.alone && local.rebooted;
         (self.engine_running, self.report) = (true, EngineReport::default());
         self.effects.push(Effect::Promote(Promotion {
             generation,

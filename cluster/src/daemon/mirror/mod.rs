@@ -66,6 +66,7 @@ use super::parts;
 use super::status_store::StatusStore;
 use crate::api::backup::RestoreState;
 use crate::api::codes::FailoverReason;
+use crate::api::status::WriteGuarantee;
 use crate::api::status::{CanFailOver, ModuleState, Service};
 use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
@@ -479,6 +480,9 @@ impl Mirror {
         );
         if let Some(service) = &mut snapshot.service {
             service.had_all_acked_writes = self.controller.has_all_acked_writes();
+            let is_cache_lost = self.controller.has_rebooted_alone();
+            service.guarantee =
+                Some(WriteGuarantee::for_module(&self.module, is_cache_lost).into());
         }
         snapshot.engine_outdated = self.engine.is_some() && self.engine_outdated;
         snapshot.engine_pid = self.view.as_ref().map(|view| view.pid);

@@ -370,6 +370,8 @@ fn build_module_status(
             .collect(),
         resync: snapshot.resync.clone(),
         can_fail_over: assess_failover_readiness(node, handle, stored),
+        guarantee: (module.kind == ModuleKind::Mirror)
+            .then(|| api::WriteGuarantee::for_module(module, false).into()),
         virtual_ips: list_virtual_ips(node, handle, stored),
         served_until: node
             .status_store

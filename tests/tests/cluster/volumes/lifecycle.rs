@@ -49,6 +49,9 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
         clients.wait_for_acks(200, WORK_TIMEOUT);
         swap(&site, 1);
         attachment.wait_until_detached();
+        // Even with `ack = "memory"`, a volume guarantees only flushed writes.
+        let status = run(b, "status");
+        assert!(status.contains("No flushed writes were lost."), "{status}");
         assert!(!device_path(a, "data").exists());
         user.wait().unwrap();
         assert!(bystander.try_wait().unwrap().is_none());
