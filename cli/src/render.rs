@@ -362,6 +362,12 @@ fn render_one_directory_of_conflict_copy(tree: &ConflictCopyInfo, node: &str) ->
             ),
         ));
     }
+    if let Some(files) = tree.large_files {
+        let (count, exact) = (format_count(files.count, "large file"), files.exact);
+        let text =
+            format!("only the overwritten blocks of {count}; {exact} can be exported exactly");
+        lines.push(format_row("blocks", &text));
+    }
     lines.extend(render_newest_files(&tree.newest_files));
     let renamed = &tree.renamed_in;
     if !renamed.is_empty() {

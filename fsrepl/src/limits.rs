@@ -409,6 +409,26 @@ pub const IMAGE_COPY_BASE_PER_CHANGE: u64 = 256 << 20;
 pub const IMAGE_COPY_MIN_FREE: u64 = 8 << 20;
 /// Maximum size in bytes of a state file in the conflict copy of a volume.
 pub const IMAGE_COPY_STATE_BYTES: u64 = 8 << 20;
+/// The size in bytes from which a volume's growing conflict copy causes a warning, even if it was
+/// made after a power cut.
+pub const IMAGE_COPY_WARNING_BYTES: u64 = 1 << 30;
+/// Maximum large files, of which only overwritten blocks are saved, per conflict copy and directory.
+pub const LARGE_FILE_COUNT: usize = 1024;
+/// Maximum recorded names of a large file. Further names get a whole copy.
+pub const LARGE_FILE_LINKS: usize = 64;
+/// Minimum allocated bytes of a large file.
+pub const LARGE_FILE_MIN_BYTES: u64 = 1 << 20;
+/// Half of [`LARGE_FILE_COUNT`] is reserved for files with at least this many allocated bytes.
+pub const LARGE_FILE_PRIORITY_BYTES: u64 = 64 << 20;
+/// Large files are copied whole while the conflict copy stays within this many bytes.
+pub const LARGE_FILE_WHOLE_BYTES: u64 = 16 << 20;
+/// Maximum bytes that a conflict copy saves only to keep its large files exact.
+pub const LARGE_FILE_BASE_BYTES: u64 = 64 << 20;
+/// Maximum files that share [`LARGE_FILE_BASE_BYTES`]. A failover waits for two flushes for each.
+pub const LARGE_FILE_BASE_STORES: u64 = 8;
+/// [`LARGE_FILE_WHOLE_BYTES`] and [`LARGE_FILE_BASE_BYTES`] are reduced to the available space
+/// divided by this number.
+pub const LARGE_FILE_SPACE_DIVISOR: u64 = 8;
 /// Maximum bytes of a thick image that one system call allocates.
 pub const IMAGE_ALLOCATION_STEP: u64 = 1 << 30;
 /// Maximum conflict copies reported to the peer. The newest are reported.

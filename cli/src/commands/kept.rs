@@ -685,6 +685,19 @@ fn describe_export(export: &ExportResponse, node: Option<&str>) -> Vec<String> {
             path.display()
         )
     }));
+    if !export.mixed_files.is_empty() {
+        lines.push(
+            "Files whose names end in .mixed are not exact. They contain the saved blocks, but any \
+             other block may be newer, or zero if the live file was truncated or removed."
+                .to_owned(),
+        );
+        lines.extend(
+            export
+                .mixed_files
+                .iter()
+                .map(|path| format!("  mixed      {path}")),
+        );
+    }
     if export.whole && !export.paths.is_empty() {
         lines.push(
             "Symbolic links and settings in the export may still refer to the live directories. \

@@ -44,11 +44,16 @@ pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: b
         .findings
         .clone()
         .unwrap_or_else(|| health::collect_cluster_issues(status));
-    if !findings.is_empty() {
-        text += "\nneeds attention:\n";
-        findings
-            .iter()
-            .for_each(|finding| text += &(to_single_line(&format!("  {}", finding.text)) + "\n"));
+    let (notes, problems): (Vec<_>, Vec<_>) = findings
+        .iter()
+        .partition(|finding| finding.level == Level::Ok);
+    for (title, findings) in [("needs attention", problems), ("information", notes)] {
+        if !findings.is_empty() {
+            text += &format!("\n{title}:\n");
+        }
+        for finding in findings {
+            text += &(to_single_line(&format!("  {}", finding.text)) + "\n");
+        }
     }
     text
 }

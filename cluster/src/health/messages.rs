@@ -668,6 +668,11 @@ pub fn data_loss_text(
 pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes was saved as a \
      conflict copy: `understudy kept {module}` shows where, and how to use it.";
 
+/// Replaces [`CONFLICT_COPY_CREATED`] after a power cut. It claims nothing about flushed writes,
+/// because a very recent disk image looks the same.
+pub const BOTH_LOST_POWER: &str = "Both nodes lost power, so unflushed writes may be missing. Data \
+     that differed was saved as a conflict copy (`understudy kept {module}`).";
+
 /// The statement about data loss (placeholder `{followed}`) if the primary's daemon is down, but
 /// the secondary is in sync and still connected.
 pub const STILL_REPLICATING: &str = "{peer} is still in sync and receives every change.";

@@ -447,13 +447,20 @@ impl MessageRenderer<'_> {
         let later = |(kept, began): (SystemTime, SystemTime)| {
             began.duration_since(kept).unwrap_or_default() <= outage
         };
-        let has_conflict_copy = self.module.kept.iter().any(|tree| {
-            since(&tree.time)
-                .zip(since(&service.since))
-                .is_some_and(later)
-        });
-        let lost = if has_conflict_copy {
+        let new_copies: Vec<_> = self
+            .module
+            .kept
+            .iter()
+            .filter(|tree| {
+                since(&tree.time)
+                    .zip(since(&service.since))
+                    .is_some_and(later)
+            })
+            .collect();
+        let lost = if new_copies.iter().any(|copy| !copy.after_power_cut) {
             messages::CONFLICT_COPY_CREATED
+        } else if !new_copies.is_empty() {
+            messages::BOTH_LOST_POWER
         } else {
             // After a failed flush, the disk may lack writes that the node had when it started.
             let has_failed_flush = self.node.is_some_and(|node| node.flush_failed);
@@ -790,11 +797,21 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
             count => format!("{count} copies"),
         };
         let size = format_bytes(size);
+        let (level, cause) = if module.kept.iter().any(|copy| copy.needs_attention()) {
+            (Level::Warning, "")
+        } else {
+            (Level::Ok, " from a power cut")
+        };
         let text = format!(
-            "{name} has conflict copies{location}: {count}, {size}; `understudy kept {name}` \
-             shows how to use or remove them"
+            "{name} has conflict copies{cause}{location}: {count}, {size}; `understudy kept \
+             {name}` shows how to use or remove them"
         );
-        found.add_warning(FindingCode::ConflictCopies, text);
+        found.found.push(Finding {
+            level,
+            code: FindingCode::ConflictCopies.into(),
+            module: name.clone(),
+            text,
+        });
     }
     // If no node is serving, the health summary reports that, and the problems checked below would
     // only be consequences of the outage.

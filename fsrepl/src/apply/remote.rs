@@ -174,8 +174,8 @@ fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, App
     let only_allocates = op.aux as i32 & !libc::FALLOC_FL_KEEP_SIZE == 0;
     let to = if shifts {
         u64::MAX
-    } else if only_allocates && objects.provisioning().is_some() {
-        // Growing a volume changes no data, although the range may cover the whole image.
+    } else if only_allocates {
+        // An allocation changes no data, although the range may cover the whole file.
         op.offset
     } else {
         op.offset.saturating_add(length)

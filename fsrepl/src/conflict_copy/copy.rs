@@ -108,7 +108,12 @@ pub fn copy_non_directory(
     to: BorrowedFd<'_>,
     budget: &mut Budget,
 ) -> Result<(), CopyError> {
-    if budget.image.try_defer(stat) || budget.hard_links.try_link(stat, to, name) {
+    if budget.image.try_defer(stat)
+        || budget.hard_links.try_link(stat, to, name)
+        || budget
+            .large_files
+            .try_defer(from, name, stat, budget.bytes)?
+    {
         budget.files += 1;
         return Ok(());
     }

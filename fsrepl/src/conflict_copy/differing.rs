@@ -83,6 +83,7 @@ pub fn save_selection_as_conflict_copy(
         shared_id: None,
         generation: Uuid::nil(),
         session: None,
+        after_power_cut: false,
         reason: REASON,
     };
     let finished = copied.and_then(|()| {

@@ -5,12 +5,13 @@
 //! at their current paths.
 
 use super::copy::{self, CopyError, list_names};
-use super::image::{WHOLE_IMAGE, find_dirty_ranges};
+use super::image::find_dirty_ranges;
 use super::unrelated::measure_tree;
 use super::{Budget, CopyBuilder, Manifest, Provenance};
 use crate::activity_log::{Aspect, DirtySet};
 use crate::apply::{Exclude, META_DIR};
 use crate::limits::{CONFLICT_COPY_MAX_FULL_BYTES, MAX_MANIFEST_DIRECTORIES};
+use crate::objects::image::stat_image;
 use crate::objects::{Kind, Objects, credentials};
 use crate::sys::Sys;
 use rustc_hash::FxHashSet;
@@ -60,12 +61,11 @@ pub fn save_changes_as_conflict_copy(
     budget: Budget,
 ) -> Result<Option<Manifest>, io::Error> {
     let inodes = (!dirty.is_everything()).then(|| resolve_dirty_inodes(objects, dirty));
-    let image_ranges = find_dirty_ranges(objects, dirty);
     build_copy(
         objects,
         meta_dir,
         (inodes, exclude),
-        &image_ranges,
+        dirty,
         provenance,
         budget,
     )
@@ -92,19 +92,19 @@ pub fn save_inodes_as_conflict_copy(
         objects,
         meta_dir,
         selection,
-        WHOLE_IMAGE,
+        &DirtySet::everything(),
         provenance,
         budget,
     )
 }
 
-/// Copies `inodes`, or everything if that is `None`. `image_ranges` are the ranges in which the
-/// image of a volume may have unique data.
+/// Copies `inodes`, or everything if that is `None`. `dirty` has the ranges in which a large file
+/// or the image of a volume may have unique data.
 fn build_copy(
     objects: &Objects,
     meta_dir: &OwnedFd,
     (inodes, exclude): (Option<DirtyInodes>, &Exclude),
-    image_ranges: &[(u64, u64)],
+    dirty: &DirtySet,
     provenance: Provenance<'_>,
     budget: Budget,
 ) -> io::Result<Option<Manifest>> {
@@ -118,7 +118,12 @@ fn build_copy(
     builder.defer_image(objects)?;
     let copied =
         copy_changed_objects(objects, inodes, exclude, &mut builder).and_then(|renamed_in| {
-            builder.track_image(objects, image_ranges)?;
+            if let Some(image) = stat_image(objects.root())? {
+                let ranges =
+                    find_dirty_ranges(objects, (dirty, &dirty.ranges_by_file()), image.st_ino);
+                builder.track_image(objects, &ranges)?;
+            }
+            builder.track_large_files(objects, dirty)?;
             Ok(renamed_in)
         });
     match copied {
@@ -311,6 +316,7 @@ mod tests {
             shared_id: None,
             generation,
             session: None,
+            after_power_cut: false,
             reason: "diverged",
         }
     }
@@ -448,6 +454,35 @@ mod tests {
             assert_eq!(fs::metadata(tree.join("d/c")).unwrap().nlink(), 3);
         }
         assert_eq!(fs::metadata(root.join("a")).unwrap().nlink(), 3);
+    }
+
+    #[test]
+    fn large_file_that_the_application_removes_during_the_resync_is_retained() {
+        testbed::require_root();
+        let (temp, export) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let root = temp.path();
+        fs::create_dir(root.join(META_DIR)).unwrap();
+        let content = vec![1; 2 << 20];
+        fs::write(root.join("large"), &content).unwrap();
+        let (objects, _) = create_objects_with_ids(root, &["large"]);
+        let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
+        let mut budget = Budget::with_limit(4096);
+        budget.defer_large_files(&objects).unwrap();
+        let selection = (&DirtySet::everything(), &Exclude::default());
+        let provenance = example_conflict_copy_origin(Uuid::new_v4());
+        let manifest =
+            save_changes_as_conflict_copy(&objects, &meta_dir, selection, provenance, budget)
+                .unwrap()
+                .unwrap();
+        let stat = rustix::fs::stat(root.join("large")).unwrap();
+        objects
+            .snapshot_before_removal(objects.root(), c"large", &stat)
+            .unwrap();
+        fs::remove_file(root.join("large")).unwrap();
+        objects.suspend_image_copies();
+        let to = fs::File::open(export.path()).unwrap();
+        crate::conflict_copy::export_copy(&meta_dir, &manifest.id, to.as_fd()).unwrap();
+        assert!(fs::read(export.path().join("large")).unwrap() == content);
     }
 
     #[test]

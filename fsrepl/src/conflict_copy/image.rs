@@ -1,12 +1,15 @@
 //! Connects conflict copies to the saved blocks of a volume's image ([`crate::image_copy`]).
 
+use super::large_files::resume_large_files;
 use super::{COPIES_DIR, CopyBuilder, LOST_FOUND, Manifest, copy, list_copies};
 use crate::activity_log::{Aspect, DirtySet, RegionKey};
+use crate::id::ObjectId;
 use crate::image_copy::{Range, SavedBlocks, Tracker};
 use crate::objects::image::{Provisioning, open_image, stat_image};
 use crate::objects::{META_DIR, Objects};
 use crate::sys::Sys;
 use fsrepl_types::volume::IMAGE_FILE;
+use rustc_hash::FxHashMap;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Mode, OFlags, Stat, fstat, ftruncate, openat};
 use rustix::io::Errno;
@@ -111,20 +114,25 @@ impl CopyBuilder {
     }
 }
 
-/// Returns the ranges of a volume's image that `dirty` covers.
-pub(super) fn find_dirty_ranges(objects: &Objects, dirty: &DirtySet) -> Vec<Range> {
-    let image = stat_image(objects.root()).ok().flatten();
-    image
-        .and_then(|image| objects.table.find_by_inode(image.st_ino))
+/// Returns the ranges of the file `inode` that `dirty` covers. `ranges` is the result of
+/// [`DirtySet::ranges_by_file`].
+pub(super) fn find_dirty_ranges(
+    objects: &Objects,
+    (dirty, ranges): (&DirtySet, &FxHashMap<ObjectId, Vec<Range>>),
+    inode: u64,
+) -> Vec<Range> {
+    objects
+        .table
+        .find_by_inode(inode)
         .filter(|id| objects.open_for_metadata(*id).is_ok())
         .filter(|id| !dirty.covers(RegionKey::for_object(Aspect::Content, *id)))
         .map_or_else(
             || WHOLE_IMAGE.to_vec(),
-            |id| dirty.ranges_by_file().remove(&id).unwrap_or_default(),
+            |id| ranges.get(&id).cloned().unwrap_or_default(),
         )
 }
 
-fn open_copy_dir(meta_dir: BorrowedFd<'_>, id: &str) -> Sys<OwnedFd> {
+pub(super) fn open_copy_dir(meta_dir: BorrowedFd<'_>, id: &str) -> Sys<OwnedFd> {
     let id = CString::new(id)
         .ok()
         .filter(|_| super::is_valid_copy_id(id));
@@ -132,21 +140,19 @@ fn open_copy_dir(meta_dir: BorrowedFd<'_>, id: &str) -> Sys<OwnedFd> {
     copy::open_directory(copies_dir.as_fd(), &id.ok_or(Errno::INVAL)?)
 }
 
-/// Activates the conflict copies of the image. Must precede the first change of every session.
+/// Activates the conflict copies that save blocks. Must precede the first change of every session.
 pub fn resume_image_copies(objects: &Objects, meta_dir: &OwnedFd) -> io::Result<()> {
-    if objects.provisioning().is_none() {
-        return Ok(());
-    }
     let image = stat_image(objects.root())?;
     let mut result = Ok(());
     for manifest in list_copies(meta_dir)? {
-        let Some(size) = manifest.image_size else {
+        result = result.and(resume_large_files(objects, meta_dir.as_fd(), &manifest));
+        let Some(size) = objects.provisioning().and(manifest.image_size) else {
             continue;
         };
         let resumed = open_copy_dir(meta_dir.as_fd(), &manifest.id).and_then(|dir| {
             objects
                 .image_trackers
-                .resume(&manifest.id, dir, size, image.as_ref())
+                .resume(&manifest.id, dir, size, image.as_ref(), None)
         });
         result = result.and(resumed);
     }
@@ -172,21 +178,39 @@ pub(super) fn export_image(
     };
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let target = File::from(openat(to, UNFINISHED_FILE, flags, Mode::RUSR | Mode::WUSR)?);
-    if let Some(image) = open_image(copy::open_directory(meta_dir, c"..")?, OFlags::RDONLY)? {
-        let length = size.min(fstat(&image)?.st_size as u64);
-        copy::copy_content(image.as_fd(), target.as_fd(), length)?;
-    }
-    ftruncate(&target, size)?;
-    let blocks = open_saved_blocks(meta_dir, &manifest.id)?;
-    blocks.apply_to(&target, size)?;
-    rustix::fs::fsync(&target)?;
-    let name = if blocks.is_exact {
+    let image = open_image(copy::open_directory(meta_dir, c"..")?, OFlags::RDONLY)?;
+    let is_exact = reassemble_file(
+        &open_copy_dir(meta_dir, &manifest.id)?,
+        image,
+        size,
+        &target,
+    )?;
+    let name = if is_exact {
         IMAGE_FILE
     } else {
         MIXED_IMAGE_FILE
     };
     rustix::fs::renameat(to, UNFINISHED_FILE, to, name)?;
-    Ok(!blocks.is_exact)
+    Ok(!is_exact)
+}
+
+/// Fills the empty file `target` with `size` bytes of `live` and the saved blocks in `blocks_dir`.
+/// Returns true if the result is exact.
+pub(super) fn reassemble_file(
+    blocks_dir: &OwnedFd,
+    live: Option<OwnedFd>,
+    size: u64,
+    target: &File,
+) -> Sys<bool> {
+    if let Some(live) = &live {
+        let length = size.min(fstat(live)?.st_size as u64);
+        copy::copy_content(live.as_fd(), target.as_fd(), length)?;
+    }
+    ftruncate(target, size)?;
+    let blocks = SavedBlocks::open(blocks_dir, live.map(fstat).transpose()?.as_ref())?;
+    blocks.apply_to(target, size)?;
+    rustix::fs::fsync(target)?;
+    Ok(blocks.is_exact)
 }
 
 /// The name of an exported image that may contain blocks that are newer than the conflict copy.

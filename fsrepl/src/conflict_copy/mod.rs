@@ -10,6 +10,7 @@ mod differing;
 mod diverged;
 mod hard_links;
 mod image;
+mod large_files;
 mod newest;
 mod selected;
 mod unrelated;
@@ -21,6 +22,7 @@ pub use diverged::{
     save_inodes_as_conflict_copy,
 };
 pub use image::{MIXED_IMAGE_FILE, open_saved_blocks, resume_image_copies};
+pub use large_files::{measure_large_files, release_restored_files};
 pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;
@@ -34,6 +36,7 @@ use crate::apply::Exclude;
 use crate::durable;
 use crate::free_space::measure_free_bytes;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};
+use crate::objects::Objects;
 use crate::objects::trees::remove_tree;
 use crate::sys::Sys;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -44,6 +47,7 @@ use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io::{self, Read};
+use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 use uuid::Uuid;
@@ -66,6 +70,7 @@ pub struct Budget {
     /// The objects with several links that have been counted, so that each is stored only once.
     hard_links: hard_links::HardLinks,
     image: image::ImageHandling,
+    large_files: large_files::LargeFiles,
 }
 
 impl Budget {
@@ -78,6 +83,7 @@ impl Budget {
             directories: 0,
             hard_links: Default::default(),
             image: image::ImageHandling::Copy,
+            large_files: Default::default(),
         }
     }
 
@@ -86,6 +92,12 @@ impl Budget {
     pub fn from_free_space(root: impl AsFd) -> Sys<Budget> {
         let free = measure_free_bytes(root)?;
         Ok(Budget::with_limit(free / CONFLICT_COPY_SPACE_DIVISOR))
+    }
+
+    /// Makes [`save_changes_as_conflict_copy`] save only the overwritten blocks of large files.
+    pub fn defer_large_files(&mut self, objects: &Objects) -> Sys<()> {
+        self.large_files = large_files::LargeFiles::new(objects, self.limit)?;
+        Ok(())
     }
 
     fn consume_bytes(&mut self, bytes: u64) -> Result<(), CopyError> {
@@ -138,6 +150,13 @@ pub struct Manifest {
     /// `bytes` does not include them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_size: Option<u64>,
+    /// The number of large files, if any, of which the copy holds saved blocks. `files` includes
+    /// their names, but `bytes` does not include the blocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub large_files: Option<usize>,
+    /// True if the only known cause of the copy is that both nodes lost unflushed writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub after_power_cut: bool,
 }
 
 /// The fields of a [`Manifest`] that state where a conflict copy comes from.
@@ -149,6 +168,8 @@ pub struct Provenance<'a> {
     pub generation: Uuid,
     /// The replication session whose resync is about to overwrite the copied data, if any.
     pub session: Option<u64>,
+    /// See [`Manifest::after_power_cut`].
+    pub after_power_cut: bool,
     /// Why the copy was made, for the operator.
     pub reason: &'a str,
 }
@@ -281,6 +302,8 @@ impl CopyBuilder {
             whole: false,
             moving: None,
             image_size: self.budget.image.selected_size(),
+            large_files: Some(self.budget.large_files.count()).filter(|count| *count > 0),
+            after_power_cut: false,
         }
     }
 
@@ -307,6 +330,7 @@ impl CopyBuilder {
             newest_files,
             whole: whole || self.covers_whole_volume(),
             session: provenance.session,
+            after_power_cut: provenance.after_power_cut,
             ..self.build_manifest(provenance.generation, provenance.reason)
         };
         crate::sys::syncfs(&self.tree)?;
@@ -384,15 +408,19 @@ fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>
             whole: false,
             moving: None,
             image_size: None,
+            large_files: None,
+            after_power_cut: false,
         }
     })))
 }
 
 /// The result of exporting a conflict copy.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Exported {
     /// True if the export contains [`MIXED_IMAGE_FILE`] instead of the exact image of a volume.
     pub has_mixed_image: bool,
+    /// The relative paths of the exported large files that are not exact.
+    pub mixed_files: Vec<PathBuf>,
 }
 
 /// Copies the content of the conflict copy `id` into the empty directory `to`. Returns `None` if
@@ -418,9 +446,13 @@ pub fn export_copy(
         copy::copy_tree(from.as_fd(), &name, to, &Exclude::default(), &mut budget)?;
     }
     let has_mixed_image = image::export_image(meta_dir.as_fd(), &tree, to)?;
+    let mixed_files = large_files::export_large_files(meta_dir.as_fd(), &tree, to)?;
     copy::copy_attributes(from.as_fd(), to)?;
     crate::sys::syncfs(to)?;
-    Ok(Some(Exported { has_mixed_image }))
+    Ok(Some(Exported {
+        has_mixed_image,
+        mixed_files,
+    }))
 }
 
 /// Removes the conflict copy `id`. Returns false if there is no such copy.

@@ -85,6 +85,7 @@ pub fn save_matching_as_conflict_copy(
         shared_id: None,
         generation,
         session: None,
+        after_power_cut: false,
         reason,
     };
     builder.finish(provenance, Vec::new(), is_complete)

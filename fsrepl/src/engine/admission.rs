@@ -366,7 +366,9 @@ fn required_conflict_copy_scope(
     if !may_differ_anywhere && !origin.may_lack_writes() {
         return None;
     }
+    let is_power_cut = origin == Origin::LostCache && !has_all_writes && !may_differ_anywhere;
     Some(match (compare, local_identity.state.role()) {
+        (Compare::Changed, _) if is_power_cut => ConflictScope::Unflushed,
         (Compare::Changed, Role::Primary) => ConflictScope::Changes,
         // A secondary's activity log does not record the writes that it received.
         (Compare::Changed, _) if !may_differ_anywhere => ConflictScope::ChangesOfBoth,
@@ -568,7 +570,7 @@ mod tests {
             secondary.state = secondary.state.mark_page_cache_lost();
             assert_eq!(
                 conflict_copy_scope_on_admission(&primary, &secondary),
-                expected
+                Some(ConflictScope::Unflushed)
             );
             primary.mark_force_promoted();
             assert_eq!(

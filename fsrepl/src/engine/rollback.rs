@@ -309,6 +309,9 @@ fn roll_back_directory(
     objects.set_snapshot_writer(None);
     objects.suspend_image_copies();
     let report = snapshot::roll_back(objects.root(), meta_dir)?;
+    if let Err(err) = crate::conflict_copy::release_restored_files(meta_dir) {
+        tracing::warn!(%err, "failed to unlink restored files from a conflict copy; remove it");
+    }
     if let Err(err) = objects.reallocate_image() {
         tracing::warn!(%err, "failed to reserve the space of the restored volume; free some space");
     }

@@ -1,4 +1,5 @@
-//! The part of a conflict copy that preserves the image of a volume (ADR 83).
+//! The part of a conflict copy that preserves the image of a volume (ADR 83), or a large file of
+//! a directory (ADR 110). In this module, *image* stands for either.
 //!
 //! Blocks are saved just before the secondary overwrites them, in one of two stores:
 //!
@@ -17,16 +18,20 @@ mod tests;
 mod tracker;
 
 pub use store::Range;
-pub use tracker::{ImageChange, ImageTrackers, Tracker};
+pub use tracker::{CopyUsage, ImageChange, ImageTrackers, LiveFile, Subject, Tracker};
 
 use crate::durable;
 use crate::limits::IMAGE_COPY_STATE_BYTES;
+use crate::objects::trees::remove_tree;
 use crate::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{FlockOperation, OFlags, Stat, flock};
+use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, Stat, flock, fsync, openat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::ffi::CStr;
 use std::fs::File;
+use std::io::Write;
+use std::sync::atomic::AtomicBool;
 use store::BlockStore;
 
 const CHANGED_STORE: &str = "changed";
@@ -35,6 +40,8 @@ const BASE_STORE: &str = "base";
 const PROTECTED_FILE: &str = "protected.json";
 /// The file that holds the [`Stamp`] between two sessions.
 const STAMP_FILE: &str = "stamp.json";
+/// A link to a large file that was removed from the tree while it had protected ranges.
+const RETAINED_FILE: &CStr = c"removed";
 
 /// The inode number and the ctime of an image, which any modification changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +68,34 @@ fn store_json(copy_dir: impl AsFd, name: &str, value: &impl Serialize) -> Sys<()
     durable::replace_file_at(copy_dir, name, &content, 0o600).map_err(|err| to_errno(&err))
 }
 
+/// Writes a file without flushing it, so it may be missing or invalid after a power cut.
+pub(crate) fn write_json(copy_dir: impl AsFd, name: &str, value: &impl Serialize) -> Sys<()> {
+    let content = serde_json::to_vec(value).map_err(|_| Errno::INVAL)?;
+    let flags =
+        OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut file = File::from(openat(copy_dir, name, flags, Mode::RUSR | Mode::WUSR)?);
+    file.write_all(&content).map_err(|err| to_errno(&err))
+}
+
+/// Returns true unless the image is known to hold no more unique data.
+pub(crate) fn has_protected_ranges(copy_dir: &OwnedFd) -> bool {
+    statat(copy_dir, PROTECTED_FILE, AtFlags::SYMLINK_NOFOLLOW).err() != Some(Errno::NOENT)
+}
+
+/// Returns the attributes of the removed file that the copy retains, if any.
+pub(crate) fn stat_retained_file(copy_dir: &OwnedFd) -> Option<Stat> {
+    statat(copy_dir, RETAINED_FILE, AtFlags::SYMLINK_NOFOLLOW).ok()
+}
+
+/// Removes the copy's link to a retained file if that has another name again.
+pub(crate) fn release_restored_file(copy_dir: &OwnedFd) -> Sys<()> {
+    if stat_retained_file(copy_dir).is_some_and(|stat| stat.st_nlink > 1) {
+        remove_tree(copy_dir, RETAINED_FILE, &AtomicBool::new(false))?;
+        fsync(copy_dir)?;
+    }
+    Ok(())
+}
+
 /// The saved blocks of a conflict copy, opened for reading.
 pub struct SavedBlocks {
     changed: BlockStore,
@@ -68,7 +103,7 @@ pub struct SavedBlocks {
     base: Option<BlockStore>,
     /// True if every change of the image until the stores were opened has been intercepted.
     pub is_exact: bool,
-    /// The disk space that the stores occupy, in bytes.
+    /// The disk space that the stores and a retained file occupy, in bytes.
     pub bytes: u64,
 }
 
@@ -91,10 +126,13 @@ impl SavedBlocks {
         let was_tracked = has_tracker();
         let stamp = Stamp::load(copy_dir);
         let is_tracked = was_tracked || has_tracker();
-        let bytes =
-            changed.measure_bytes()? + base.as_ref().map_or(Ok(0), BlockStore::measure_bytes)?;
+        let bytes = changed.measure_bytes()?
+            + base.as_ref().map_or(Ok(0), BlockStore::measure_bytes)?
+            + stat_retained_file(copy_dir).map_or(0, |stat| stat.st_blocks as u64 * 512);
         let base = base.filter(|_| is_tracked || stamp.is_some());
-        let is_exact = base.is_some() && (is_tracked || stamp == image.map(Stamp::from_stat));
+        let is_exact = base.is_some()
+            && image.is_some()
+            && (is_tracked || stamp == image.map(Stamp::from_stat));
         Ok(SavedBlocks {
             changed,
             base,

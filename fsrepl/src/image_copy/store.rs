@@ -96,6 +96,11 @@ impl BlockStore {
         Ok((fstat(&self.data)?.st_blocks + fstat(&self.map)?.st_blocks) as u64 * 512)
     }
 
+    /// Returns true if no block has been saved.
+    pub fn is_empty(&self) -> Sys<bool> {
+        Ok(fstat(&self.map)?.st_size == 0)
+    }
+
     /// Makes all saved blocks durable.
     pub fn flush(&self) -> Sys<()> {
         fdatasync(&self.data)?;

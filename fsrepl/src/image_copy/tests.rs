@@ -46,7 +46,9 @@ impl Fixture {
 
     fn write(&self, offset: u64, data: &[u8]) {
         let change = ImageChange::Write { offset, data };
-        self.trackers.save(self.image.as_fd(), change).unwrap();
+        self.trackers
+            .save(Subject::Volume, self.image.as_fd(), change)
+            .unwrap();
         self.image.write_all_at(data, offset).unwrap();
     }
 
@@ -57,7 +59,7 @@ impl Fixture {
     fn resume(&self) {
         let stat = fstat(&self.image).unwrap();
         self.trackers
-            .resume("id", self.open_dir(), SIZE, Some(&stat))
+            .resume("id", self.open_dir(), SIZE, Some(&stat), None)
             .unwrap();
     }
 
@@ -91,7 +93,7 @@ proptest! {
                 }
                 2 => {
                     let change = ImageChange::Erase((offset, u64::MAX));
-                    fixture.trackers.save(fixture.image.as_fd(), change).unwrap();
+                    fixture.trackers.save(Subject::Volume, fixture.image.as_fd(), change).unwrap();
                     fixture.image.set_len(offset).unwrap();
                 }
                 _ => fixture.write(offset, &vec![kind - 3; length]),

@@ -1,20 +1,27 @@
 //! Saves the blocks of an image before the secondary overwrites them.
 
 use super::store::{BLOCK, BlockStore, Range, read_range, split_range};
-use super::{BASE_STORE, CHANGED_STORE, PROTECTED_FILE, STAMP_FILE, Stamp, store_json};
+use super::{
+    BASE_STORE, CHANGED_STORE, PROTECTED_FILE, RETAINED_FILE, STAMP_FILE, Stamp,
+    stat_retained_file, store_json, write_json,
+};
 use crate::free_space::measure_free_bytes;
 use crate::limits::{
     CONFLICT_COPY_CHUNK, CONFLICT_COPY_RETRY_SPACE, IMAGE_COPY_BASE_PER_CHANGE,
-    IMAGE_COPY_MIN_FREE, IMAGE_COPY_STATE_BYTES, IMAGE_COPY_TRACKED,
+    IMAGE_COPY_MIN_FREE, IMAGE_COPY_STATE_BYTES, IMAGE_COPY_TRACKED, LARGE_FILE_BASE_BYTES,
+    LARGE_FILE_BASE_STORES, LARGE_FILE_SPACE_DIVISOR,
 };
+use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::sys::{self, Sys};
 use parking_lot::Mutex;
-use rustix::fd::{BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, FlockOperation, OFlags, Stat, flock, fstat, fsync, unlinkat};
+use rustc_hash::{FxHashMap, FxHashSet};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{AtFlags, FlockOperation, OFlags, Stat, flock, fstat, fsync, linkat, unlinkat};
 use rustix::io::Errno;
 use std::io::ErrorKind;
-use std::sync::atomic::AtomicBool;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// A change that is about to be made to an image.
 #[derive(Clone, Copy)]
@@ -25,7 +32,48 @@ pub enum ImageChange<'a> {
     Erase(Range),
 }
 
-/// The writer of one conflict copy.
+/// The file whose blocks a tracker saves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Subject {
+    /// The file that currently has the name of the volume's image.
+    Volume,
+    /// A large file of a directory, under any name.
+    File { inode: u64 },
+}
+
+/// The totals of the large files of one conflict copy, which share its limits. Dropping a base
+/// store does not reduce them, so the cost of a copy to a busy secondary ends soon.
+#[derive(Default)]
+pub struct CopyUsage {
+    changed_bytes: AtomicU64,
+    base_bytes: AtomicU64,
+    /// The number of base stores that are not empty.
+    base_stores: AtomicU64,
+}
+
+/// A tracked large file.
+pub struct LiveFile {
+    /// Prevents the reuse of the inode number.
+    fd: OwnedFd,
+    inode: u64,
+    usage: Arc<CopyUsage>,
+}
+
+impl LiveFile {
+    /// Describes the open file `fd`, whose saved blocks count towards `usage`.
+    pub fn new(fd: OwnedFd, usage: Arc<CopyUsage>) -> Sys<LiveFile> {
+        let inode = fstat(&fd)?.st_ino;
+        Ok(LiveFile { fd, inode, usage })
+    }
+}
+
+impl Subject {
+    fn from_file(file: Option<&LiveFile>) -> Subject {
+        file.map_or(Subject::Volume, |file| Subject::File { inode: file.inode })
+    }
+}
+
+/// The writer of one image's part of a conflict copy.
 pub struct Tracker {
     id: String,
     copy_dir: OwnedFd,
@@ -38,6 +86,8 @@ pub struct Tracker {
     base: Option<BlockStore>,
     /// The latest run of consecutive changes.
     run: Range,
+    /// `None` for a volume.
+    file: Option<LiveFile>,
 }
 
 impl Tracker {
@@ -64,6 +114,24 @@ impl Tracker {
         Ok(tracker)
     }
 
+    /// Makes this the tracker of a large file instead of a volume.
+    pub fn for_file(mut self, file: LiveFile) -> Sys<Tracker> {
+        let base_bytes = match &self.base {
+            Some(base) if !base.is_empty()? => base.measure_bytes()?,
+            _ => 0,
+        };
+        let usage = &file.usage;
+        usage
+            .changed_bytes
+            .fetch_add(self.changed.measure_bytes()?, SeqCst);
+        usage.base_bytes.fetch_add(base_bytes, SeqCst);
+        usage
+            .base_stores
+            .fetch_add(u64::from(base_bytes > 0), SeqCst);
+        self.file = Some(file);
+        Ok(self)
+    }
+
     fn open(id: String, copy_dir: OwnedFd, size: u64) -> Sys<Tracker> {
         let size = size.checked_next_multiple_of(BLOCK).ok_or(Errno::FBIG)?;
         let is_valid =
@@ -80,7 +148,9 @@ impl Tracker {
         };
         let changed = BlockStore::open(&copy_dir, CHANGED_STORE, OFlags::RDWR)?;
         // The engine may have been killed between setting a bit and flushing it.
-        changed.flush()?;
+        if !protected.is_empty() {
+            changed.flush()?;
+        }
         Ok(Tracker {
             id,
             copy_dir,
@@ -92,6 +162,7 @@ impl Tracker {
             changed,
             base: None,
             run: (0, 0),
+            file: None,
         })
     }
 
@@ -134,7 +205,13 @@ impl Tracker {
     }
 
     fn drop_base(&mut self, reason: &str) {
-        if self.base.is_some() {
+        if self.base.is_some() && self.file.is_some() {
+            tracing::debug!(
+                id = self.id,
+                reason,
+                "a file of a conflict copy is now mixed"
+            );
+        } else if self.base.is_some() {
             tracing::warn!(
                 id = self.id,
                 reason,
@@ -149,16 +226,25 @@ impl Tracker {
     }
 
     fn is_needed(&self) -> bool {
-        let is_removed = fstat(self.changed.lock_file()).is_ok_and(|stat| stat.st_nlink == 0);
-        !is_removed && (self.base.is_some() || !self.protected.is_empty())
+        let is_unlinked = |fd| fstat(fd).is_ok_and(|stat| stat.st_nlink == 0);
+        let is_removed = is_unlinked(self.changed.lock_file())
+            || self
+                .file
+                .as_ref()
+                .is_some_and(|file| is_unlinked(file.fd.as_fd()));
+        !is_removed && self.is_saving()
     }
 
-    /// Fails with `ENOSPC` if `store` would occupy more space than it leaves free.
-    fn check_space(&self, store: &BlockStore, (from, to): Range) -> Sys<()> {
+    fn is_saving(&self) -> bool {
+        self.base.is_some() || !self.protected.is_empty()
+    }
+
+    /// Fails with `ENOSPC` if `used` bytes and a range would occupy more space than they leave free.
+    fn check_space(&self, used: u64, (from, to): Range) -> Sys<()> {
         let free = measure_free_bytes(&self.copy_dir)
             .unwrap_or(0)
             .saturating_sub(to - from);
-        let fits = (store.measure_bytes()? + (to - from)).max(IMAGE_COPY_MIN_FREE) <= free;
+        let fits = (used + (to - from)).max(IMAGE_COPY_MIN_FREE) <= free;
         fits.then_some(()).ok_or(Errno::NOSPC)
     }
 
@@ -204,8 +290,13 @@ impl Tracker {
             let start = start.max(from);
             if !self.changed.find_unsaved((start, end.min(to)))?.is_empty() {
                 let range = (start, end.min(to.saturating_add(ahead)));
-                self.check_space(&self.changed, range)?;
+                let before = self.changed.measure_bytes()?;
+                let total = self.file.as_ref().map(|file| &file.usage.changed_bytes);
+                self.check_space(total.map_or(before, |total| total.load(SeqCst)), range)?;
                 self.changed.save_durably(image, range)?;
+                if let Some(total) = total {
+                    total.fetch_add(self.changed.measure_bytes()?.saturating_sub(before), SeqCst);
+                }
             }
         }
         Ok(())
@@ -225,11 +316,68 @@ impl Tracker {
                 *allowance = allowance
                     .checked_sub(unsaved.1 - unsaved.0)
                     .ok_or(BaseError::LargeDiscard)?;
-                self.check_space(base, unsaved)?;
+                self.check_space(base.measure_bytes()?, unsaved)?;
+                self.count_base_blocks(base.is_empty()?, unsaved)?;
                 base.save(image, unsaved)?;
             }
         }
         Ok(())
+    }
+
+    /// Counts a range against the limits that the base stores of large files share.
+    fn count_base_blocks(&self, is_first: bool, (from, to): Range) -> Result<(), BaseError> {
+        let Some(LiveFile { usage, .. }) = &self.file else {
+            return Ok(());
+        };
+        let limit = LARGE_FILE_BASE_BYTES
+            .min(measure_free_bytes(&self.copy_dir)? / LARGE_FILE_SPACE_DIVISOR);
+        let has_store =
+            !is_first || usage.base_stores.fetch_add(1, SeqCst) < LARGE_FILE_BASE_STORES;
+        let fits =
+            has_store && usage.base_bytes.fetch_add(to - from, SeqCst) + (to - from) <= limit;
+        fits.then_some(()).ok_or(BaseError::Limit)
+    }
+
+    /// Records that the copy is exact while the image is unchanged. `volume` holds the attributes of
+    /// the volume's image.
+    fn record_stamp(&self, volume: Option<&Stat>) -> Sys<()> {
+        let Some(base) = &self.base else {
+            return Ok(());
+        };
+        if !base.is_empty()? {
+            base.flush()?;
+        }
+        match &self.file {
+            // A failover must not wait for a flush per file. A lost stamp only makes it mixed.
+            Some(file) => write_json(
+                &self.copy_dir,
+                STAMP_FILE,
+                &Stamp::from_stat(&fstat(&file.fd)?),
+            ),
+            None => store_json(
+                &self.copy_dir,
+                STAMP_FILE,
+                &Stamp::from_stat(volume.ok_or(Errno::NOENT)?),
+            ),
+        }
+    }
+
+    /// Preserves the protected ranges of a large file that is about to lose its last name.
+    fn retain_file(&mut self) -> Sys<()> {
+        let Some(file) = self.file.as_ref().filter(|_| !self.protected.is_empty()) else {
+            self.drop_base("the file was removed");
+            return Ok(());
+        };
+        let fd = rustix::io::dup(&file.fd)?;
+        let link = || linkat(&fd, c"", &self.copy_dir, RETAINED_FILE, AtFlags::EMPTY_PATH);
+        match retry_with_immutable_and_append_cleared(&[fd.as_fd()], link) {
+            Ok(()) | Err(Errno::EXIST) => fsync(&self.copy_dir),
+            // A project quota, for example, can forbid the link.
+            Err(_) => {
+                self.drop_base("the file was removed");
+                self.save(fd.as_fd(), ImageChange::Erase((0, u64::MAX)))
+            }
+        }
     }
 }
 
@@ -244,6 +392,8 @@ impl Drop for Tracker {
 enum BaseError {
     #[error("saving the data of a large discard would stall the application")]
     LargeDiscard,
+    #[error("too many blocks have been overwritten")]
+    Limit,
     #[error("cannot save an overwritten block within half of the free space: {0}")]
     System(#[from] Errno),
 }
@@ -256,11 +406,12 @@ fn align_range((from, to): Range, size: u64) -> Range {
     )
 }
 
-/// The trackers of one image, oldest first.
+/// The trackers of one replicated directory.
 #[derive(Default)]
 pub struct ImageTrackers {
-    /// No other lock is taken while this one is held.
-    trackers: Mutex<Vec<Tracker>>,
+    /// The trackers of each image, oldest first. Only the lock for changes of inode flags is taken
+    /// while this one is held.
+    trackers: Mutex<FxHashMap<Subject, Vec<Tracker>>>,
     is_active: AtomicBool,
     /// The error of the last protected block that could not be saved, and the free bytes then.
     failure: Mutex<Option<(Errno, u64)>>,
@@ -272,73 +423,95 @@ impl ImageTrackers {
         self.is_active.load(SeqCst)
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut Vec<Tracker>) -> T) -> T {
-        let mut trackers = self.trackers.lock();
+    fn update<T>(&self, subject: Subject, change: impl FnOnce(&mut Vec<Tracker>) -> T) -> T {
+        let mut all = self.trackers.lock();
+        let trackers = all.entry(subject).or_default();
         trackers.retain(Tracker::is_needed);
-        let result = change(&mut trackers);
+        let result = change(trackers);
         let exact = trackers.iter_mut().filter(|tracker| tracker.base.is_some());
         for tracker in exact.rev().skip(IMAGE_COPY_TRACKED) {
             tracker.drop_base("there are too many newer conflict copies");
         }
-        self.is_active.store(!trackers.is_empty(), SeqCst);
+        // An open descriptor would keep the space of a deleted file allocated.
+        trackers.retain(|tracker| tracker.file.is_none() || tracker.is_saving());
+        if trackers.is_empty() {
+            all.remove(&subject);
+        }
+        self.is_active.store(!all.is_empty(), SeqCst);
         result
+    }
+
+    /// Updates each image in turn, so that a concurrent change waits for at most one.
+    fn update_all(&self, mut change: impl FnMut(&mut Vec<Tracker>)) {
+        let subjects: Vec<Subject> = self.trackers.lock().keys().copied().collect();
+        for subject in subjects {
+            self.update(subject, &mut change);
+        }
     }
 
     /// Closes the files of removed conflict copies, which releases their space.
     pub fn close_removed(&self) {
         if self.is_active() {
-            self.update(|_| ());
+            self.update_all(|_| ());
         }
     }
 
     /// Activates the tracker of a new conflict copy.
     pub fn add(&self, tracker: Tracker) {
-        self.update(|trackers| trackers.push(tracker));
+        self.update(Subject::from_file(tracker.file.as_ref()), |trackers| {
+            trackers.push(tracker)
+        });
     }
 
     /// Activates the tracker of an existing copy of `size` bytes, unless it is active already.
     /// `image` holds the attributes of the live image, which must not change during the call.
-    pub fn resume(&self, id: &str, copy_dir: OwnedFd, size: u64, image: Option<&Stat>) -> Sys<()> {
-        self.update(|trackers| {
+    /// `file` is `None` for a volume.
+    pub fn resume(
+        &self,
+        id: &str,
+        copy_dir: OwnedFd,
+        size: u64,
+        image: Option<&Stat>,
+        file: Option<LiveFile>,
+    ) -> Sys<()> {
+        self.update(Subject::from_file(file.as_ref()), |trackers| {
             if trackers.iter().all(|tracker| tracker.id != id) {
                 let mut tracker = Tracker::open(id.to_owned(), copy_dir, size)?;
                 tracker.resume_base(image)?;
-                trackers.push(tracker);
+                trackers.push(match file {
+                    Some(file) => tracker.for_file(file)?,
+                    None => tracker,
+                });
             }
             Ok(())
         })
     }
 
-    /// Deactivates all trackers, and records that their copies are exact while the image keeps the
-    /// attributes `image`. No change may be in progress.
-    pub fn suspend(&self, image: Option<&Stat>) {
-        self.update(|trackers| {
+    /// Deactivates all trackers, and records that their copies are exact while the images are
+    /// unchanged. `volume` holds the attributes of the volume's image. No change may be in progress.
+    pub fn suspend(&self, volume: Option<&Stat>) {
+        self.update_all(|trackers| {
             for mut tracker in trackers.drain(..) {
-                let Some(base) = &tracker.base else { continue };
-                let recorded = base.flush().and_then(|()| {
-                    let stamp = Stamp::from_stat(image.ok_or(Errno::NOENT)?);
-                    store_json(&tracker.copy_dir, STAMP_FILE, &stamp)
-                });
-                if let Err(err) = recorded {
+                if let Err(err) = tracker.record_stamp(volume) {
                     tracker.drop_base(&format!("cannot flush the saved blocks: {err}"));
                 }
             }
         });
     }
 
-    /// Makes all active copies inexact, because the image changes in a way that is not intercepted.
+    /// Makes all active copies inexact, because an image changes in a way that is not intercepted.
     pub fn drop_bases(&self, reason: &str) {
-        self.update(|trackers| {
+        self.update_all(|trackers| {
             let exact = trackers.iter_mut().filter(|tracker| tracker.base.is_some());
             exact.for_each(|tracker| tracker.drop_base(reason));
         });
     }
 
-    /// Ends the protection of all ranges, because no unique data remains in the image or the
+    /// Ends the protection of all ranges, because no unique data remains in the images or the
     /// operator has waived it. No later change fails for the sake of these copies.
     pub fn end_protection(&self) {
         *self.failure.lock() = None;
-        self.update(|trackers| trackers.iter_mut().for_each(end_protection));
+        self.update_all(|trackers| trackers.iter_mut().for_each(end_protection));
     }
 
     /// Saves the protected ranges of the copy `id` now, and ends their protection. Changes may
@@ -366,7 +539,7 @@ impl ImageTrackers {
 
     fn with_tracker<T>(&self, id: &str, action: impl FnOnce(&mut Tracker) -> Sys<T>) -> Sys<T> {
         // The tracker is gone if the session has ended.
-        self.update(|trackers| {
+        self.update(Subject::Volume, |trackers| {
             action(
                 trackers
                     .iter_mut()
@@ -380,13 +553,18 @@ impl ImageTrackers {
     ///
     /// # Errors
     /// A protected block cannot be saved. The change must not be made.
-    pub fn save(&self, image: BorrowedFd<'_>, change: ImageChange<'_>) -> Sys<()> {
+    pub fn save(
+        &self,
+        subject: Subject,
+        image: BorrowedFd<'_>,
+        change: ImageChange<'_>,
+    ) -> Sys<()> {
         let save_all = |trackers: &mut Vec<Tracker>| {
             trackers
                 .iter_mut()
                 .try_for_each(|tracker| tracker.save(image, change))
         };
-        let result = self.update(|trackers| {
+        let result = self.update(subject, |trackers| {
             // A resync sends some data without comparing it first.
             if let ImageChange::Write { offset, data } = change
                 && trackers.iter().any(|tracker| !tracker.protected.is_empty())
@@ -409,9 +587,49 @@ impl ImageTrackers {
                 other => other,
             }
         });
-        result.inspect_err(|err| {
-            *self.failure.lock() = Some((*err, measure_free_bytes(image).unwrap_or(0)))
+        result.inspect_err(|err| self.record_failure(*err, image))
+    }
+
+    /// Preserves the unique data of a large file before its last name, which is in `dir`, is removed.
+    ///
+    /// # Errors
+    /// The data cannot be preserved. The name must not be removed.
+    pub fn retain_file(&self, dir: BorrowedFd<'_>, inode: u64) -> Sys<()> {
+        self.update(Subject::File { inode }, |trackers| {
+            trackers.iter_mut().try_for_each(Tracker::retain_file)
         })
+        .inspect_err(|err| self.record_failure(*err, dir))
+    }
+
+    /// Returns true if a conflict copy has taken over the file, which must then stay out of the tree.
+    pub fn is_retained(&self, inode: u64) -> bool {
+        self.is_active()
+            && self.update(Subject::File { inode }, |trackers| {
+                trackers
+                    .iter()
+                    .any(|tracker| stat_retained_file(&tracker.copy_dir).is_some())
+            })
+    }
+
+    /// Returns the inode numbers of the large files that may still hold unique data.
+    pub fn list_protected_files(&self) -> FxHashSet<u64> {
+        let all = self.trackers.lock();
+        let protected = all
+            .values()
+            .flatten()
+            .filter(|tracker| !tracker.protected.is_empty());
+        protected
+            .filter_map(|tracker| Some(tracker.file.as_ref()?.inode))
+            .collect()
+    }
+
+    fn record_failure(&self, err: Errno, file_system: BorrowedFd<'_>) {
+        *self.failure.lock() = Some((err, measure_free_bytes(file_system).unwrap_or(0)));
+    }
+
+    /// Returns true if [`ImageTrackers::check_last_failure`] has an error to repeat or to clear.
+    pub fn has_failed(&self) -> bool {
+        self.failure.lock().is_some()
     }
 
     /// Repeats the last error of [`ImageTrackers::save`], so that the next resync is reported as
@@ -433,7 +651,15 @@ impl ImageTrackers {
 
 fn end_protection(tracker: &mut Tracker) {
     tracker.protected.clear();
-    if let Err(err) = tracker.remove_file(PROTECTED_FILE) {
+    let removed = match tracker.file {
+        // A flush for each file would stall the session. If a power cut undoes the removal, the next
+        // resync merely saves more blocks, because the later stamp is lost too.
+        Some(_) => unlinkat(&tracker.copy_dir, PROTECTED_FILE, AtFlags::empty()),
+        None => tracker.remove_file(PROTECTED_FILE),
+    };
+    if let Err(err) = removed
+        && err != Errno::NOENT
+    {
         // The next session would protect the ranges again, and save newer blocks in their place.
         tracker.drop_base(&format!("cannot remove {PROTECTED_FILE}: {err}"));
     }

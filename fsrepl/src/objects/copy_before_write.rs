@@ -5,12 +5,14 @@
 //! Most of the time there is no snapshot and the checks are off, and each hook only reads atomic
 //! flags.
 
-use super::Objects;
+use super::flags::retry_with_immutable_and_append_cleared;
 use super::image::{open_image, stat_image};
-use crate::image_copy::ImageChange;
-use crate::sys::Sys;
+use super::trees::{open_file_or_dir, walk_tree};
+use super::{Kind, Objects};
+use crate::image_copy::{ImageChange, Subject};
+use crate::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, BorrowedFd};
-use rustix::fs::{OFlags, Stat};
+use rustix::fs::{AtFlags, OFlags, Stat, fstat, statat, unlinkat};
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -121,10 +123,59 @@ impl Objects {
     }
 
     fn save_image_blocks(&self, file: BorrowedFd<'_>, change: ImageChange<'_>) -> Sys<()> {
-        if self.image_trackers.is_active() && self.is_image(file)? {
-            self.image_trackers.save(file, change)?;
+        if !self.image_trackers.is_active() {
+            return Ok(());
         }
-        Ok(())
+        if self.is_image(file)? {
+            self.image_trackers.save(Subject::Volume, file, change)?;
+        }
+        let inode = fstat(file)?.st_ino;
+        self.image_trackers
+            .save(Subject::File { inode }, file, change)
+    }
+
+    /// Must be called before a resync deletes the entries of `parked`, except those in `skipped`.
+    /// Conflict copies take over the large files that have no other name.
+    pub fn retain_large_files(&self, parked: BorrowedFd<'_>, skipped: &[CString]) -> Sys<()> {
+        let protected = self.image_trackers.list_protected_files();
+        if protected.is_empty() {
+            return Ok(());
+        }
+        walk_tree(parked, |dir, name, path| {
+            if skipped
+                .iter()
+                .any(|entry| entry.as_bytes() == path.as_os_str().as_encoded_bytes())
+            {
+                return Ok(false);
+            }
+            let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+            if !protected.contains(&stat.st_ino) || self.image_trackers.is_retained(stat.st_ino) {
+                return Ok(Kind::from_mode(stat.st_mode) == Kind::Directory);
+            }
+            let file = open_file_or_dir(dir, name)?;
+            let fds: Vec<_> = file.iter().map(AsFd::as_fd).chain([dir]).collect();
+            self.snapshot_before_clearing_inode_flags(fds.iter().copied())?;
+            if stat.st_nlink > 1 {
+                // A name that awaits its deletion would hide the removal of the last other one.
+                self.snapshot_before_name_change(dir, name)?;
+                retry_with_immutable_and_append_cleared(&fds, || {
+                    unlinkat(dir, name, AtFlags::empty())
+                })?;
+            } else {
+                self.image_trackers.retain_file(dir, stat.st_ino)?;
+                self.forget_retained_file(stat.st_ino);
+            }
+            Ok(false)
+        })
+        .map_err(|err| to_errno(&err))
+    }
+
+    /// Removes the ID of a file that a conflict copy has taken over, so that no resync links it into
+    /// the tree again.
+    pub fn forget_retained_file(&self, inode: u64) {
+        if let Some(id) = self.table.find_by_inode(inode) {
+            self.record_removal(id, inode);
+        }
     }
 
     /// Must be called before a resync removes the image of a volume, which happens if the file was
@@ -136,7 +187,7 @@ impl Objects {
         })
     }
 
-    /// Stops saving the blocks of the image for conflict copies, which stay exact until it is
+    /// Stops saving blocks for conflict copies, which stay exact until their live files are
     /// modified. No operation may be applied until they are resumed.
     pub fn suspend_image_copies(&self) {
         if self.image_trackers.is_active() {
@@ -182,6 +233,9 @@ impl Objects {
     pub fn snapshot_before_removal(&self, dir: impl AsFd, name: &CStr, stat: &Stat) -> Sys<()> {
         self.check_ctime(&dir)?;
         self.check_entry_ctime(dir.as_fd(), name)?;
+        if self.image_trackers.is_active() && stat.st_nlink <= 1 {
+            self.image_trackers.retain_file(dir.as_fd(), stat.st_ino)?;
+        }
         self.with_snapshot(|writer| writer.save_before_last_unlink(dir.as_fd(), name, stat))
     }
 

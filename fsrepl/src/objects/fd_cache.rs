@@ -172,7 +172,7 @@ pub(super) struct DescriptorCache {
     count: AtomicUsize,
     /// The maximum number of cached descriptors, at most half of `RLIMIT_NOFILE`. The rest is left
     /// for operations in progress and for orphans.
-    limit: usize,
+    pub(super) limit: usize,
     /// The eviction queue, oldest first. Entries whose descriptor is no longer cached are skipped.
     /// The references are weak, so only the map and current users keep a descriptor open.
     eviction_queue: Mutex<VecDeque<Weak<OpenObject>>>,

@@ -113,6 +113,11 @@ impl Objects {
         self
     }
 
+    /// Returns the maximum number of cached descriptors. At least as many remain for other uses.
+    pub fn descriptor_limit(&self) -> usize {
+        self.descriptors.limit
+    }
+
     fn with_table(root: OwnedFd, table: Table, entry: Entry) -> Objects {
         table.insert(ObjectId::ROOT, entry);
         Objects {

@@ -243,7 +243,7 @@ impl Identity {
                 scope: previous,
                 session,
             } => ConflictCopy::Required {
-                scope: scope.max(previous),
+                scope: scope.union(previous),
                 session,
             },
             ConflictCopy::Waived => ConflictCopy::Waived,

@@ -3,6 +3,7 @@
 
 use crate::SCENARIO_TIMEOUT;
 use std::fs;
+use std::io::Write;
 use std::sync::Arc;
 use tests::cluster::MODULE;
 use tests::cluster::site::REACTION_TIMEOUT;
@@ -108,11 +109,48 @@ fn forced_promotion_of_damaged_copy_saves_lost_files_as_conflict_copy() {
         rig.boot(1);
         rig.run_operator_command(1, &["start", MODULE, "--no-wait"]);
         rig.site.wait_in_sync_with_primary(0);
+        let (code, text) = rig.site.nodes[1].try_run_cli(["status", "--check"]);
+        assert!(
+            code == Some(1) && text.contains("has conflict copies"),
+            "{text}"
+        );
         let copy = rig.list_conflict_copies(1).pop().expect("a conflict copy");
         for n in 0..FILES {
             let content = fs::read_to_string(copy.join(format!("tree/file{n}"))).ok();
             assert_eq!(content, Some(n.to_string()));
         }
+    });
+}
+
+#[test]
+fn conflict_copy_after_a_power_cut_of_both_nodes_is_not_a_warning() {
+    run_scenario("c-cache-both", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = setup_pair_with_unflushed_files(lab);
+        let mut file =
+            fs::File::create(rig.site.nodes[0].mounted_dir().join("large")).expect("create");
+        file.write_all(&vec![1; 20 << 20]).expect("write");
+        file.sync_all().expect("flush");
+        drop(file);
+        rig.cut_power(&[0, 1]);
+        (0..2).for_each(|node| rig.boot(node));
+        let node = &rig.site.nodes[0];
+        let status =
+            node.wait_for_status("in sync with a conflict copy", REACTION_TIMEOUT, |status| {
+                status["verdict"]["code"] == "in_sync" && status["kept"][0].is_object()
+            });
+        let (_, check) = node.try_run_cli(["status", "--check"]);
+        assert!(!check.contains("has conflict copies"), "{check}");
+        let text = node.run_cli(["status"]);
+        let (summary, information) = text.split_once("information:").expect(&text);
+        assert!(
+            summary.contains("unflushed writes may be missing"),
+            "{text}"
+        );
+        assert!(
+            information.contains("conflict copies from a power cut"),
+            "{text}"
+        );
+        assert_eq!(status["kept"][0]["large_files"]["exact"], 1, "{status}");
     });
 }
 

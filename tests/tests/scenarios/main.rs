@@ -7,6 +7,7 @@ mod ack_disk;
 mod ack_fsync;
 mod acl_aliases;
 mod cache_loss;
+mod conflict_blocks;
 mod conflict_copies;
 mod content_alone;
 mod degrade_and_return;

@@ -74,6 +74,7 @@ function conflictCopiesOnNode({ name, kept }, { node, reachable }) {
   const renderPart = (/** @type {Api.ConflictCopyInfo} */ part) => [
     h("p", {}, part.directory && `${part.directory}: `,
       h("strong", {}, t("amount", { files: part.files, size: formatSize(part.bytes) })), ", ", t(part.whole ? "kept_whole" : "kept_changed")),
+    part.large_files && h("p", { class: "quiet" }, t("kept_blocks", { files: part.large_files.count, exact: part.large_files.exact })),
     newestFiles(getDetails(name).conflictCopies?.find((other) => other.node === node && other.path === part.path)?.newest_files),
   ];
   const renderCopy = (/** @type {Api.ConflictCopyInfo[]} */ parts) => h("div", { class: "stack" },

@@ -516,6 +516,12 @@ pub struct ConflictCopyInfo {
     /// Set if the copy holds saved blocks of a volume instead of its image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageCopyInfo>,
+    /// Set if the copy holds only the saved blocks of some files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub large_files: Option<LargeFilesInfo>,
+    /// Whether the only known cause of the copy is that both nodes lost unflushed writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub after_power_cut: bool,
     pub path: PathBuf,
     /// The replicated directory that the conflict copy belongs to, if the module has several.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -527,6 +533,22 @@ pub struct ConflictCopyInfo {
     /// The module that the conflict copy belongs to. It is filled in by the client, not the engine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
+}
+
+impl ConflictCopyInfo {
+    /// Returns false for the expected result of a power cut, unless it is large and still growing.
+    pub fn needs_attention(&self) -> bool {
+        let is_growing = self.image.is_some_and(|image| image.exact);
+        !self.after_power_cut || is_growing && self.bytes > crate::limits::IMAGE_COPY_WARNING_BYTES
+    }
+}
+
+/// The files that an export reassembles from a conflict copy and the live directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LargeFilesInfo {
+    pub count: u64,
+    /// The number that can still be reproduced exactly. The others are mixed with newer blocks.
+    pub exact: u64,
 }
 
 /// The image that an export reassembles from a conflict copy and the live volume.
@@ -618,6 +640,10 @@ pub struct ExportResponse {
     /// The exported images of volumes that may contain blocks that are newer than the copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mixed_images: Vec<PathBuf>,
+    /// The exported large files whose unsaved blocks may be newer than the copy, or zero. The paths
+    /// are relative to `to`, and for display only.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mixed_files: Vec<String>,
 }
 
 /// The response to [`Request::KeptRemove`].

@@ -2,15 +2,15 @@
 //! engine and on a directory without one.
 
 use super::api::{
-    ConflictCopies, ConflictCopyInfo, DataAtRisk, ExportResponse, ImageCopyInfo, MergeResponses,
-    PendingCopy, RemoveResponse, Request, SCHEMA, encode_response,
+    ConflictCopies, ConflictCopyInfo, DataAtRisk, ExportResponse, ImageCopyInfo, LargeFilesInfo,
+    MergeResponses, PendingCopy, RemoveResponse, Request, SCHEMA, encode_response,
 };
 use crate::apply::META_DIR;
 use crate::conflict_copy::{self, Manifest, MoveStage, copy};
 use crate::engine::options::DirectoryOptions;
 use crate::engine::records::consistency;
 use crate::identity::{IdentityStore, Location};
-use crate::limits::MAX_REPORTED_CONFLICT_COPIES;
+use crate::limits::{LARGE_FILE_COUNT, MAX_REPORTED_CONFLICT_COPIES};
 use crate::objects::credentials;
 use crate::objects::trees::remove_tree;
 use fsrepl_types::identity::Identity;
@@ -58,11 +58,24 @@ pub(crate) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInf
         newest_files: tree.newest_files,
         whole: tree.whole,
         moving: tree.moving,
+        after_power_cut: tree.after_power_cut,
         ..ConflictCopyInfo::default()
     };
     let describe = |manifest: Manifest| {
         let image_size = manifest.image_size;
+        let large_files = manifest.large_files;
+        let (bytes, exact) = conflict_copy::measure_large_files(meta_dir.as_fd(), &manifest);
         let mut info = to_status(manifest);
+        if let Some(count) = large_files {
+            info.large_files = Some(LargeFilesInfo {
+                count: count as u64,
+                exact: exact as u64,
+            });
+            info.bytes = info.bytes.saturating_add(bytes);
+            info.whole &= exact == count;
+            // The tree alone lacks these files.
+            info.path.pop();
+        }
         if let Some(size) = image_size {
             let blocks = conflict_copy::open_saved_blocks(meta_dir.as_fd(), &info.id);
             let (exact, bytes) =
@@ -423,8 +436,8 @@ pub(crate) fn export_copy(
         rustix::fs::fchmod(&target_dir, Mode::from_raw_mode(0o755))
             .map_err(|err| refused(err.to_string()))?;
     }
-    let mixed_images =
-        export_parts(&mut parts, target_dir.as_fd(), has_several).map_err(|err| {
+    let (mixed_images, mixed_files) = export_parts(&mut parts, target_dir.as_fd(), has_several)
+        .map_err(|err| {
             for name in copy::list_names(target_dir.as_fd())
                 .unwrap_or_default()
                 .into_iter()
@@ -456,6 +469,11 @@ pub(crate) fn export_copy(
         partial_directories: Vec::new(),
         missing_directories: Vec::new(),
         mixed_images: mixed_images.iter().map(|path| to.join(path)).collect(),
+        mixed_files: mixed_files
+            .iter()
+            .take(LARGE_FILE_COUNT)
+            .map(|path| conflict_copy::sanitize_path(path))
+            .collect(),
     };
     for location in locations.iter().filter(|_| has_several) {
         let name = &location.options.name;
@@ -472,13 +490,13 @@ pub(crate) fn export_copy(
 }
 
 /// Copies each part into the empty directory `to`, or into a new subdirectory of it. Returns the
-/// relative paths of the mixed images, whose parts no longer count as whole.
+/// relative paths of the mixed images and the mixed files, whose parts no longer count as whole.
 fn export_parts(
     parts: &mut [CopyPart<'_>],
     to: BorrowedFd<'_>,
     needs_subdirectories: bool,
-) -> Result<Vec<PathBuf>, copy::CopyError> {
-    let mut mixed_images = Vec::new();
+) -> Result<(Vec<PathBuf>, Vec<PathBuf>), copy::CopyError> {
+    let (mut mixed_images, mut mixed_files) = (Vec::new(), Vec::new());
     for part in parts {
         let subdirectory = if needs_subdirectories {
             let name = part.subdirectory_name();
@@ -496,13 +514,14 @@ fn export_parts(
         // The part is absent only if it was removed during the export.
         let exported = conflict_copy::export_copy(part.meta_dir, &part.info.id, target)?
             .ok_or(Errno::NOENT)?;
+        part.info.whole &= !exported.has_mixed_image && exported.mixed_files.is_empty();
+        let parent = PathBuf::from_iter(needs_subdirectories.then(|| part.subdirectory_name()));
+        mixed_files.extend(exported.mixed_files.iter().map(|path| parent.join(path)));
         if exported.has_mixed_image {
-            part.info.whole = false;
-            let parent = PathBuf::from_iter(needs_subdirectories.then(|| part.subdirectory_name()));
             mixed_images.push(parent.join(conflict_copy::MIXED_IMAGE_FILE));
         }
     }
-    Ok(mixed_images)
+    Ok((mixed_images, mixed_files))
 }
 
 #[cfg(test)]

@@ -699,6 +699,7 @@ impl ResyncTarget {
         let same_kind = stat.st_mode & libc::S_IFMT == create.mode & libc::S_IFMT;
         if !same_kind
             || stat.st_dev != objects.table.device()
+            || objects.image_trackers.is_retained(stat.st_ino)
             || id_of_entry(objects, dir.as_fd(), path, stat.st_ino).is_some()
         {
             return Ok(false);
@@ -874,6 +875,10 @@ impl ResyncTarget {
     /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
     /// are objects that the primary does not have.
     fn delete_set_aside_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+        with_context(
+            "saving overwritten data",
+            objects.retain_large_files(self.parked.as_fd(), &self.purger.in_progress),
+        )?;
         let mut names = with_context("deleting outdated files", list_names(&self.parked))?;
         names.retain(|name| !self.purger.in_progress.contains(name));
         if names.is_empty() {

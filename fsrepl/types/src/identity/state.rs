@@ -338,8 +338,8 @@ pub enum ConflictCopy {
     Waived,
 }
 
-/// The least that a conflict copy must contain. Later variants include earlier ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The least that a conflict copy must contain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConflictScope {
     /// The objects that are dirty in the local activity log.
@@ -349,6 +349,20 @@ pub enum ConflictScope {
     ChangesOfBoth,
     /// The whole directory, because the local activity log does not record every difference.
     Everything,
+    /// The regions that were being written when both nodes of an in-sync pair lost power.
+    Unflushed,
+}
+
+impl ConflictScope {
+    /// Returns the smallest scope that includes both.
+    #[must_use]
+    pub fn union(self, other: ConflictScope) -> ConflictScope {
+        match (self, other) {
+            _ if self == other => self,
+            (Self::Everything, _) | (_, Self::Everything) => Self::Everything,
+            _ => Self::ChangesOfBoth,
+        }
+    }
 }
 
 #[cfg(test)]

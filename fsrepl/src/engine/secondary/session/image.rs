@@ -1,4 +1,4 @@
-//! Prepares the image of a volume for a session, and records its state afterwards (ADR 83).
+//! Prepares volumes and large files for a session, and records their state afterwards (ADR 83).
 
 use super::directory::CopyAttempt;
 use super::error::ResyncBlocked;
@@ -8,24 +8,28 @@ use crate::limits::SESSION_CLOSE_TIMEOUT;
 use crate::objects::{MODIFIED_OUT_OF_BAND, Objects};
 
 impl Secondary {
-    /// Activates the conflict copies of a volume, and reserves the space of a thick one.
+    /// Activates the conflict copies that save blocks, and reserves the space of a thick volume.
     pub(super) fn prepare_image(
         &self,
         directory: &SecondaryDirectory,
         admitted: &AdmittedDirectory,
         objects: &Objects,
     ) -> Result<(), ResyncBlocked> {
-        if objects.provisioning().is_none() {
-            return Ok(());
-        }
+        let is_volume = objects.provisioning().is_some();
         // A copy that the primary has requested may have been suspended before it is listed.
-        let _request_guard = (directory
-            .preserved_request
-            .try_lock_for(SESSION_CLOSE_TIMEOUT))
-        .ok_or(ResyncBlocked::MoreToCopy)?;
+        let lock_request = || {
+            let guard = directory
+                .preserved_request
+                .try_lock_for(SESSION_CLOSE_TIMEOUT);
+            guard.ok_or(ResyncBlocked::MoreToCopy)
+        };
+        let _request_guard = is_volume.then(lock_request).transpose()?;
         let resumed = conflict_copy::resume_image_copies(objects, &directory.meta_dir);
         if matches!(*directory.copy_attempt.lock(), CopyAttempt::Waived) {
             objects.image_trackers.end_protection();
+        }
+        if !is_volume && resumed.is_ok() && !objects.image_trackers.has_failed() {
+            return Ok(());
         }
         self.attempt_conflict_copy(directory, || {
             resumed?;

@@ -11,7 +11,7 @@ use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
 use crate::objects::Objects;
 use crate::replica::Compare;
 use crate::replica::secondary::{RecordError, Session};
-use fsrepl_types::identity::{ConflictCopy, ConflictScope};
+use fsrepl_types::identity::{ConflictCopy, ConflictScope, Identity, Role};
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,6 +28,7 @@ impl Secondary {
         admitted: &[AdmittedDirectory],
     ) -> Result<(), ResyncBlocked> {
         let identity = self.identity().ok_or(RecordError::NotAReplica)?;
+        let boot = boot_id().unwrap_or_default();
         let fulfilled = identity.conflict_copy;
         match fulfilled {
             // A scan recorded this after the admission, and may not have marked its findings dirty
@@ -45,15 +46,28 @@ impl Secondary {
                     |copy| copy.session == Some(number),
                 );
                 for (directory, admitted) in self.directories.iter().zip(admitted) {
+                    let after_power_cut =
+                        scope == ConflictScope::Unflushed && admitted.compare == Compare::Changed;
                     let provenance = Provenance {
                         shared_id: Some(&id),
                         generation: identity.current,
                         session: Some(number),
-                        reason: "this node had data that the primary lacks",
+                        after_power_cut,
+                        reason: if after_power_cut {
+                            "both nodes lost power, and their unflushed writes may differ"
+                        } else {
+                            "this node had data that the primary lacks"
+                        },
                     };
                     let objects = &session.directories()[directory.index].objects;
                     self.attempt_conflict_copy(directory, || {
-                        directory.write_conflict_copy(objects, admitted, scope, provenance)?;
+                        directory.write_conflict_copy(
+                            objects,
+                            admitted,
+                            (&identity, &boot),
+                            scope,
+                            provenance,
+                        )?;
                         Ok(crate::faults::inject_disk_fault_at("conflict-copy-made")?)
                     })?;
                 }
@@ -62,7 +76,6 @@ impl Secondary {
             // An operator waived the conflict copy after this session had been admitted.
             ConflictCopy::NotRequired | ConflictCopy::Waived => {}
         }
-        let boot = boot_id().unwrap_or_default();
         let mut may_apply = false;
         self.update_identity(|identity| {
             if identity.conflict_copy == fulfilled {
@@ -164,6 +177,7 @@ impl SecondaryDirectory {
         &self,
         objects: &Objects,
         admitted: &AdmittedDirectory,
+        (identity, boot): (&Identity, &str),
         scope: ConflictScope,
         provenance: Provenance<'_>,
     ) -> io::Result<()> {
@@ -188,7 +202,10 @@ impl SecondaryDirectory {
         }
         let mut dirty = match scope {
             ConflictScope::Changes => self.activity_log.dirty_regions(),
-            ConflictScope::ChangesOfBoth => {
+            ConflictScope::Unflushed if identity.state.role() == Role::Primary => {
+                self.activity_log.dirty_regions()
+            }
+            ConflictScope::Unflushed | ConflictScope::ChangesOfBoth => {
                 self.activity_log.dirty_regions().union(&admitted.dirty)
             }
             ConflictScope::Everything => DirtySet::everything(),
@@ -196,15 +213,19 @@ impl SecondaryDirectory {
         if !conflict_copy::has_dirty_objects(objects, &dirty) {
             return Ok(());
         }
-        // If this replica has diverged, copy the complete tree if it fits, because an application
-        // can start on that but not on single files. That is too costly after an ordinary crash,
-        // where only unflushed writes differ.
-        let budget = Budget::from_free_space(&self.root)?;
-        if scope == ConflictScope::Changes
-            && objects.provisioning().is_none()
-            && conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget)?
-        {
-            dirty = DirtySet::everything();
+        let mut budget = Budget::from_free_space(&self.root)?;
+        let is_cache_lost =
+            scope == ConflictScope::ChangesOfBoth || identity.has_lost_page_cache(boot);
+        let fits = || conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget);
+        match scope {
+            _ if objects.provisioning().is_some() => {}
+            ConflictScope::Unflushed => budget.defer_large_files(objects)?,
+            // This replica has diverged. An application can start on the complete tree, but not on
+            // single files.
+            ConflictScope::Changes if fits()? => dirty = DirtySet::everything(),
+            // More than unflushed writes may differ, so whole files are preferred if they fit.
+            _ if is_cache_lost && !fits()? => budget.defer_large_files(objects)?,
+            _ => {}
         }
         let copy = conflict_copy::save_changes_as_conflict_copy(
             objects,
@@ -213,7 +234,13 @@ impl SecondaryDirectory {
             provenance,
             budget,
         )?;
-        if let Some(tree) = copy {
+        if let Some(tree) = copy.as_ref().filter(|tree| tree.after_power_cut) {
+            tracing::info!(
+                id = tree.id,
+                files = tree.files,
+                "made a conflict copy of the last writes before a power cut; see `understudy kept`"
+            );
+        } else if let Some(tree) = copy {
             tracing::warn!(
                 id = tree.id,
                 files = tree.files,

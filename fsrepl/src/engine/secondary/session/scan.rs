@@ -149,6 +149,7 @@ impl Secondary {
                 shared_id: None,
                 generation: Uuid::nil(),
                 session: None,
+                after_power_cut: false,
                 reason: "these files were modified while replication was stopped, and the resync \
                      reverted them",
             };
