@@ -108,9 +108,6 @@ pub const COMPARE_BLOCK: usize = 64 * 1024;
 /// The size of a sub-block of [`COMPARE_BLOCK`]: the smallest unit that is sent when content
 /// differs.
 pub const COMPARE_FINE: usize = 4 * 1024;
-/// Maximum bytes handled by one `copy_file_range` request. The kernel sends another request for the
-/// rest.
-pub const COPY_CHUNK: usize = 4 * 1024 * 1024;
 /// Bytes of directory entries read at a time.
 pub const DIRECTORY_BUFFER: usize = 16 * 1024;
 

@@ -122,6 +122,20 @@ impl<'a> Op<'a> {
         }
     }
 
+    /// Creates an FSYNC without [`STABLE`]. It flushes nothing, and completes once the secondary has
+    /// applied all earlier operations.
+    pub fn barrier(object: ObjectId) -> Op<'a> {
+        Op {
+            flags: VARIANT,
+            ..Op::new(kind::FSYNC, object)
+        }
+    }
+
+    /// Returns true if this is an [`Op::barrier`].
+    pub fn is_barrier(&self) -> bool {
+        self.kind == kind::FSYNC && self.flags & STABLE == 0
+    }
+
     /// Returns the size in bytes of the header, body and payload.
     pub fn size(&self) -> u64 {
         (size_of::<fsrepl_net::wire::Header>() + self.body.len() + self.payload.len()) as u64

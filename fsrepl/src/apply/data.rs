@@ -1,28 +1,26 @@
-//! Operations on file content: read, write, fallocate, seek, copy and fsync.
-//!
-//! An fsync writes any deferred mtime, sends FSYNC under the object's lock, releases the lock, and
-//! flushes locally while the secondary does the same. `split_callback_to_await_both` replies when both halves
-//! have finished, with the first error.
+//! Operations on file content: read, write, fallocate and seek.
 
+use super::flush::LocalFlush;
 use super::image::WritePlan;
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Timestamp};
-use crate::limits::{COPY_CHUNK, MAX_STAGED_RENAME_BYTES};
-use crate::objects::{Kind, OpenObject, credentials, mtime};
+use crate::limits::{FUSE_MAX_WRITE, MAX_STAGED_RENAME_BYTES};
+use crate::objects::{FlushKind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
 use crate::sys::{self, Sys};
 use fsrepl_types::report::EngineReason;
-use parking_lot::Mutex;
 use rustix::fd::AsFd;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::Arc;
 
-#[derive(Clone, Copy, Debug)]
-pub struct FilePosition {
-    /// The source or destination file.
-    pub id: ObjectId,
-    pub offset: u64,
+/// What a write must do in addition to storing its data.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteOptions {
+    /// True if the kernel requests that the set-ID bits be cleared.
+    pub kill_suidgid: bool,
+    /// The flush that must precede the acknowledgement.
+    pub flush: Option<FlushKind>,
 }
 
 impl ReplicatedDir {
@@ -56,8 +54,8 @@ impl ReplicatedDir {
         align > 1 && (offset | length) & (align - 1) != 0
     }
 
-    /// Writes `data` at `offset` and passes the number of bytes written to `done`. `kill_suidgid`
-    /// is true if the kernel requests that the set-ID bits be cleared.
+    /// Writes `data` at `offset` and passes the number of bytes written to `done`. If the write
+    /// is synchronous, the caller must pass the result to [`Self::finish_flush`].
     ///
     /// All steps run in the caller's thread under the object's lock, so both nodes apply the
     /// changes to one file in the same order:
@@ -73,20 +71,22 @@ impl ReplicatedDir {
     ///
     /// `done` is the acknowledgement. It runs either here, under the object's lock, or in the
     /// thread that reads the secondary's acknowledgements, so it must not take an object lock.
+    #[must_use]
     pub fn write(
         &self,
         caller: Caller,
         id: ObjectId,
         offset: u64,
         data: &[u8],
-        kill_suidgid: bool,
+        options: WriteOptions,
         done: impl FnOnce(Sys<u32>) + Send + 'static,
-    ) {
+    ) -> Option<LocalFlush> {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
         let plan = (self.image.as_ref()).map_or_else(WritePlan::default, |image| {
             image.plan_write(offset, data.len() as u64)
         });
+        let mut local_flush = None;
         match self.write_local(caller, id, offset, data, plan, &tracked) {
             Err(err) => self.replicate_attrs_after_failure(
                 id,
@@ -98,7 +98,8 @@ impl ReplicatedDir {
                 let modified_at = self.compute_mtime_after_write(id, &file);
                 let complete: Completion =
                     Box::new(move |result| done(result.map(|()| written as u32)));
-                let complete = self.flush_if_disk_ack_mode(&file, complete);
+                let (complete, flush) =
+                    self.prepare_write_flush(&file, guard.change_count(), options.flush, complete);
                 let build_op = |resync_epoch: Option<u32>| {
                     let sent =
                         self.count_write_bytes_to_replicate(resync_epoch, id, offset, written)?;
@@ -116,9 +117,10 @@ impl ReplicatedDir {
                 let seq =
                     self.submit_op_with_payload(self.is_unreplicated(id), complete, &build_op);
                 tracked.finish(seq);
-                if kill_suidgid && had_set_id {
+                if options.kill_suidgid && had_set_id {
                     self.send_owner_and_mode(id, &file);
                 }
+                local_flush = flush.and_then(|(kind, done)| self.begin_flush(file, kind, done));
             }
         }
         drop(guard);
@@ -128,6 +130,7 @@ impl ReplicatedDir {
         {
             image.start_writeback(&file);
         }
+        local_flush
     }
 
     /// Returns how many leading bytes of a write must be replicated, or `None` if nothing is sent.
@@ -210,27 +213,6 @@ impl ReplicatedDir {
         self.objects.times.advance_mtime(id, kernel)
     }
 
-    /// In `ack = disk` mode, flushes the object locally and returns a callback that also reports a
-    /// flush error. Returns `done` unchanged in other modes and for excluded objects.
-    pub(super) fn flush_if_disk_ack_mode(
-        &self,
-        file: &Arc<OpenObject>,
-        done: Completion,
-    ) -> Completion {
-        if !self
-            .sink
-            .as_ref()
-            .is_some_and(|sink| sink.acks_are_durable())
-            || self.objects.table.is_excluded(file.id)
-        {
-            return done;
-        }
-        // Flush before sending, with the object's lock held. This is simple, and `ack = disk` waits
-        // for both disks anyway.
-        let flushed = flush_object(file, false);
-        Box::new(move |result| done(result.and(flushed)))
-    }
-
     /// Replicates the current owner and mode after the kernel may have cleared the set-ID bits.
     fn send_owner_and_mode(&self, id: ObjectId, file: &Arc<OpenObject>) {
         let Ok(mut stat) = rustix::fs::fstat(&**file) else {
@@ -276,52 +258,6 @@ impl ReplicatedDir {
                 })
         });
         tracked.finish(seq);
-    }
-
-    /// Flushes one object on both nodes concurrently. `done` runs when both flushes have completed.
-    pub fn fsync(
-        &self,
-        id: ObjectId,
-        mut data_only: bool,
-        done: impl FnOnce(Sys<()>) + Send + 'static,
-    ) {
-        let guard = self.objects.locks.lock_one(id);
-        let file = match self.objects.get_or_open(id) {
-            Ok(file) => file,
-            Err(err) => return done(Err(err)),
-        };
-        if let Some(image) = &self.image
-            && file.kind == Kind::File
-        {
-            // A loop device always requests a full fsync. The volume does not depend on the image's
-            // timestamps, which would cost a journal commit on both nodes.
-            data_only = true;
-            image.record_flush();
-        }
-        if !data_only && let Err(err) = self.objects.write_mtime_locked(id) {
-            return done(Err(err));
-        }
-        let is_local = self.is_unreplicated(id);
-        if is_local {
-            self.objects
-                .table
-                .update(id, |entry| entry.flushed_locally = true);
-        }
-        let (local_done, remote_done) = split_callback_to_await_both(Box::new(done));
-        self.submit_op(is_local, remote_done, |resync_epoch| {
-            let flags = op::STABLE | if data_only { op::VARIANT } else { 0 };
-            resync_epoch.is_none().then(|| Op {
-                flags,
-                ..Op::new(kind::FSYNC, id)
-            })
-        });
-        drop(guard);
-        let flushed = flush_object(&file, data_only);
-        if let Err(err) = flushed {
-            tracing::error!(object_id = %id, %err, "failed to flush a file to the local disk");
-            self.report_disk_error();
-        }
-        local_done(flushed);
     }
 
     /// Performs fallocate(2) in any mode that the backing file system supports.
@@ -449,7 +385,7 @@ impl ReplicatedDir {
                 continue;
             }
             let data_end = sys::find_next_hole(&*file, offset)?.min(end);
-            let length = (data_end - offset).min(COPY_CHUNK as u64);
+            let length = (data_end - offset).min(FUSE_MAX_WRITE as u64);
             if length == 0 || length > budget {
                 return Ok(false);
             }
@@ -472,96 +408,6 @@ impl ReplicatedDir {
     pub fn seek(&self, id: ObjectId, offset: i64, whence: i32) -> Sys<i64> {
         sys::seek_data_or_hole(self.objects.get_or_open(id)?.as_fd(), offset, whence)
     }
-
-    /// Copies up to `COPY_CHUNK` bytes locally with copy_file_range(2), and replicates the copied
-    /// data as a write. Passes the number of bytes copied to `done`.
-    pub fn copy_range(
-        &self,
-        caller: Caller,
-        from: FilePosition,
-        to: FilePosition,
-        length: u64,
-        done: impl FnOnce(Sys<u32>) + Send + 'static,
-    ) {
-        let guard = self.objects.locks.lock_many(&[from.id, to.id]);
-        let tracked = self.begin_op();
-        match self.copy_local(
-            caller.with_missing_ids_from_process(),
-            from,
-            to,
-            length,
-            &tracked,
-        ) {
-            Err(err) => self.replicate_attrs_after_failure(
-                to.id,
-                tracked,
-                err,
-                Box::new(move |_| done(Err(err))),
-            ),
-            Ok((file, data)) => {
-                let modified_at = self.compute_mtime_after_write(to.id, &file);
-                let copied = data.len() as u32;
-                let complete = self.flush_if_disk_ack_mode(
-                    &file,
-                    Box::new(move |result| done(result.map(|()| copied))),
-                );
-                let build_op = |resync_epoch: Option<u32>| {
-                    let sent = self
-                        .count_write_bytes_to_replicate(resync_epoch, to.id, to.offset, data.len())
-                        .filter(|sent| *sent > 0)?;
-                    Some(Op {
-                        offset: to.offset,
-                        payload: &data[..sent],
-                        ..Op::new(kind::WRITE, to.id).with_mtime(modified_at)
-                    })
-                };
-                let seq =
-                    self.submit_op_with_payload(self.is_unreplicated(to.id), complete, &build_op);
-                tracked.finish(seq);
-            }
-        }
-        drop(guard);
-    }
-
-    fn copy_local(
-        &self,
-        caller: Caller,
-        from: FilePosition,
-        to: FilePosition,
-        length: u64,
-        tracked: &TrackedOp<'_>,
-    ) -> Sys<(Arc<OpenObject>, Vec<u8>)> {
-        let (source, target) = (
-            self.objects.get_or_open(from.id)?,
-            self.objects.get_or_open(to.id)?,
-        );
-        let length = (length as usize).min(COPY_CHUNK);
-        let length = self.peer_limits.limit_write(to.offset, length)?;
-        let fd = target.writable_fd()?;
-        tracked.mark_extent_dirty(to.id, to.offset, length as u64)?;
-        let (mut off_in, mut off_out) = (from.offset, to.offset);
-        let copied = credentials::with_caller_credentials(
-            caller.uid,
-            caller.gid,
-            caller.pid,
-            &target,
-            || {
-                rustix::fs::copy_file_range(
-                    &*source,
-                    Some(&mut off_in),
-                    fd,
-                    Some(&mut off_out),
-                    length,
-                )
-            },
-        )?;
-        let mut data = vec![0; copied];
-        if self.sink.is_some() {
-            let bytes_read = self.read(to.id, to.offset, &mut data)?;
-            data.truncate(bytes_read);
-        }
-        Ok((target, data))
-    }
 }
 
 /// Returns true if fallocate(2) in this mode shifts all data after its offset.
@@ -577,44 +423,4 @@ pub(crate) fn failed_fallocate_may_have_zeroed(mode: i32, err: Errno) -> bool {
             err,
             Errno::NOSPC | Errno::DQUOT | Errno::IO | Errno::NOMEM | Errno::INTR
         )
-}
-
-/// Calls fdatasync(2) if `data_only` is set, and fsync(2) otherwise.
-pub(crate) fn flush_object(file: &OpenObject, data_only: bool) -> Sys<()> {
-    let fd = file.as_fd();
-    if data_only {
-        rustix::fs::fdatasync(fd)
-    } else {
-        rustix::fs::fsync(fd)
-    }
-}
-
-/// Splits a completion callback in two. `done` runs once both halves have been called, and receives
-/// the first error.
-pub(super) fn split_callback_to_await_both(done: Completion) -> (Completion, Completion) {
-    struct SplitCompletion {
-        done: Option<Completion>,
-        error: Option<Errno>,
-        remaining: u8,
-    }
-    let shared = Arc::new(Mutex::new(SplitCompletion {
-        done: Some(done),
-        error: None,
-        remaining: 2,
-    }));
-    let half = |shared: Arc<Mutex<SplitCompletion>>| -> Completion {
-        Box::new(move |result: Sys<()>| {
-            let mut halves = shared.lock();
-            halves.error = halves.error.or(result.err());
-            halves.remaining -= 1;
-            if halves.remaining == 0
-                && let Some(done) = halves.done.take()
-            {
-                let outcome = halves.error.map_or(Ok(()), Err);
-                drop(halves);
-                done(outcome);
-            }
-        })
-    };
-    (half(shared.clone()), half(shared))
 }

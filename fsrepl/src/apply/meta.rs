@@ -377,6 +377,7 @@ impl ReplicatedDir {
             self.objects.write_mtime_locked(id)?;
             credentials::switch_to_root();
             sys::inode_flags_ioctl(object.as_fd(), call, &mut data)?;
+            object.invalidate_cached_flags();
             // The append-only and immutable flags restrict how the file can be opened, so close the
             // cached descriptor.
             if !self.objects.is_orphan(id) {

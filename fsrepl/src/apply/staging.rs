@@ -8,7 +8,7 @@
 //! the resync sends the content. The caller marks the file and its directory in the activity log
 //! before it creates the name, so the next resync repairs an interrupted transfer.
 
-use super::data::split_callback_to_await_both;
+use super::flush::split_callback_to_await_both;
 use super::meta::{self, build_create_message};
 use super::read_xattrs;
 use super::volume::{Completion, ReplicatedDir};

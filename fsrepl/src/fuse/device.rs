@@ -8,10 +8,11 @@ use super::attr::{
 use super::invalidate::{Invalidator, Pages};
 use super::{Bridge, Transfer};
 use crate::apply::{
-    Caller, FilePosition, NewObject, ObjectStat, SetAttrRequest, failed_fallocate_may_have_zeroed,
+    Caller, NewObject, ObjectStat, SetAttrRequest, failed_fallocate_may_have_zeroed,
 };
 use crate::id::ObjectId;
 use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL, LINK_THREADS};
+use crate::objects::FlushKind;
 use crate::sys::Sys;
 use crossbeam::channel::{Sender, TrySendError, bounded};
 use fuser::{
@@ -110,6 +111,21 @@ fn build_io_params(
         direct,
         // The kernel sets a lock owner only if the transfer bypasses the page cache.
         bypasses_cache: direct && owner.is_some(),
+    }
+}
+
+/// Returns the flush that a WRITE request must perform itself. `flags` includes the effect of
+/// `RWF_SYNC` and `RWF_DSYNC`.
+///
+/// The kernel sends one FSYNC after all requests of a buffered write. It sends none after an
+/// asynchronous direct write, which looks the same as a blocking one.
+fn select_write_flush(flags: OpenFlags, owner: Option<LockOwner>) -> Option<FlushKind> {
+    // `fcntl` can clear `O_DIRECT` while a direct write is being submitted.
+    let is_direct = flags.0 & libc::O_DIRECT != 0 || owner.is_some();
+    match flags.0 & libc::O_SYNC {
+        0 => None,
+        libc::O_DSYNC => is_direct.then_some(FlushKind::Data),
+        _ => is_direct.then_some(FlushKind::Full),
     }
 }
 
@@ -588,7 +604,11 @@ impl Filesystem for Device {
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let bridge = self.bridge.clone();
         let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
+        let flush = select_write_flush(flags, owner);
+        // Like an `fsync`, a synchronous write stays pending until both nodes have flushed.
+        let pending = flush.map(|_| REQUESTS.begin_request());
         let done = move |result| {
+            drop(pending);
             if is_writeback {
                 // Do not invalidate the cached pages: after a failed writeback, they are the only
                 // copy of the data.
@@ -611,7 +631,14 @@ impl Filesystem for Device {
             }
         };
         self.run_mutating_request(request, ino, |bridge| {
-            bridge.write(identify_caller(request), target, data, write_flags, done)
+            let caller = identify_caller(request);
+            if let Some(local) = bridge.write(caller, target, data, write_flags, flush, done) {
+                let (replicated_dir, span) =
+                    (bridge.replicated_dir.clone(), tracing::Span::current());
+                self.flushers.run(Box::new(move || {
+                    span.in_scope(|| replicated_dir.finish_flush(local))
+                }));
+            }
         });
     }
 
@@ -853,38 +880,22 @@ impl Filesystem for Device {
         }
     }
 
+    /// Replies ENOSYS so that the kernel copies with ordinary reads and writes. XFS and Btrfs would
+    /// share the blocks, and the secondary would then need more space than the primary.
     fn copy_file_range(
         &self,
-        request: &Request,
-        ino_in: INodeNo,
+        _request: &Request,
+        _ino_in: INodeNo,
         _handle_in: FileHandle,
-        offset_in: u64,
-        ino_out: INodeNo,
+        _offset_in: u64,
+        _ino_out: INodeNo,
         _handle_out: FileHandle,
-        offset_out: u64,
-        len: u64,
+        _offset_out: u64,
+        _len: u64,
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (from, to) = (
-            FilePosition {
-                id: to_object_id(ino_in),
-                offset: offset_in,
-            },
-            FilePosition {
-                id: to_object_id(ino_out),
-                offset: offset_out,
-            },
-        );
-        self.run_mutating_request(request, ino_in, |bridge| {
-            bridge.replicated_dir.copy_range(
-                identify_caller(request),
-                from,
-                to,
-                len,
-                write_reply_callback(reply),
-            )
-        });
+        reply.error(FuseErrno::ENOSYS);
     }
 }
 

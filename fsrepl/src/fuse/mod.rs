@@ -12,9 +12,10 @@ mod session;
 
 pub use session::{FuseMount, abort_connection, mount};
 
-use crate::apply::{Caller, NewObject, ObjectStat, ReplicatedDir};
+use crate::apply::{Caller, LocalFlush, NewObject, ObjectStat, ReplicatedDir, WriteOptions};
 use crate::id::ObjectId;
 use crate::limits::XATTR_LIST;
+use crate::objects::FlushKind;
 use crate::sys::{self, Sys};
 use fuser::{INodeNo, Notifier, WriteFlags};
 use rustix::fs::Stat;
@@ -216,8 +217,9 @@ impl Bridge {
         transfer: Transfer,
         data: &[u8],
         flags: WriteFlags,
+        flush: Option<FlushKind>,
         done: impl FnOnce(Sys<u32>) + Send + 'static,
-    ) {
+    ) -> Option<LocalFlush> {
         let kill_suidgid = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         if caller.uid == Caller::INVALID_ID {
             // The kernel sent no caller IDs, and writes are too frequent to look them up. Only the
@@ -233,7 +235,8 @@ impl Bridge {
             // The writeback of a mapping is issued by the kernel, not on behalf of a user.
             (caller.uid, caller.gid) = (0, 0);
         } else if self.is_misaligned(transfer, data.len()) {
-            return done(Err(Errno::INVAL));
+            done(Err(Errno::INVAL));
+            return None;
         }
         crate::faults::inject_fault_at("write");
         self.record_cache_use(transfer);
@@ -242,9 +245,12 @@ impl Bridge {
             transfer.id,
             transfer.offset,
             data,
-            kill_suidgid,
+            WriteOptions {
+                kill_suidgid,
+                flush,
+            },
             done,
-        );
+        )
     }
 
     /// Returns the reply to a writeback of `requested` bytes, and remembers any failure so that

@@ -104,6 +104,7 @@ fn inherited_mount_flags(root: BorrowedFd<'_>) -> io::Result<MountFlags> {
         (StatVfsMountFlags::NOEXEC, MountFlags::NOEXEC),
         (StatVfsMountFlags::NOATIME, MountFlags::NOATIME),
         (StatVfsMountFlags::NODIRATIME, MountFlags::NODIRATIME),
+        (StatVfsMountFlags::SYNCHRONOUS, MountFlags::SYNCHRONOUS),
     ];
     Ok(inherited
         .into_iter()

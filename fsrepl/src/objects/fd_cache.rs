@@ -5,12 +5,14 @@
 //! descriptor keeps them alive.
 
 use super::Kind;
+use super::flush_state::FlushState;
 use crate::id::ObjectId;
 use crate::limits::{OPEN_OBJECTS, ORPHAN_FORGET_DELAY};
 use crate::sys::{self, Sys};
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{IFlags, ioctl_getflags};
 use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -41,6 +43,8 @@ pub struct OpenObject {
     recently_used: AtomicBool,
     append_only: bool,
     known_no_set_id: AtomicBool,
+    known_no_sync_flag: AtomicBool,
+    pub flushes: FlushState,
     /// Serialises directory reads, which share the position of the descriptor.
     pub position: Mutex<DirCursor>,
 }
@@ -103,6 +107,8 @@ impl OpenObject {
             recently_used: AtomicBool::new(true),
             append_only: false,
             known_no_set_id: AtomicBool::new(false),
+            known_no_sync_flag: AtomicBool::new(false),
+            flushes: FlushState::default(),
             position: Mutex::default(),
         }
     }
@@ -135,6 +141,24 @@ impl OpenObject {
     /// Invalidates the cached result of `has_set_id_bits`. Call it before changing the mode.
     pub fn invalidate_cached_mode(&self) {
         self.known_no_set_id.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns true if the inode has the flag for synchronous updates (`chattr +S`).
+    ///
+    /// A negative result is cached. The caller must hold the object's lock, and code that changes
+    /// the flags must call [`OpenObject::invalidate_cached_flags`].
+    pub fn has_sync_flag(&self) -> bool {
+        if self.known_no_sync_flag.load(Ordering::Relaxed) {
+            return false;
+        }
+        let has = ioctl_getflags(&self.fd).is_ok_and(|flags| flags.contains(IFlags::SYNC));
+        self.known_no_sync_flag.store(!has, Ordering::Relaxed);
+        has
+    }
+
+    /// Invalidates the cached result of `has_sync_flag`.
+    pub fn invalidate_cached_flags(&self) {
+        self.known_no_sync_flag.store(false, Ordering::Relaxed);
     }
 
     /// Discards buffered directory entries after the directory has changed.

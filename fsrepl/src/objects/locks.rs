@@ -4,6 +4,9 @@
 //! Invariant: an operation is applied locally and gets its sequence number under the object's lock,
 //! so that both happen in the same order. Multiple locks are taken together and always in shard
 //! order.
+//!
+//! Each shard counts its acquisitions, except those for a flush. Every change takes the lock, so an
+//! unchanged count proves that the object is unchanged.
 
 use crate::id::ObjectId;
 use crate::limits::LOCK_SHARDS;
@@ -12,19 +15,32 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 /// The table of object locks.
 pub struct Locks {
-    shards: Box<[Mutex<()>]>,
+    shards: Box<[Mutex<u64>]>,
     waiters: AtomicUsize,
 }
 
 /// Holds one or more object locks until it is dropped.
 pub struct LockGuard<'a> {
-    _guards: [Option<MutexGuard<'a, ()>>; 4],
+    guards: [Option<MutexGuard<'a, u64>>; 4],
+}
+
+impl<'a> LockGuard<'a> {
+    fn for_change(mut guards: [Option<MutexGuard<'a, u64>>; 4]) -> Self {
+        guards.iter_mut().flatten().for_each(|count| **count += 1);
+        LockGuard { guards }
+    }
+
+    /// Returns a number that increases with every change to the locked objects. It may also
+    /// increase without one.
+    pub fn change_count(&self) -> u64 {
+        self.guards.iter().flatten().map(|count| **count).sum()
+    }
 }
 
 impl Default for Locks {
     fn default() -> Self {
         Locks {
-            shards: (0..LOCK_SHARDS).map(|_| Mutex::new(())).collect(),
+            shards: (0..LOCK_SHARDS).map(|_| Mutex::new(0)).collect(),
             waiters: AtomicUsize::new(0),
         }
     }
@@ -35,7 +51,7 @@ impl Locks {
         (id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % LOCK_SHARDS
     }
 
-    fn lock_shard(&self, shard: usize) -> MutexGuard<'_, ()> {
+    fn lock_shard(&self, shard: usize) -> MutexGuard<'_, u64> {
         self.shards[shard].try_lock().unwrap_or_else(|| {
             self.waiters.fetch_add(1, SeqCst);
             let guard = self.shards[shard].lock();
@@ -51,8 +67,13 @@ impl Locks {
 
     /// Locks one object.
     pub fn lock_one(&self, id: ObjectId) -> LockGuard<'_> {
+        LockGuard::for_change(self.lock_for_flush(id).guards)
+    }
+
+    /// Locks one object without counting a change. The holder may only store earlier changes.
+    pub fn lock_for_flush(&self, id: ObjectId) -> LockGuard<'_> {
         LockGuard {
-            _guards: [
+            guards: [
                 Some(self.lock_shard(Self::shard_index(id))),
                 None,
                 None,
@@ -63,14 +84,8 @@ impl Locks {
 
     /// Locks one object, or returns `None` if its lock is already held.
     pub fn try_lock_one(&self, id: ObjectId) -> Option<LockGuard<'_>> {
-        Some(LockGuard {
-            _guards: [
-                Some(self.shards[Self::shard_index(id)].try_lock()?),
-                None,
-                None,
-                None,
-            ],
-        })
+        let guard = self.shards[Self::shard_index(id)].try_lock()?;
+        Some(LockGuard::for_change([Some(guard), None, None, None]))
     }
 
     /// Locks up to four objects. IDs may repeat.
@@ -89,7 +104,7 @@ impl Locks {
                 previous = shard;
             }
         }
-        LockGuard { _guards: guards }
+        LockGuard::for_change(guards)
     }
 }
 

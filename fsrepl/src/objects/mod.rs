@@ -8,6 +8,7 @@ mod entry;
 mod excluded_names;
 mod fd_cache;
 pub mod flags;
+mod flush_state;
 pub mod image;
 mod locks;
 mod store;
@@ -21,6 +22,7 @@ pub use ctime_check::MODIFIED_OUT_OF_BAND;
 pub use entry::{Entry, Kind};
 pub use excluded_names::ExcludedNames;
 pub use fd_cache::{DirCursor, DirEntry, OpenObject};
+pub use flush_state::FlushKind;
 pub use locks::{LockGuard, Locks};
 pub use table::Table;
 pub use times::{Housekeeper, Times, now as times_now};
@@ -641,7 +643,7 @@ impl Objects {
 
     /// Takes the object's lock and writes its pending modification time, if any.
     pub fn write_mtime(&self, id: ObjectId) -> Sys<()> {
-        let _guard = self.locks.lock_one(id);
+        let _guard = self.locks.lock_for_flush(id);
         self.write_mtime_locked(id)
     }
 

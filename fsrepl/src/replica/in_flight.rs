@@ -148,11 +148,9 @@ impl<T> InFlight<T> {
                 .map_or(seq, |sent| sent.seq),
             CompletionPoint::Applied => seq,
         };
-        debug_assert!(
-            self.applied.back().is_none_or(|(last, _)| *last <= until),
-            "sequence numbers must not decrease"
-        );
-        self.applied.push_back((until, done));
+        // A throttled write may wait for fewer operations than an earlier barrier.
+        let position = self.applied.partition_point(|(other, _)| *other <= until);
+        self.applied.insert(position, (until, done));
         None
     }
 

@@ -745,7 +745,11 @@ impl Primary {
         }
         match stream.mode {
             Mode::Mirror => {
-                if let Some(op) = build_op(None) {
+                if let Some(op) = build_op(None)
+                    && !self
+                        .policy
+                        .is_redundant(&op, || self.acks.acked() < stream.seq)
+                {
                     let queued = self.encrypt_and_enqueue_op(
                         &mut stream,
                         directory,

@@ -40,6 +40,12 @@ impl AckPolicy {
         self.write_behind.swap(false, SeqCst)
     }
 
+    /// Returns true if `op` is a barrier that has nothing to wait for. Only [`Ack::Fsync`] both
+    /// acknowledges changes early and promises that a flush waits for them.
+    pub fn is_redundant(&self, op: &Op<'_>, has_unapplied_ops: impl FnOnce() -> bool) -> bool {
+        op.is_barrier() && !(self.ack == Ack::Fsync && has_unapplied_ops())
+    }
+
     /// Returns the point at which `op` completes.
     pub fn completion_point(&self, op: &Op<'_>) -> CompletionPoint {
         // These flushes are requested by the engine, never by an application.
@@ -49,7 +55,7 @@ impl AckPolicy {
             Ack::Async if early && !is_engine_flush => CompletionPoint::Ordered,
             _ if op.flags & op::STABLE != 0 => CompletionPoint::Stable,
             Ack::Disk => CompletionPoint::Stable,
-            Ack::Fsync if early => CompletionPoint::Ordered,
+            Ack::Fsync if early && !op.is_barrier() => CompletionPoint::Ordered,
             Ack::Memory | Ack::Fsync | Ack::Async => CompletionPoint::Applied,
         }
     }

@@ -107,14 +107,10 @@ pub fn write(volume: &ReplicatedDir, path: &str, offset: u64, data: &[u8]) -> Sy
 pub fn write_by_id(volume: &ReplicatedDir, id: ObjectId, offset: u64, data: &[u8]) -> Sys<()> {
     for (index, chunk) in data.chunks(1 << 20).enumerate() {
         run_to_completion(|done| {
-            volume.write(
-                ROOT,
-                id,
-                offset + ((index as u64) << 20),
-                chunk,
-                false,
-                done,
-            )
+            let offset = offset + ((index as u64) << 20);
+            if let Some(flush) = volume.write(ROOT, id, offset, chunk, Default::default(), done) {
+                volume.finish_flush(flush);
+            }
         })?;
     }
     Ok(())
