@@ -31,6 +31,13 @@ pub struct Disk {
 #[derive(Clone, Debug)]
 pub struct Image(PathBuf);
 
+impl Image {
+    /// Returns the path of the image file on its host.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
 fn run_on_host(host: &Host, args: &[&OsStr]) {
     host.run(args);
 }

@@ -4,6 +4,7 @@
 //! - `act`: performs the file operations that it reads from stdin (see `model`)
 //! - `till ADDRESS DIR...` and `records ADDRESS DIR...`: applications for cluster tests
 //! - `farm-server`: the application of a farm (see `farm_faults`)
+//! - `write DIR CELL`: writes one cell of the durability matrix (see `durability`)
 //! - `machine`: the init process of a virtual machine (see `machines`)
 
 /// Runs the mode that `args` selects. Returns false if the arguments are invalid.
@@ -20,6 +21,10 @@ pub fn run_helper_subcommand(args: &[&str]) -> bool {
         }
         ["farm-server"] => crate::farm_faults::server::serve_clients(),
         ["act"] => crate::model::actor::serve_operations(),
+        ["write", dir, cell] => {
+            let cell = serde_json::from_str(cell).expect("decode the cell");
+            crate::durability::submit::serve_writes(dir.as_ref(), cell).expect("write")
+        }
         ["machine"] => crate::machines::guest_agent::serve_commands(),
         _ => return false,
     }

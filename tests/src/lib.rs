@@ -16,6 +16,7 @@
 
 pub mod cluster;
 pub mod disk;
+pub mod durability;
 pub mod engine;
 pub mod farm_faults;
 pub mod fault_injection;

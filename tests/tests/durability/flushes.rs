@@ -1,0 +1,202 @@
+//! A synchronous write causes exactly one flush on each node, and omitting the kernel's subsequent
+//! flush weakens no other one.
+
+use crate::LIMIT;
+use crate::rig::{Ack, Rig, Storage};
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+use std::process::{Child, Command};
+use tests::durability::{Cell, Interface, Placement, Request};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
+use tests::lab::run_scenario;
+
+const ASYNCHRONOUS_DSYNC: Cell = Cell {
+    interface: Interface::Aio,
+    is_direct: true,
+    request: Request::OpenDsync,
+    placement: Placement::Overwrite,
+};
+
+/// Records the flush calls of both engines with strace.
+struct FlushTrace<'a> {
+    rig: &'a Rig,
+    tracers: [Child; 2],
+}
+
+impl FlushTrace<'_> {
+    fn start(rig: &Rig) -> FlushTrace<'_> {
+        let pair = &rig.pair;
+        let tracers =
+            [(&pair.a, pair.primary()), (&pair.b, pair.secondary())].map(|(host, engine)| {
+                let log = host.dir.join("flushes");
+                let tracer = Command::new("strace")
+                    .args([
+                        "-f",
+                        "-y",
+                        "-e",
+                        "fsync,fdatasync",
+                        "-p",
+                        &engine.pid().to_string(),
+                    ])
+                    .stderr(File::create(&log).expect("create the log"))
+                    .spawn();
+                let is_attached = || fs::read_to_string(&log).ok()?.find("attached");
+                poll_until_some(DEFAULT_TIMEOUT, is_attached).expect("strace attaches");
+                tracer.expect("start strace")
+            });
+        FlushTrace { rig, tracers }
+    }
+
+    /// Returns how often the primary and the secondary have flushed the file `name`.
+    fn count(&self, name: &str) -> [usize; 2] {
+        [&self.rig.pair.a, &self.rig.pair.b].map(|host| {
+            let log = fs::read_to_string(host.dir.join("flushes")).expect("read the log");
+            log.matches(&format!("/{name}>")).count()
+        })
+    }
+}
+
+impl Drop for FlushTrace<'_> {
+    fn drop(&mut self) {
+        for tracer in &mut self.tracers {
+            let _ = tracer.kill().and_then(|()| tracer.wait());
+        }
+    }
+}
+
+fn create_direct_dsync_file(path: &Path) -> File {
+    let mut options = File::options();
+    options.write(true).create_new(true);
+    options
+        .custom_flags(libc::O_DIRECT | libc::O_DSYNC)
+        .open(path)
+        .expect("create")
+}
+
+/// Regression test: the kernel sends no FSYNC after such a write, so it completed without a flush.
+#[test]
+fn asynchronous_dsync_write_waits_for_the_flush_of_the_secondary() {
+    run_scenario("aio-dsync", LIMIT, |lab| {
+        let mut rig = Rig::create(lab, Ack::Fsync, Storage::Directory).start();
+        let writer = &mut rig.start_writers(&[ASYNCHRONOUS_DSYNC])[0];
+        let hold = rig.pair.b.dir.join("hold-data");
+        fs::write(&hold, "").expect("hold the flush");
+        writer.begin_write();
+        poll_until_some(DEFAULT_TIMEOUT, || fs::read(&hold).ok()?.pop())
+            .expect("the secondary is asked to flush");
+        rig.pair.a.power_off();
+        assert!(!writer.wait(), "the write completed before the flush");
+    });
+}
+
+#[test]
+fn synchronous_write_is_flushed_once() {
+    run_scenario("flushed-once", LIMIT, |lab| {
+        let mut cells = [Placement::Overwrite, Placement::Append]
+            .map(Cell::list)
+            .concat();
+        cells.retain(|cell| {
+            matches!(cell.interface, Interface::Pwrite | Interface::Aio)
+                && matches!(cell.request, Request::OpenDsync | Request::OpenSync)
+        });
+        for ack in [Ack::Fsync, Ack::Memory, Ack::Disk] {
+            if ack == Ack::Disk {
+                // The flush of this mode omits the modification time, which `O_SYNC` requires.
+                cells.retain(|cell| cell.request == Request::OpenDsync);
+            }
+            let rig = Rig::create(lab, ack, Storage::Directory).start();
+            let mut writers = rig.start_writers(&cells);
+            let trace = FlushTrace::start(&rig);
+            for writer in &mut writers {
+                (0..3).for_each(|_| writer.write());
+                let name = writer.cell.file_name();
+                assert_eq!(trace.count(&name), [3, 3], "{ack:?}, {name}");
+            }
+        }
+    });
+}
+
+#[test]
+fn change_after_a_synchronous_write_needs_its_own_flush() {
+    run_scenario("flushed-again", LIMIT, |lab| {
+        let rig = Rig::create(lab, Ack::Fsync, Storage::Directory).start();
+        let path = rig.pair.mount_path().join("file");
+        let synchronous = create_direct_dsync_file(&path);
+        let file = File::options().write(true).open(&path).expect("open");
+        let trace = FlushTrace::start(&rig);
+        let changes: [&dyn Fn() -> std::io::Result<()>; 5] = [
+            &|| file.write_all_at(b"buffered", 0),
+            &|| file.set_len(8192),
+            &|| {
+                Ok(rustix::fs::fallocate(
+                    &file,
+                    rustix::fs::FallocateFlags::empty(),
+                    0,
+                    1 << 16,
+                )?)
+            },
+            &|| file.set_permissions(fs::Permissions::from_mode(0o600)),
+            &|| fs::hard_link(&path, path.with_extension("link")),
+        ];
+        for (index, change) in changes.iter().enumerate() {
+            synchronous.write_all_at(&[1; 4096], 0).expect("write");
+            change().expect("change the file");
+            file.sync_data().expect("flush");
+            assert_eq!(trace.count("file"), [2 * index + 2; 2], "change {index}");
+        }
+        synchronous.write_all_at(&[1; 4096], 0).expect("write");
+        file.sync_all().expect("flush");
+        assert_eq!(trace.count("file"), [12; 2], "the metadata was not flushed");
+    });
+}
+
+#[test]
+fn flush_of_a_durable_file_waits_for_earlier_writes_to_other_files() {
+    run_scenario("flush-barrier", LIMIT, |lab| {
+        let rig = Rig::create(lab, Ack::Fsync, Storage::Directory).start();
+        let other = File::create(rig.pair.mount_path().join("other")).expect("create");
+        let file = create_direct_dsync_file(&rig.pair.mount_path().join("file"));
+        file.write_all_at(&[1; 4096], 0).expect("write");
+        rig.pair.secondary().freeze();
+        for offset in 0..8 {
+            other.write_all_at(b"x", offset).expect("write");
+        }
+        let flush = std::thread::spawn(move || file.sync_data());
+        rig.wait_for_lag_limit();
+        // This write is throttled, and waits for fewer operations than the flush before it.
+        let sent = rig.read_counter("sequence");
+        let write = std::thread::spawn(move || other.write_all_at(b"y", 0));
+        let is_sent = || (rig.read_counter("sequence") > sent).then_some(());
+        poll_until_some(DEFAULT_TIMEOUT, is_sent).expect("the write is sent");
+        assert!(!flush.is_finished(), "the flush did not wait");
+        rig.pair.secondary().thaw();
+        for request in [flush, write] {
+            request.join().expect("no panic").expect("complete");
+        }
+        rig.pair.stop_and_compare();
+    });
+}
+
+#[test]
+fn sync_option_of_the_backing_mount_makes_writes_durable() {
+    run_scenario("sync-mount", LIMIT, |lab| {
+        let rig = Rig::create(lab, Ack::Fsync, Storage::Directory);
+        let remount = [
+            Path::new("mount"),
+            "-oremount,sync".as_ref(),
+            rig.disks[0].mount_point(),
+        ];
+        rig.pair.a.run(remount);
+        let mut rig = rig.start();
+        let cells = [false, true].map(|is_direct| Cell {
+            is_direct,
+            request: Request::Nothing,
+            ..ASYNCHRONOUS_DSYNC
+        });
+        for mut writer in rig.start_writers(&cells) {
+            writer.write();
+            assert_eq!(rig.inspect_disks(|dir| writer.is_stored_in(dir)), [true; 2]);
+        }
+    });
+}

@@ -1,0 +1,9 @@
+//! Checks when a completed write is durable, as the section "Flushing" of `docs/semantics.md`
+//! promises.
+
+mod flushes;
+mod matrix;
+mod promises;
+mod rig;
+
+const LIMIT: std::time::Duration = std::time::Duration::from_secs(400);

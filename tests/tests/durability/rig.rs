@@ -1,0 +1,174 @@
+//! A pair whose disks can be inspected without their page caches.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tests::disk::{Disk, configured_fs_type};
+use tests::durability::{Cell, Writer};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
+use tests::lab::Lab;
+use tests::pair::Pair;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ack {
+    Disk,
+    Memory,
+    Fsync,
+    Async,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Storage {
+    Directory,
+    Volume,
+}
+
+/// Keeps the pair in sync while a test withholds the secondary's responses.
+const PEER_TIMEOUT: [&str; 2] = ["--peer-timeout", "60s"];
+
+pub struct Rig {
+    pub pair: Pair,
+    pub ack: Ack,
+    pub storage: Storage,
+    pub disks: [Disk; 2],
+}
+
+impl Rig {
+    pub fn create(lab: &Arc<Lab>, ack: Ack, storage: Storage) -> Rig {
+        lab.clear_scratch_dir();
+        let hosts = ["a", "b"].map(|name| lab.start_host(name));
+        let disks = hosts.each_ref().map(|host| {
+            // All hosts share `/dev`.
+            host.run([
+                "mount",
+                "--mkdir",
+                "-t",
+                "tmpfs",
+                "tmpfs",
+                "/dev/understudy",
+            ]);
+            Disk::new(host, &configured_fs_type(), 512)
+        });
+        let [dir_a, dir_b] = disks.each_ref().map(|disk| disk.mount_point().join("data"));
+        let [a, b] = hosts;
+        let pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+        Rig {
+            pair,
+            ack,
+            storage,
+            disks,
+        }
+    }
+
+    pub fn start(mut self) -> Rig {
+        let hold_prefix = self.pair.b.dir.join("hold");
+        let receive = self.pair.secondary_engine_command().args(PEER_TIMEOUT);
+        let receive = receive.env("UNDERSTUDY_TEST_FLUSH_HOLD", &hold_prefix.to_string_lossy());
+        self.pair.secondary = Some(receive.spawn());
+        self.pair.secondary().wait_ready();
+        self.start_primary(&[]);
+        self.pair.wait_in_sync();
+        self
+    }
+
+    fn start_primary(&mut self, options: &[&str]) {
+        let mut mount = self
+            .pair
+            .primary_engine_command()
+            .args(["--ack", &format!("{:?}", self.ack).to_lowercase()])
+            .args(PEER_TIMEOUT)
+            .args(options)
+            // A checkpoint would hide a missing flush.
+            .env("UNDERSTUDY_TEST_CHECKPOINT", "1h");
+        if self.storage == Storage::Volume {
+            mount = mount
+                .args(["--volume", "16MiB", "--mount-point"])
+                .args([self.application_dir()]);
+        }
+        self.pair.primary = Some(mount.spawn());
+        self.pair.primary().wait_ready();
+    }
+
+    /// Returns the directory that the application uses, as the primary's host names it.
+    fn application_dir(&self) -> PathBuf {
+        match self.storage {
+            Storage::Directory => self.pair.dir_a.clone(),
+            Storage::Volume => self.pair.a.dir.join("volume"),
+        }
+    }
+
+    pub fn start_writers(&self, cells: &[Cell]) -> Vec<Writer> {
+        let writers = Writer::start_all(&self.pair.a, &self.application_dir(), cells);
+        self.pair.flush_both_nodes();
+        writers
+    }
+
+    /// Returns one of the primary's counters, from `status`.
+    pub fn read_counter(&self, name: &str) -> u64 {
+        let mut status = understudy_command(&self.pair.a);
+        let output = status.args(["status", "pair", "--json"]).output();
+        let status: serde_json::Value =
+            serde_json::from_slice(&output.expect("run nsenter").stdout).expect("JSON");
+        status["modules"][0]["counters"][name]
+            .as_u64()
+            .unwrap_or_else(|| panic!("no {name} in {status}"))
+    }
+
+    /// Waits until the lag has reached its limit, after which nothing is acknowledged early.
+    pub fn wait_for_lag_limit(&self) {
+        let has_reached = || (self.read_counter("on_way_milliseconds") > 1000).then_some(());
+        poll_until_some(DEFAULT_TIMEOUT, has_reached).expect("the lag grows");
+    }
+
+    pub fn cut_link(&self) {
+        self.pair.b.block_incoming(self.pair.link.second.0);
+    }
+
+    /// Powers the primary off and promotes the secondary. Returns the application's new directory.
+    pub fn fail_over(&mut self) -> PathBuf {
+        self.pair.a.power_off();
+        // A secondary that stops cleanly during a session records itself as outdated.
+        self.pair.secondary.take().expect("it runs").kill();
+        self.pair.swap_primary_and_secondary_hosts();
+        self.start_primary(&["--alone"]);
+        self.pair.a.path_from_test_process(&self.application_dir())
+    }
+
+    /// Calls `inspect` with the application's directory, as a power cut would leave it now on the
+    /// primary and on the secondary. The pair keeps running.
+    pub fn inspect_disks<T>(&mut self, inspect: impl Fn(&Path) -> T) -> [T; 2] {
+        let hosts = [&self.pair.a, &self.pair.b];
+        let images = [0, 1].map(|node| {
+            (
+                hosts[node],
+                self.disks[node].take_power_cut_image(hosts[node]),
+            )
+        });
+        images.map(|(host, image)| {
+            let root = host.dir.join("recovered");
+            let dir = root.join("data");
+            let mount = |options: &str, image: &Path, target: &Path| {
+                host.run([
+                    Path::new("mount"),
+                    "--mkdir".as_ref(),
+                    options.as_ref(),
+                    image,
+                    target,
+                ]);
+            };
+            let is_xfs = configured_fs_type() == "xfs";
+            mount(
+                if is_xfs { "-oloop,nouuid" } else { "-oloop" },
+                image.path(),
+                &root,
+            );
+            if self.storage == Storage::Volume {
+                mount("-oloop", &dir.join("image"), &dir);
+            }
+            let result = inspect(&host.path_from_test_process(&dir));
+            host.run([Path::new("umount"), "--lazy".as_ref(), &root]);
+            fs::remove_file(host.path_from_test_process(image.path())).expect("remove the image");
+            result
+        })
+    }
+}
