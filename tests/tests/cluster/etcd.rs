@@ -330,6 +330,17 @@ fn tls_and_user_authentication_are_enforced() {
             matches!(anonymous, CallError::Interrupted(_)),
             "{anonymous}"
         );
+        // A running client loads a renewed password.
+        for command in [
+            "user delete pair",
+            "user add pair:renewed",
+            "user grant-role pair understudy",
+        ] {
+            let command = format!("--user root:secret {command}");
+            etcd.run_etcdctl(&host, &command.split(' ').collect::<Vec<_>>());
+        }
+        write("password", "renewed");
+        request_with_retry(&node, &WitnessRequest::Query);
         write("password", "wrong");
         assert!(matches!(
             refused(full_config.clone()),

@@ -36,6 +36,7 @@ impl PowerSwitch {
         let script = format!(
             "#!/bin/sh
 cd {} || exit
+[ \"$UNDERSTUDY_MODULE\" = ledger ] || exit
 echo \"$UNDERSTUDY_NODE\" >> fence-calls
 if mv fence-hangs-once fence-hung 2> /dev/null; then sleep 600; fi
 if [ -e fence-fails ]; then exec {FENCE_DUMMY} --type=fail --power-timeout=1 --action=off; fi

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
+mod alike;
 mod attacker;
 mod containers;
 mod firebird;
