@@ -44,6 +44,9 @@ pub struct FsLimits {
     pub min_time: i64,
     /// The latest timestamp, in seconds since the epoch.
     pub max_time: i64,
+    /// True if the `dirsync` inode flag cannot be stored.
+    #[serde(default)]
+    pub lacks_dirsync: bool,
 }
 
 /// Returns the space that an extended attribute takes in an ext4 attribute block, at most.
@@ -62,6 +65,7 @@ impl FsLimits {
         xattr_total_bytes: u64::MAX,
         min_time: i64::MIN,
         max_time: i64::MAX,
+        lacks_dirsync: false,
     };
 
     /// Measures the file system of `meta_dir`. Returns `None` and logs the reason if that fails,
@@ -99,9 +103,12 @@ impl FsLimits {
             file_bytes: stricter(|limits| limits.file_bytes, 16 << 30),
             links: stricter(|limits| limits.links, 32_000),
             xattr_bytes: stricter(|limits| limits.xattr_bytes, 900),
-            xattr_total_bytes: stricter(|limits| limits.xattr_total_bytes, 900),
+            // What fits on ext4 depends on the order of the changes, which a resync does not repeat.
+            // The limit therefore also applies between equal file systems.
+            xattr_total_bytes: peer.xattr_total_bytes.max(900).min(local.xattr_total_bytes),
             min_time: peer.min_time.min(0),
             max_time: peer.max_time.max(i64::from(i32::MAX)),
+            lacks_dirsync: peer.lacks_dirsync,
         }
     }
 }
@@ -163,6 +170,7 @@ fn probe_limits(meta_dir: &OwnedFd) -> Sys<FsLimits> {
         xattr_total_bytes,
         min_time: probe_time(&file, i64::MIN).unwrap_or(0),
         max_time: probe_time(&file, i64::MAX).unwrap_or(i64::from(i32::MAX)),
+        lacks_dirsync: magic == XFS_MAGIC,
     })
 }
 
@@ -261,6 +269,7 @@ mod tests {
         xattr_total_bytes: 0,
         min_time: i64::MAX,
         max_time: i64::MIN,
+        lacks_dirsync: true,
     };
 
     fn open_temp_dir() -> (tempfile::TempDir, OwnedFd) {
@@ -290,7 +299,8 @@ mod tests {
         assert!(file.set_len(limits.file_bytes + 1).is_err());
         let enforced = FsLimits::select_stricter(Some(limits), limits);
         assert_eq!(enforced.file_bytes, u64::MAX);
-        assert_eq!(enforced.xattr_total_bytes, u64::MAX);
+        assert_eq!(enforced.xattr_bytes, u64::MAX);
+        assert_eq!(enforced.xattr_total_bytes, limits.xattr_total_bytes);
     }
 
     #[test]

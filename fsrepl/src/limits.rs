@@ -111,8 +111,18 @@ pub const COMPARE_FINE: usize = 4 * 1024;
 /// Bytes of directory entries read at a time.
 pub const DIRECTORY_BUFFER: usize = 16 * 1024;
 
+/// Maximum size of a file in bytes. Offsets overflow in the last block below 8 EiB, where Btrfs
+/// returns a negative result for `SEEK_HOLE`.
+pub const MAX_FILE_SIZE: u64 = (1 << 63) - (1 << 30);
+
 /// Maximum bytes of extended attribute names per object (Linux's `XATTR_LIST_MAX`).
 pub const XATTR_LIST: usize = 64 * 1024;
+/// The part of [`XATTR_LIST`] that applications may use. The rest is for the names that a file
+/// system adds by itself, such as inherited ACLs and security labels.
+pub const XATTR_NAMES_BYTES: usize = XATTR_LIST - 1024;
+/// Maximum bytes of all extended attributes of an object. They are held in memory together, and must
+/// fit in one record of the pre-resync snapshot.
+pub const XATTR_TOTAL_BYTES: u64 = SNAPSHOT_RECORD_BYTES as u64 / 2;
 
 /// Maximum dirty regions in a handshake hello if the secondary makes a conflict copy of them. The
 /// limit is high because a coarser summary would enlarge that copy. Each region takes at most 19
@@ -439,7 +449,7 @@ pub const NEWEST_PATH_CHARS: usize = 120;
 pub const MAX_MANIFEST_DIRECTORIES: usize = 1000;
 
 /// Maximum bytes of a record in the pre-resync snapshot's undo log, excluding saved content. All
-/// extended attributes of an object fit, within Linux's limits.
+/// extended attributes of an object fit (see [`XATTR_TOTAL_BYTES`]).
 pub const SNAPSHOT_RECORD_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum names, attributes and content chunks saved before the pre-resync snapshot is abandoned.
 /// Each needs an index entry in memory.
@@ -469,9 +479,6 @@ pub const OBJECTS_PENDING_MAX: usize = 64 * 1024;
 pub const OBJECTS_CACHE: usize = 16 * 1024 * 1024;
 /// Bytes preallocated beyond the end of the database file.
 pub const OBJECTS_PREALLOCATION: u64 = 1024 * 1024;
-/// For a range of up to this many object IDs, each ID is looked up individually instead of scanning
-/// the object table's whole cache.
-pub const OBJECTS_RANGE: u64 = 8 * 1024;
 
 /// How long a secondary that stops accepting replication waits for its current session to close.
 /// The session may be applying a large write to a slow disk.

@@ -247,14 +247,29 @@ pub struct Xattr {
     pub mode: u32,
 }
 
-/// The body of FLAGS: one of the two inode flag ioctls.
+/// The body of FLAGS.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Flags {
-    /// `FS_IOC_SETFLAGS` or `FS_IOC_FSSETXATTR`.
+    /// [`Flags::REPLICATED`], `FS_IOC_SETFLAGS` or `FS_IOC_FSSETXATTR`.
     pub call: u32,
-    /// The ioctl's argument structure.
+    /// The flags in four bytes (little endian), or the ioctl's argument structure.
     pub data: Bytes,
 }
+
+impl Flags {
+    /// Sets the replicated flags and preserves all others.
+    pub const REPLICATED: u32 = 0;
+
+    pub fn from_replicated(flags: u32) -> Flags {
+        Flags {
+            call: Flags::REPLICATED,
+            data: Bytes::from(flags.to_le_bytes().to_vec()),
+        }
+    }
+}
+
+/// In the `aux` of CREATE: the other bits are the inode flags of the new object.
+pub const CREATE_HAS_FLAGS: u32 = 1 << 31;
 
 /// The body of SYNC_NAMES: one part of a directory. The last part lacks [`MORE`].
 #[derive(Debug, Serialize, Deserialize)]

@@ -24,6 +24,7 @@ pub mod files;
 pub mod hand;
 pub mod hang;
 pub mod history;
+pub mod hostile;
 pub mod hosts;
 pub mod lab;
 pub mod ledger;

@@ -64,6 +64,16 @@ impl Pair {
         }
     }
 
+    /// Like [`Pair::create_without_starting`], on new file systems of the given types and size.
+    pub fn create_on_small_disks(lab: &Arc<Lab>, fs_types: [&str; 2], megabytes: u64) -> Pair {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let [dir_a, dir_b] = [(&a, fs_types[0]), (&b, fs_types[1])].map(|(host, fs_type)| {
+            host.create_small_disk("disk", fs_type, megabytes)
+                .join("data")
+        });
+        Pair::create_on_hosts(lab, a, b, dir_a, dir_b)
+    }
+
     /// Returns an in-sync pair with default options.
     pub fn start_in_sync(lab: &Arc<Lab>) -> Pair {
         let mut pair = Pair::create_without_starting(lab);

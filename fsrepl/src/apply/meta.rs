@@ -1,9 +1,10 @@
 //! Operations on attributes, extended attributes and inode flags.
 
+use super::peer_limits::is_portable_xattr;
 use super::volume::{Caller, ReplicatedDir, TrackedOp};
 use crate::id::ObjectId;
 use crate::limits::XATTR_LIST;
-use crate::objects::{Kind, OpenObject, credentials, mtime};
+use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
 use crate::op::{self, Bytes, Create, Flags, Op, SetAttr, Xattr, kind};
 use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
@@ -318,6 +319,9 @@ impl ReplicatedDir {
         };
         tracked.mark_attrs_dirty(id)?;
         let path = to_cstring(name)?;
+        if caller.uid != 0 && !is_portable_xattr(&path) {
+            return Err(Errno::OPNOTSUPP);
+        }
         let set = || match value {
             Some(value) => sys::set_xattr(object.as_fd(), &path, value, flags),
             None => sys::remove_xattr(object.as_fd(), &path),
@@ -352,8 +356,11 @@ impl ReplicatedDir {
 
     /// Gets or sets inode flags with one of the four ioctls of [`sys::inode_flags_ioctl`]. `data`
     /// is the argument structure of the ioctl.
+    ///
+    /// Only root may change storage options (see [`flags::FlagChange`]).
     pub fn get_or_set_inode_flags(
         &self,
+        caller: Caller,
         id: ObjectId,
         call: u32,
         mut data: Vec<u8>,
@@ -376,25 +383,34 @@ impl ReplicatedDir {
             // time first.
             self.objects.write_mtime_locked(id)?;
             credentials::switch_to_root();
+            let change = flags::prepare_flag_ioctl(object.as_fd(), call, &mut data)?;
+            if change.affects_storage && caller.with_missing_ids_from_process().uid != 0 {
+                return Err(Errno::OPNOTSUPP);
+            }
+            self.peer_limits.check_inode_flags(change.added)?;
             sys::inode_flags_ioctl(object.as_fd(), call, &mut data)?;
             object.invalidate_cached_flags();
+            // The ioctl's argument includes flags that only this file system understands.
+            let body = match flags::get_flags(&object) {
+                Some(flags) if !change.affects_storage => Flags::from_replicated(flags),
+                _ => Flags {
+                    call,
+                    data: Bytes::from(data),
+                },
+            };
             // The append-only and immutable flags restrict how the file can be opened, so close the
             // cached descriptor.
             if !self.objects.is_orphan(id) {
                 self.objects.close_cached_descriptor(id);
             }
-            Ok(object)
+            Ok((object, body))
         })();
         match outcome {
             Err(err) => {
                 tracked.report_failure(err);
                 done(Err(err));
             }
-            Ok(object) => {
-                let body = Flags {
-                    call,
-                    data: Bytes::from(data),
-                };
+            Ok((object, body)) => {
                 let complete = self.flush_metadata_if_disk_ack_mode(
                     &object,
                     Box::new(move |result| done(result.map(|()| Vec::new()))),

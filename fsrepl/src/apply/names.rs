@@ -5,7 +5,7 @@ use super::exclusion_boundary::BoundaryCrossing;
 use super::meta::{ObjectStat, build_create_message, chown, name_to_bytes};
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
-use crate::objects::{Entry, Kind, OpenObject, credentials, mtime};
+use crate::objects::{Entry, Kind, OpenObject, credentials, flags, mtime};
 use crate::op::{self, Name, Op, Rename, kind};
 use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, OwnedFd};
@@ -136,6 +136,9 @@ impl ReplicatedDir {
     ) -> Seq {
         let parent_mtime = self.read_dir_mtime(dir);
         let time_seq = self.send_dir_mtime(is_excluded, new.parent, dir);
+        let aux = self
+            .read_inherited_flags(dir, id, &stat)
+            .map_or(0, |flags| flags | op::CREATE_HAS_FLAGS);
         let seq = self.submit_op(is_excluded, on_ack, |resync_epoch| {
             if let Some(epoch) = resync_epoch {
                 if !self.are_entries_in_sync(new.parent, epoch) {
@@ -151,13 +154,24 @@ impl ReplicatedDir {
                 new.target,
                 parent_mtime,
             );
-            Some(
-                Op::new(kind::CREATE, id)
+            Some(Op {
+                aux,
+                ..Op::new(kind::CREATE, id)
                     .with_mtime(mtime(&stat))
-                    .with_body(&create),
-            )
+                    .with_body(&create)
+            })
         });
         seq.max(time_seq)
+    }
+
+    /// Returns the inode flags of the new object `id`, or `None` if there are none to inherit from
+    /// `dir`. Each file system has its own rules of inheritance.
+    fn read_inherited_flags(&self, dir: &OpenObject, id: ObjectId, stat: &Stat) -> Option<u32> {
+        let can_have_flags = matches!(Kind::from_mode(stat.st_mode), Kind::File | Kind::Directory);
+        if !can_have_flags || flags::get_flags(dir)? == 0 {
+            return None;
+        }
+        flags::get_flags(&*self.objects.get_or_open(id).ok()?)
     }
 
     /// Marks an object that is created during the resync of replication session `epoch` as in sync.
@@ -216,6 +230,7 @@ impl ReplicatedDir {
         fd: &OwnedFd,
     ) -> Sys<(ObjectStat, bool)> {
         let stat = rustix::fs::statat(fd, c"", AtFlags::EMPTY_PATH)?;
+        remove_acl_of_whiteout(fd, &stat);
         let mut entry = Entry::new(sys::name_to_handle(fd.as_fd(), c"")?, &stat, parent);
         entry.local = self.has_exclusions() && self.is_name_excluded(parent, dir.as_fd(), name);
         let is_excluded = entry.local;
@@ -903,4 +918,14 @@ pub(crate) fn create_inode(dir: &OpenObject, path: &CStr, new: &NewObject<'_>) -
     }
     credentials::switch_to_root();
     open_path_fd(dir, path)
+}
+
+/// Removes the inherited ACL of a new object if it is a whiteout. A whiteout that a rename creates
+/// inherits one on some file systems only.
+pub(super) fn remove_acl_of_whiteout(fd: &OwnedFd, stat: &Stat) {
+    if stat.st_mode == libc::S_IFCHR && stat.st_rdev == 0 {
+        credentials::switch_to_root();
+        // Usually there is no ACL. With mode 0, one that remains grants nothing.
+        let _ = sys::remove_xattr(fd.as_fd(), c"system.posix_acl_access");
+    }
 }

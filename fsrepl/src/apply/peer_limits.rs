@@ -4,6 +4,8 @@
 //! The limits also apply to excluded and unnamed files, which can get a replicated name later.
 
 use crate::fs_limits::{FsLimits, count_xattr_bytes};
+use crate::limits::{MAX_FILE_SIZE, XATTR_NAMES_BYTES, XATTR_TOTAL_BYTES};
+use crate::objects::flags;
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustix::fd::BorrowedFd;
@@ -15,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// The limits that a primary enforces on behalf of its secondary.
 pub struct PeerLimits {
     limits: RwLock<FsLimits>,
-    /// A copy of [`FsLimits::file_bytes`], so that a write takes no lock.
+    /// The effective [`FsLimits::file_bytes`], kept here so that a write takes no lock.
     file_bytes: AtomicU64,
 }
 
@@ -23,7 +25,7 @@ impl Default for PeerLimits {
     fn default() -> PeerLimits {
         PeerLimits {
             limits: RwLock::new(FsLimits::UNLIMITED),
-            file_bytes: AtomicU64::new(u64::MAX),
+            file_bytes: AtomicU64::new(MAX_FILE_SIZE),
         }
     }
 }
@@ -33,7 +35,8 @@ impl PeerLimits {
     pub fn set(&self, local: Option<FsLimits>, peer: FsLimits) {
         let limits = FsLimits::select_stricter(local, peer);
         *self.limits.write() = limits;
-        self.file_bytes.store(limits.file_bytes, Relaxed);
+        self.file_bytes
+            .store(limits.file_bytes.min(MAX_FILE_SIZE), Relaxed);
     }
 
     fn current(&self) -> FsLimits {
@@ -93,6 +96,14 @@ impl PeerLimits {
         }
     }
 
+    /// Checks that an object can get the inode flags `added`.
+    pub(super) fn check_inode_flags(&self, added: u32) -> Sys<()> {
+        if added & flags::DIRSYNC != 0 && self.current().lacks_dirsync {
+            return Err(Errno::OPNOTSUPP);
+        }
+        Ok(())
+    }
+
     /// Checks that attribute `name` of `object` can get a value of `length` bytes. `list_names`
     /// returns the object's attribute names. The caller holds the object's lock.
     pub(super) fn check_xattr(
@@ -105,24 +116,34 @@ impl PeerLimits {
         if (name.to_bytes().len() + length) as u64 > limits.xattr_bytes {
             return Err(Errno::NOSPC);
         }
-        if limits.xattr_total_bytes == u64::MAX {
-            return Ok(());
-        }
+        // XFS and Btrfs store more names than listxattr(2) can return to a resync.
+        let mut names_bytes = name.to_bytes_with_nul().len();
         let mut total = count_stored_bytes(name, length);
         for other in list_names()? {
             let other_length = sys::get_xattr(object, &other, &mut [])?;
             if other.as_c_str() != name {
+                names_bytes += other.as_bytes_with_nul().len();
                 total += count_stored_bytes(&other, other_length);
             } else if length <= other_length {
                 // An object that is already above the limit must be able to shrink.
                 return Ok(());
             }
         }
-        if total > limits.xattr_total_bytes {
+        if total > limits.xattr_total_bytes.min(XATTR_TOTAL_BYTES)
+            || names_bytes > XATTR_NAMES_BYTES
+        {
             return Err(Errno::NOSPC);
         }
         Ok(())
     }
+}
+
+/// Returns true if every supported file system stores this attribute, with the same effect. Others,
+/// such as `btrfs.compression`, are storage options.
+pub(super) fn is_portable_xattr(name: &CStr) -> bool {
+    ["user.", "trusted.", "security.", "system.posix_acl_"]
+        .iter()
+        .any(|prefix| name.to_bytes().starts_with(prefix.as_bytes()))
 }
 
 fn count_stored_bytes(name: &CStr, length: usize) -> u64 {

@@ -5,7 +5,7 @@
 
 use super::META_DIR;
 use super::meta::update_owner_and_mode;
-use super::names::{NewObject, create_inode, open_path_fd};
+use super::names::{NewObject, create_inode, open_path_fd, remove_acl_of_whiteout};
 use crate::id::{ObjectId, Timestamp};
 use crate::objects::{
     Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, credentials, flags, set_mtime,
@@ -234,6 +234,7 @@ pub(crate) fn create_object(
     let fd = with_context("create", created)?;
     let stat = with_context("create", rustix::fs::statat(&fd, c"", AtFlags::EMPTY_PATH))?;
     objects.record_created(stat.st_ino);
+    remove_acl_of_whiteout(&fd, &stat);
     with_context(
         "create",
         update_owner_and_mode(fd.as_fd(), &stat, create.uid, create.gid, create.mode),
@@ -271,6 +272,13 @@ fn apply_create(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
     let create: Create = decode_body(op)?;
     let dir = with_context("create", objects.get_or_open(create.parent))?;
     create_object(objects, &dir, op.object, &create)?;
+    if op.aux & op::CREATE_HAS_FLAGS != 0 {
+        let object = with_context("create", objects.get_or_open(op.object))?;
+        with_context(
+            "set inode flags",
+            flags::try_set_flags(object.as_fd(), op.aux),
+        )?;
+    }
     objects.times.set_pending_mtime(op.object, op.mtime);
     objects
         .times
@@ -544,10 +552,7 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
         objects.snapshot_before_attribute_change(&*object),
     )?;
     if op.kind == kind::SETXATTR {
-        with_context(
-            "setxattr",
-            sys::set_xattr(object.as_fd(), &name, op.payload, 0),
-        )?;
+        with_context("setxattr", replace_xattr(&object, &name, op.payload))?;
     } else {
         match sys::remove_xattr(object.as_fd(), &name) {
             // An ACL that is equivalent to the mode is not stored as an attribute, so there is
@@ -569,6 +574,23 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
     objects_to_flush_for_attr_change(objects, op)
 }
 
+/// Sets an extended attribute that the primary has accepted.
+///
+/// Btrfs enlarges a value only within its current tree node, whose free space differs between the
+/// nodes. The attribute is then removed and created again.
+pub(crate) fn replace_xattr(object: &OpenObject, name: &CString, value: &[u8]) -> Sys<()> {
+    let set = |value: &[u8]| sys::set_xattr(object.as_fd(), name, value, 0);
+    match set(value) {
+        Err(Errno::NOSPC) => {}
+        other => return other,
+    }
+    let mut old = vec![0; crate::fs_limits::XATTR_VALUE_MAX];
+    let length = sys::get_xattr(object.as_fd(), name, &mut old).map_err(|_| Errno::NOSPC)?;
+    sys::remove_xattr(object.as_fd(), name)?;
+    // If the disk is really full, the outdated replica should keep its old value.
+    set(value).or_else(|err| set(&old[..length]).and(Err(err)))
+}
+
 fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let flags: Flags = decode_body(op)?;
     let _guard = objects.locks.lock_one(op.object);
@@ -578,13 +600,16 @@ fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, A
         "pre-resync snapshot",
         objects.snapshot_before_attribute_change(&*open_object),
     )?;
-    let mut data = flags.data.into_vec();
-    data.resize(data.len().max(28), 0);
+    let (fd, mut data) = (open_object.as_fd(), flags.data.into_vec());
     let _flags_guard = flags::lock_inode_flag_changes();
-    with_context(
-        "flags",
-        sys::inode_flags_ioctl(open_object.as_fd(), flags.call, &mut data),
-    )?;
+    let result = match (flags.call, data.first_chunk()) {
+        (Flags::REPLICATED, Some(bytes)) => {
+            flags::try_set_flags(fd, u32::from_le_bytes(*bytes)).map(drop)
+        }
+        (call, _) => flags::prepare_flag_ioctl(fd, call, &mut data)
+            .and_then(|_| sys::inode_flags_ioctl(fd, call, &mut data)),
+    };
+    with_context("set inode flags", result)?;
     objects.close_cached_descriptor(op.object);
     objects_to_flush_for_attr_change(objects, op)
 }

@@ -16,7 +16,7 @@ use crate::id::{ObjectId, Seq, Timestamp};
 use crate::limits::FUSE_MAX_WRITE;
 use crate::objects::{Kind, credentials, flags, mtime};
 use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
-use crate::sys::{self, Sys, find_next_data, find_next_hole, read_fully};
+use crate::sys::{Sys, find_next_data, find_next_hole, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::Stat;
 use std::cell::Cell;
@@ -155,13 +155,8 @@ impl ReplicatedDir {
                     .with_body(&body)
             });
         }
-        if is_file && flags::get_flags(&object).is_some_and(|flags| flags != 0) {
-            let mut data = vec![0; 8];
-            sys::inode_flags_ioctl(object.as_fd(), sys::GET_FLAGS, &mut data)?;
-            let body = Flags {
-                call: sys::SET_FLAGS,
-                data: Bytes::from(data),
-            };
+        if is_file && let Some(flags) = flags::get_flags(&object).filter(|flags| *flags != 0) {
+            let body = Flags::from_replicated(flags);
             self.send_if_in_sync(&|| Op::new(kind::FLAGS, id).with_body(&body));
         }
         Ok(())

@@ -814,6 +814,7 @@ impl Filesystem for Device {
     ) {
         self.run_mutating_request(request, ino, |bridge| {
             bridge.ioctl(
+                identify_caller(request),
                 to_object_id(ino),
                 cmd,
                 in_data,

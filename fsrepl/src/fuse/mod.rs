@@ -317,6 +317,7 @@ impl Bridge {
     /// bytes.
     fn ioctl(
         &self,
+        caller: Caller,
         id: ObjectId,
         call: u32,
         data: &[u8],
@@ -332,7 +333,7 @@ impl Bridge {
         let mut data = data.to_vec();
         data.resize(data.len().max(28), 0);
         self.replicated_dir
-            .get_or_set_inode_flags(id, call, data, move |result| {
+            .get_or_set_inode_flags(caller, id, call, data, move |result| {
                 done(result.map(|data| data[..data.len().min(out_size as usize)].to_vec()))
             });
     }

@@ -8,7 +8,16 @@ use rustix::io::Errno;
 
 /// The flags that are replicated: immutable, append-only, nodump, noatime, sync and dirsync. They
 /// are settable and visible to applications.
-const REPLICATED_FLAGS: u32 = 0x10 | 0x20 | 0x40 | 0x80 | 0x8 | 0x1_0000;
+const REPLICATED_FLAGS: u32 = 0x10 | 0x20 | 0x40 | 0x80 | 0x8 | DIRSYNC;
+pub const DIRSYNC: u32 = 0x1_0000;
+/// The flags that report how an object is stored: encrypted, indexed, huge, extents, verity and
+/// inline data. Clearing `extents` would make ext4 convert the file to a format with lower limits.
+const STATUS_FLAGS: u32 = 0x800 | 0x1000 | 0x4_0000 | 0x8_0000 | 0x10_0000 | 0x1000_0000;
+
+/// The replicated flags in `fsx_xflags`, which has no dirsync.
+const REPLICATED_XFLAGS: u32 = 0x8 | 0x10 | 0x20 | 0x40 | 0x80;
+/// The read-only flags in `fsx_xflags`: preallocated, verity, and has attributes.
+const STATUS_XFLAGS: u32 = 0x2 | 0x2_0000 | 0x8000_0000;
 
 /// The immutable and append-only flags. They prevent renaming, linking and setting timestamps.
 pub const LOCKING: u32 = 0x10 | 0x20;
@@ -52,17 +61,65 @@ pub fn set_flags(object: &OpenObject, desired: u32) -> bool {
 
 /// Like [`set_flags`], for any descriptor that was not opened with `O_PATH`.
 pub fn set_flags_by_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
+    try_set_flags(fd, desired) == Ok(true)
+}
+
+/// Like [`set_flags_by_fd`], and reports a failure.
+pub fn try_set_flags(fd: BorrowedFd<'_>, desired: u32) -> Sys<bool> {
     let _guard = lock_inode_flag_changes();
-    let Some(mut data) = read_raw_flags(fd) else {
-        return false;
-    };
+    let mut data = read_raw_flags(fd).unwrap_or_default();
     let current = decode_flags(data);
     let next = current & !REPLICATED_FLAGS | desired & REPLICATED_FLAGS;
     if next == current {
-        return false;
+        return Ok(false);
     }
     data[..4].copy_from_slice(&next.to_ne_bytes());
-    sys::inode_flags_ioctl(fd, sys::SET_FLAGS, &mut data).is_ok()
+    sys::inode_flags_ioctl(fd, sys::SET_FLAGS, &mut data).map(|()| true)
+}
+
+/// The effect of `FS_IOC_SETFLAGS` or `FS_IOC_FSSETXATTR` on one object.
+pub struct FlagChange {
+    /// The flags that `FS_IOC_SETFLAGS` adds.
+    pub added: u32,
+    /// True if a storage option changes, such as compression, an extent size hint or the project.
+    /// These decide how much space a file needs and where it can be renamed, and a resync does not
+    /// reproduce them.
+    pub affects_storage: bool,
+}
+
+/// Replaces the status flags in the ioctl argument `data` with those of `fd`, and returns what the
+/// ioctl would then change.
+pub fn prepare_flag_ioctl(fd: BorrowedFd<'_>, call: u32, data: &mut Vec<u8>) -> Sys<FlagChange> {
+    // The last element has the offsets of `fsx_extsize`, `fsx_projid` and `fsx_cowextsize`.
+    let (query, replicated, status, options): (_, _, _, &[usize]) = match call {
+        sys::SET_FLAGS => (sys::GET_FLAGS, REPLICATED_FLAGS, STATUS_FLAGS, &[]),
+        sys::SET_FSXATTR => (
+            sys::GET_FSXATTR,
+            REPLICATED_XFLAGS,
+            STATUS_XFLAGS,
+            &[4, 12, 16],
+        ),
+        _ => return Err(Errno::NOTTY),
+    };
+    let mut current = [0; 28];
+    sys::inode_flags_ioctl(fd, query, &mut current)?;
+    data.resize(current.len(), 0);
+    let field =
+        |bytes: &[u8], at: usize| u32::from_ne_bytes(std::array::from_fn(|i| bytes[at + i]));
+    let old = field(&current, 0);
+    let new = field(data, 0) & !status | old & status;
+    data[..4].copy_from_slice(&new.to_ne_bytes());
+    Ok(FlagChange {
+        added: if call == sys::SET_FLAGS {
+            new & !old
+        } else {
+            0
+        },
+        affects_storage: (old ^ new) & !replicated != 0
+            || options
+                .iter()
+                .any(|at| field(data, *at) != field(&current, *at)),
+    })
 }
 
 /// Gives `file` the project ID of `dir`, as if it had been created there.

@@ -395,13 +395,15 @@ impl ResyncSource<'_> {
             None
         };
         let (xattrs, large) = split_large_xattrs(xattrs);
+        // An immutable or append-only object would reject the attributes that follow SYNC_META.
+        let deferred_flags = flags.filter(|flags| flags & flags::LOCKING != 0 && !large.is_empty());
         let body = SyncMeta {
             mode: stat.st_mode,
             uid: stat.st_uid,
             gid: stat.st_gid,
             size: is_file.then_some(stat.st_size as u64),
             xattrs,
-            flags,
+            flags: flags.filter(|_| deferred_flags.is_none()),
         };
         self.send_resync_op(
             &Op::new(kind::SYNC_META, id)
@@ -423,6 +425,10 @@ impl ResyncSource<'_> {
                 },
                 false,
             )?;
+        }
+        if let Some(flags) = deferred_flags {
+            let body = op::Flags::from_replicated(flags);
+            self.send_resync_op(&Op::new(kind::FLAGS, id).with_body(&body), false)?;
         }
         Ok(())
     }

@@ -311,7 +311,8 @@ pub struct DiffDensity {
 impl DiffDensity {
     /// Records that `compared` bytes were compared and that `sent` of them had to be sent.
     pub fn record_comparison(&mut self, compared: u64, sent: u64) {
-        self.compared += compared;
+        // Holes count too, and a few sparse files can exceed 16 EiB.
+        self.compared = self.compared.saturating_add(compared);
         self.sent += sent;
     }
 
@@ -325,7 +326,7 @@ impl DiffDensity {
         if compared < RESYNC_CHUNK as u64 {
             return;
         }
-        if sent * NEARLY_ALL.1 < compared * NEARLY_ALL.0 {
+        if sent * NEARLY_ALL.1 < compared.saturating_mul(NEARLY_ALL.0) {
             (self.allowance, self.remaining_allowance) = (0, 0);
             return;
         }

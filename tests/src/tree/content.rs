@@ -3,6 +3,7 @@
 use super::scan::{Name, Tree, open_file};
 use rustix::fs::{SeekFrom, fstat, seek};
 use rustix::io::{Errno, pread};
+use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// The granularity in bytes at which holes are compared. Replication must preserve aligned holes of
@@ -22,8 +23,8 @@ pub fn compare_file_content(
         find_blocks_with_data(&files[1], size)?,
     ];
     let mut lines = Vec::new();
-    for block in 0..size.div_ceil(HOLE_GRANULARITY) {
-        let has_data = [&data[0], &data[1]].map(|blocks| blocks[block as usize]);
+    for &block in data[0].union(&data[1]) {
+        let has_data = [&data[0], &data[1]].map(|blocks| blocks.contains(&block));
         let is_full_block = (block + 1) * HOLE_GRANULARITY <= size;
         if is_full_block && !ignore_holes && has_data[0] != has_data[1] {
             let side = if has_data[0] { "right" } else { "left" };
@@ -32,9 +33,7 @@ pub fn compare_file_content(
                 block * HOLE_GRANULARITY
             ));
         }
-        if (has_data[0] || has_data[1])
-            && let Some(offset) = find_first_differing_byte(&files, block * HOLE_GRANULARITY)?
-        {
+        if let Some(offset) = find_first_differing_byte(&files, block * HOLE_GRANULARITY)? {
             lines.push(format!("content at byte {offset}"));
             break;
         }
@@ -42,9 +41,9 @@ pub fn compare_file_content(
     Ok(lines)
 }
 
-/// Returns whether each block of `HOLE_GRANULARITY` bytes contains data.
-fn find_blocks_with_data(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
-    let mut blocks = vec![false; size.div_ceil(HOLE_GRANULARITY) as usize];
+/// Returns the numbers of the blocks of `HOLE_GRANULARITY` bytes that contain data.
+fn find_blocks_with_data(file: &OwnedFd, size: u64) -> Result<BTreeSet<u64>, Errno> {
+    let mut blocks = BTreeSet::new();
     let mut offset = 0;
     while offset < size {
         let start = match seek(file, SeekFrom::Data(offset)) {
@@ -54,11 +53,7 @@ fn find_blocks_with_data(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> 
         };
         let end = seek(file, SeekFrom::Hole(start))?.min(size);
         let last = end.saturating_sub(1) / HOLE_GRANULARITY;
-        blocks
-            .iter_mut()
-            .take(last as usize + 1)
-            .skip((start / HOLE_GRANULARITY) as usize)
-            .for_each(|b| *b = true);
+        blocks.extend(start / HOLE_GRANULARITY..=last);
         offset = end.max(start + 1);
     }
     Ok(blocks)
@@ -75,7 +70,8 @@ fn find_first_differing_byte(files: &[OwnedFd; 2], start: u64) -> Result<Option<
 }
 
 fn read_block(file: &OwnedFd, start: u64) -> Result<Vec<u8>, Errno> {
-    let mut block = vec![0; HOLE_GRANULARITY as usize];
+    // The kernel rejects a read that would end beyond the largest offset.
+    let mut block = vec![0; HOLE_GRANULARITY.min(i64::MAX as u64 - start) as usize];
     let mut filled = 0;
     while filled < block.len() {
         match pread(file.as_fd(), &mut block[filled..], start + filled as u64)? {

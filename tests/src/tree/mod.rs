@@ -114,11 +114,14 @@ fn compare_entries(
     );
     differ("device", l.rdev.to_string(), r.rdev.to_string());
     differ("size", l.size.to_string(), r.size.to_string());
-    differ(
-        "xattrs",
-        format!("{:?}", l.xattrs),
-        format!("{:?}", r.xattrs),
-    );
+    // Formatting large attributes is slow.
+    if l.xattrs != r.xattrs {
+        differ(
+            "xattrs",
+            format!("{:?}", l.xattrs),
+            format!("{:?}", r.xattrs),
+        );
+    }
     if !ignore.mtime {
         differ(
             "mtime",

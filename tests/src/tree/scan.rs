@@ -148,8 +148,12 @@ fn kind_from_file_type(kind: FileType) -> Kind {
 /// Returns the inode flags that users can set with `chattr`. The other flags only describe how the
 /// file system stores the file.
 fn read_user_inode_flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
-    let user =
-        IFlags::IMMUTABLE | IFlags::APPEND | IFlags::NODUMP | IFlags::NOATIME | IFlags::DIRSYNC;
+    let user = IFlags::IMMUTABLE
+        | IFlags::APPEND
+        | IFlags::NODUMP
+        | IFlags::NOATIME
+        | IFlags::DIRSYNC
+        | IFlags::SYNC;
     let open = openat(
         dir,
         name,

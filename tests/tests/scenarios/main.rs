@@ -24,6 +24,7 @@ mod first_checkpoint;
 mod frozen_secondary_disk;
 mod fs_limits;
 mod histories;
+mod hostile;
 mod idmap;
 mod initial_copy;
 mod kernels;

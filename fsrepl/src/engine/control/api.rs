@@ -896,7 +896,12 @@ impl MergeResponses for ConflictCopies {
 
 impl MergeResponses for super::estimate::Estimate {
     fn merge(responses: Vec<(String, Self)>) -> Self {
-        let sum = |count: fn(&Self) -> u64| responses.iter().map(|(_, item)| count(item)).sum();
+        let sum = |count: fn(&Self) -> u64| {
+            responses
+                .iter()
+                .map(|(_, item)| count(item))
+                .fold(0, u64::saturating_add)
+        };
         Self {
             everything: responses.iter().any(|(_, item)| item.everything),
             marks: sum(|item| item.marks),

@@ -114,11 +114,12 @@ fn add_object_to_estimate(
             0
         };
         estimate.files += 1;
-        estimate.bytes_at_most += if touched.fully_dirty {
+        let bytes = if touched.fully_dirty {
             size
         } else {
             size.min(touched.extents)
         };
+        estimate.bytes_at_most = estimate.bytes_at_most.saturating_add(bytes);
     } else if touched.attributes {
         estimate.attributes += 1;
     }

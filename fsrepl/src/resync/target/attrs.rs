@@ -1,7 +1,7 @@
 //! Applies the primary's attributes to an object during a resync.
 
 use super::{ResyncTarget, decode_body};
-use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, with_context};
+use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, replace_xattr, with_context};
 use crate::apply::{list_xattr_names, update_owner_and_mode};
 use crate::id::ObjectId;
 use crate::objects::{Kind, Objects, OpenObject, flags, mtime, set_mtime};
@@ -172,7 +172,8 @@ fn sync_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError>
     let mut ordered = Vec::new();
     for (name, value) in &meta.xattrs {
         let name = CString::new(&name[..]).map_err(|_| InvalidOperation::XattrName)?;
-        let grows = value.len() > sys::get_xattr(object.as_fd(), &name, &mut []).unwrap_or(0);
+        // A new attribute needs space for its name, even if its value is empty.
+        let grows = Some(value.len()) > sys::get_xattr(object.as_fd(), &name, &mut []).ok();
         ordered.push((grows, name, value));
     }
     ordered.sort_by_key(|(grows, ..)| *grows);
@@ -180,7 +181,7 @@ fn sync_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError>
         if !has_xattr_value(object, &name, value) {
             with_context(
                 "setting an extended attribute",
-                sys::set_xattr(object.as_fd(), &name, value, 0),
+                replace_xattr(object, &name, value),
             )?;
             changed = true;
         }

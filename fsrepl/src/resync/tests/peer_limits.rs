@@ -20,6 +20,7 @@ const PEER: FsLimits = FsLimits {
     xattr_total_bytes: 1500,
     min_time: 0,
     max_time: 0x7fff_ffff,
+    lacks_dirsync: false,
 };
 
 fn create_limited_pair() -> Pair {

@@ -404,10 +404,13 @@ fn file_immutable_only_on_secondary_is_resynced() {
         let live = pair.secondary.objects.get_or_open(id).unwrap();
         let mut data = vec![0; 8];
         data[..4].copy_from_slice(&flags::LOCKING.to_ne_bytes());
-        pair.secondary
-            .get_or_set_inode_flags(id, crate::sys::SET_FLAGS, data, |result| {
-                drop(result.unwrap())
-            });
+        pair.secondary.get_or_set_inode_flags(
+            super::workload::ROOT,
+            id,
+            crate::sys::SET_FLAGS,
+            data,
+            |result| drop(result.unwrap()),
+        );
         drop(live);
     }
     write(&pair.primary, "dir/file", 5000, b"new").unwrap();

@@ -204,8 +204,10 @@ pub fn set_inode_flags(volume: &ReplicatedDir, path: &str, flags: u32) -> Sys<()
     }
     let mut data = vec![0; 8];
     data[..4].copy_from_slice(&flags.to_ne_bytes());
-    run_to_completion(|done| volume.get_or_set_inode_flags(id, crate::sys::SET_FLAGS, data, done))
-        .map(drop)
+    run_to_completion(|done| {
+        volume.get_or_set_inode_flags(ROOT, id, crate::sys::SET_FLAGS, data, done)
+    })
+    .map(drop)
 }
 
 /// The extended attribute that holds a directory's default ACL, which new entries inherit.
