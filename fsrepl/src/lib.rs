@@ -28,6 +28,7 @@ pub mod panics;
 mod parallel;
 mod probe_file;
 pub mod replica;
+mod reserve;
 pub mod restore;
 pub mod resync;
 pub mod snapshot;

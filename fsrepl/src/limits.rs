@@ -480,6 +480,18 @@ pub const OBJECTS_CACHE: usize = 16 * 1024 * 1024;
 /// Bytes preallocated beyond the end of the database file.
 pub const OBJECTS_PREALLOCATION: u64 = 1024 * 1024;
 
+/// The number of files in `.understudy/reserve`.
+pub const RESERVE_INODES: usize = 8;
+/// The bytes of data blocks in the reserve. XFS needs about 300 KiB free to create a file.
+pub const RESERVE_DATA_BYTES: u64 = 1024 * 1024;
+/// The bytes of Btrfs metadata in the reserve. Exchanging two names needs about 9 MiB free.
+pub const RESERVE_TREE_BYTES: usize = 12 * 1024 * 1024;
+/// The free bytes below which an incomplete reserve is not replenished.
+pub const RESERVE_MIN_FREE: u64 = 16 * 1024 * 1024;
+/// For a range of up to this many object IDs, each ID is looked up individually instead of scanning
+/// the object table's whole cache.
+pub const OBJECTS_RANGE: u64 = 8 * 1024;
+
 /// How long a secondary that stops accepting replication waits for its current session to close.
 /// The session may be applying a large write to a slow disk.
 pub const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -12,6 +12,7 @@ const PROBE_FILE: &str = "probe";
 pub(crate) fn write_probe_file(meta_dir: &OwnedFd) -> Result<(), Errno> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = openat(meta_dir, PROBE_FILE, flags, Mode::RUSR | Mode::WUSR)?;
+    crate::reserve::disable_copy_on_write(&file);
     pwrite(&file, &[0; 512], 0)?;
     fdatasync(&file)
 }

@@ -13,11 +13,13 @@ use super::record::{rebuild_state, ring_len};
 use super::set::SlotChange;
 use crate::id::ObjectId;
 use crate::limits;
+use crate::reserve::{disable_copy_on_write, retry_with_reserve};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 use zerocopy::IntoBytes;
 
 /// The storage for log blocks. A write that returns `Ok` survives a power failure.
@@ -30,6 +32,7 @@ const FILE_NAME: &str = "dirty-log";
 const TEMP_FILE_NAME: &str = "dirty-log.new";
 
 struct LogFile {
+    meta_dir: Arc<OwnedFd>,
     file: OwnedFd,
     /// True if `RWF_DSYNC` is supported. Otherwise `fdatasync` follows each write.
     dsync: bool,
@@ -37,6 +40,12 @@ struct LogFile {
 
 impl Disk for LogFile {
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()> {
+        retry_with_reserve(self.meta_dir.clone(), || self.write_durably(first, blocks))
+    }
+}
+
+impl LogFile {
+    fn write_durably(&mut self, first: u64, blocks: &[Block]) -> io::Result<()> {
         let offset = first * BLOCK as u64;
         if self.dsync {
             match write_at(&self.file, blocks, offset, ReadWriteFlags::DSYNC) {
@@ -134,6 +143,7 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
             flags,
             Mode::RUSR | Mode::WUSR,
         )?);
+        disable_copy_on_write(&file);
         file.write_all(blocks.as_bytes())?;
         Ok(file)
     }
@@ -154,7 +164,11 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
             }
             file => file?,
         };
-        Ok(Box::new(LogFile { file, dsync: true }))
+        Ok(Box::new(LogFile {
+            meta_dir: Arc::new(self.0.as_fd().try_clone_to_owned()?),
+            file,
+            dsync: true,
+        }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -2,6 +2,7 @@
 
 use super::{META_DIR, boot_id, cache_marker, flags};
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};
+use crate::reserve::{self, retry_with_reserve};
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
@@ -145,16 +146,12 @@ fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
 fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
     let meta_dir = create_meta_dir(root)?;
     crate::faults::inject_disk_fault_at("identity-write")?;
-    write_preallocated_temp_file(&meta_dir, bytes)?;
+    retry_with_reserve(&meta_dir, || write_preallocated_temp_file(&meta_dir, bytes))?;
     crate::faults::inject_fault_at("identity");
     crate::faults::inject_disk_fault_at("identity-rename")?;
-    match renameat_with(
-        &meta_dir,
-        SPARE_FILE,
-        &meta_dir,
-        FILE,
-        RenameFlags::EXCHANGE,
-    ) {
+    let flags = RenameFlags::EXCHANGE;
+    let exchange = || renameat_with(&meta_dir, SPARE_FILE, &meta_dir, FILE, flags);
+    match retry_with_reserve(&meta_dir, exchange) {
         Ok(()) => {}
         // There is no file to exchange with yet, or the file system lacks `RENAME_EXCHANGE`.
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
@@ -165,7 +162,9 @@ fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
         Err(err) => return Err(err.into()),
     }
     crate::faults::inject_disk_fault_at("identity-flush")?;
-    Ok(fsync(&meta_dir)?)
+    fsync(&meta_dir)?;
+    reserve::replenish(&meta_dir);
+    Ok(())
 }
 
 /// Writes `bytes` to the spare file, padded to whole blocks so that overwriting it later allocates
@@ -180,6 +179,7 @@ fn write_preallocated_temp_file(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<
         flags,
         Mode::RUSR | Mode::WUSR,
     )?);
+    reserve::disable_copy_on_write(&file);
     file.write_all(&padded)?;
     file.set_len(padded.len() as u64)?;
     file.sync_all()

@@ -7,6 +7,7 @@ use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
 use crate::panics::catch_panic;
+use crate::reserve::{disable_copy_on_write, retry_with_reserve};
 use crate::sys::Handle;
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
@@ -138,7 +139,7 @@ impl Store {
     /// handles would be invalid.
     pub fn open(dir: impl AsFd, root: &Handle) -> io::Result<(Store, Meta)> {
         let dir = rustix::io::fcntl_dupfd_cloexec(dir, 0)?;
-        let (open, meta) = open_or_recreate(&dir, root)?;
+        let (open, meta) = retry_with_reserve(&dir, || open_or_recreate(&dir, root))?;
         Ok((
             Store {
                 dir,
@@ -157,7 +158,8 @@ impl Store {
             *open = None;
             Ok(())
         })?;
-        let (reopened, meta) = open_or_recreate(&self.dir, &self.root)?;
+        let (reopened, meta) =
+            retry_with_reserve(&self.dir, || open_or_recreate(&self.dir, &self.root))?;
         *open = Some(reopened);
         Ok(meta)
     }
@@ -395,6 +397,7 @@ fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta
     };
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = File::from(openat(dir, FILE, flags, Mode::RUSR | Mode::WUSR)?);
+    disable_copy_on_write(&file);
     let file_clone = file.try_clone()?;
     let mut builder = Database::builder();
     builder.set_cache_size(OBJECTS_CACHE);

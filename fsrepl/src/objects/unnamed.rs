@@ -39,7 +39,8 @@ impl Unnamed {
         remove_all_entries(&dir)?;
         // A file that is filled here before it gets its name must have only the ACL and flags that
         // the primary sends, but this directory may have inherited some from the root of the tree.
-        match sys::remove_xattr(dir.as_fd(), c"system.posix_acl_default") {
+        let remove_acl = || sys::remove_xattr(dir.as_fd(), c"system.posix_acl_default");
+        match crate::reserve::retry_with_reserve(&meta_dir, remove_acl) {
             Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ROFS) => {}
             Err(err) => return Err(err),
         }

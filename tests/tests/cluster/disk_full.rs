@@ -120,6 +120,24 @@ fn full_secondary_is_disconnected_and_resynced_later() {
     });
 }
 
+/// Regression test: Btrfs needs free space to overwrite a file, so the new generation could not be
+/// recorded.
+#[test]
+fn failover_to_a_full_btrfs() {
+    run_scenario("c-full-btrfs", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            small_disk: Some((1, 400)),
+            small_disk_fs: "btrfs",
+            ..Setup::default()
+        };
+        let mut site = Site::start_in_sync(lab, setup);
+        let host = &site.nodes[1].host;
+        tests::hostile::exhaust_blocks(&host.path_from_test_process(&host.dir.join("data")));
+        site.nodes[0].power_off();
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+    });
+}
+
 /// Regression test: every resync began with the first directory and ran out of space there, so it
 /// never reached the deletion in the second directory that frees the space.
 #[test]

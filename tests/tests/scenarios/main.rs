@@ -66,6 +66,7 @@ mod snapshot_faults;
 mod snapshot_restore;
 mod status_and_sync;
 mod step_faults;
+mod takeover_on_full_disk;
 mod terminations;
 mod tmpfile;
 mod transport;

@@ -17,6 +17,7 @@ use crate::id::{ObjectId, Timestamp};
 use crate::limits::{OUT_OF_BAND_PATHS, UNGUARDED_SCAN_WINDOW};
 use crate::objects::trees::{list_names, open_directory};
 use crate::objects::{Kind, Objects, credentials};
+use crate::reserve::retry_with_reserve;
 use crate::sys::Sys;
 use crossbeam::channel::{Sender, bounded};
 use parking_lot::Mutex;
@@ -51,7 +52,9 @@ fn create_timestamp_file(meta_dir: &OwnedFd, name: &CStr) -> Sys<Timestamp> {
         Err(err) => return Err(err),
     }
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = openat(meta_dir, name, flags, Mode::RUSR | Mode::WUSR)?;
+    let file = retry_with_reserve(meta_dir, || {
+        openat(meta_dir, name, flags, Mode::RUSR | Mode::WUSR)
+    })?;
     rustix::fs::fsync(&file)?;
     rustix::fs::fsync(meta_dir)?;
     Ok(ctime(&fstat(&file)?))
@@ -75,7 +78,9 @@ pub fn record_start_and_list_downtimes_to_scan(meta_dir: &OwnedFd) -> Sys<Vec<Sp
     crate::faults::inject_disk_fault_at("marker-rename")?;
     if after < before {
         let name = Marker::Unscanned.file_name(Span { after, before });
-        rustix::fs::renameat(meta_dir, STOPPED, meta_dir, name)?;
+        retry_with_reserve(meta_dir, || {
+            rustix::fs::renameat(meta_dir, STOPPED, meta_dir, &name)
+        })?;
     } else {
         rustix::fs::unlinkat(meta_dir, STOPPED, AtFlags::empty())?;
     }

@@ -6,6 +6,7 @@
 
 use crate::id::Timestamp;
 use crate::objects::trees::list_names;
+use crate::reserve::retry_with_reserve;
 use crate::sys::Sys;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, unlinkat};
@@ -77,7 +78,8 @@ impl Marker {
         for span in spans {
             crate::faults::inject_disk_fault_at("marker-create")?;
             let name = self.file_name(*span);
-            fsync(openat(meta_dir, name, flags, Mode::RUSR | Mode::WUSR)?)?;
+            let create = || openat(meta_dir, &name, flags, Mode::RUSR | Mode::WUSR);
+            fsync(retry_with_reserve(meta_dir, create)?)?;
         }
         fsync(meta_dir)
     }
