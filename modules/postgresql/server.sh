@@ -16,7 +16,7 @@ find_server() {
     [ -n "${PG_DATA:-}" ] || fail "PG_DATA is not set: set it to the data directory in [variables] of module.toml"
     pg_real_data=$(real_path "$PG_DATA")
     # A forced stop needs only the processes, and the data directory may be inaccessible.
-    if is_forced_stop && [ ! -f "$PG_DATA/PG_VERSION" ]; then
+    if is_forced_stop && [ -z "$(read_line_as "$PG_USER" 1 "$PG_DATA/PG_VERSION")" ]; then
         pg_is_debian=no
         find_unit
         return
