@@ -48,7 +48,8 @@ nfsdcld_loading() {
 # Records both endpoints of each client connection, for `tickle` on the other node.
 record_connections() {
     nfs_connections=$(ss -Htn state established sport = :2049 | awk '$3 !~ /^127\./ { print $3, $4 }' | sort)
-    [ "$nfs_connections" = "$(cat "$NFS_STATE/connections" 2> /dev/null)" ] || print_line "$nfs_connections" > "$NFS_STATE/connections"
+    [ "$nfs_connections" = "$(cat "$NFS_STATE/connections" 2> /dev/null)" ] ||
+        edit_file root "$NFS_STATE/connections" printf '%s\n' "$nfs_connections"
 }
 
 # Makes the previous server's clients reconnect. A client whose request reached the failed host

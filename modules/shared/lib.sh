@@ -4,6 +4,7 @@
 # - terminate on its own, and be safe to call again in any state;
 # - report its actions in plain lines, which go to the module's log;
 # - leave no process behind that keeps its output open;
+# - change files that outlive a reboot only with `edit_file` or `append_line`;
 # - use systemd if it is running, and work without it.
 #
 # Scripts run as root, but the application does not. Everything that the application's user controls
@@ -96,6 +97,55 @@ find_as() {
     found_directory=$2
     shift 2
     run_as "$found_user" find "$found_directory" -name "*$NEWLINE*" -prune -o \( "$@" \) -print 2> /dev/null
+}
+
+# edit_file USER FILE COMMAND...: replaces FILE with the output of COMMAND, which reads the old
+# content on its standard input. A missing file is created. After a failure or a power cut, FILE has
+# either the old or the new content; after success, the new content is on disk.
+#
+# Every step runs as USER, so a symlink gives that user no additional access. Pass `root` only for a
+# path that root alone controls. ACLs and extended attributes are copied. The edit fails if it would
+# change the owner, the mode, the SELinux label, or a group that affects access.
+edit_file() {
+    edit_user=$1
+    shift
+    # shellcheck disable=SC2016 # the inner shell expands the parameters
+    run_as "$edit_user" sh -euc '
+        refuse() {
+            printf "cannot edit %s as user %s: %s\n" "$file" "$(id -un)" "$1" >&2
+            exit 1
+        }
+        describe_access() {
+            stat -c "%u %a %C" -- "$1" 2> /dev/null || :
+            case $(stat -c %a -- "$1") in *00 | *44) ;; *) stat -c %g -- "$1" ;; esac
+        }
+        file=$(readlink -m -- "$1")
+        shift
+        directory=${file%/*}/
+        prefix=$directory.${file##*/}.understudy-
+        # Remove the leftovers of an interrupted edit.
+        rm -f -- "$prefix"??????
+        new=$(mktemp -- "${prefix}XXXXXX") || refuse "no file can be created in its directory"
+        trap "rm -f -- \"\$new\"" EXIT
+        if [ -e "$file" ]; then
+            [ -f "$file" ] && [ -w "$file" ] || refuse "it is not a writable regular file"
+            cp --attributes-only --preserve=all -- "$file" "$new"
+            [ "$(describe_access "$new")" = "$(describe_access "$file")" ] ||
+                refuse "its owner, group, mode or label would change"
+            "$@" < "$file" > "$new"
+        else
+            "$@" < /dev/null > "$new"
+        fi
+        sync -- "$new"
+        mv -fT -- "$new" "$file"
+        sync -- "$directory"
+    ' edit_file "$@"
+}
+
+# append_line USER FILE LINE: appends LINE with `edit_file`. FILE may lack a final newline.
+append_line() {
+    # shellcheck disable=SC2016 # the inner shell expands the parameter
+    edit_file "$1" "$2" sh -c 'sed "\$a\\" && printf "%s\n" "$1"' append_line "$3"
 }
 
 # empty_directory USER PATH: removes the contents of PATH as USER. Does nothing if PATH is a symlink
@@ -479,6 +529,8 @@ disable_units() {
         case $(systemctl is-enabled "$disable_unit" 2> /dev/null || :) in
             enabled)
                 if systemctl disable "$disable_unit" > /dev/null 2>&1; then
+                    # systemctl does not flush, so a power cut could enable the unit again.
+                    find /etc/systemd/system -maxdepth 1 -type d -exec sync -- {} + 2> /dev/null || :
                     print_line "disabled $disable_unit, so that only understudy starts it; to undo: systemctl enable $disable_unit"
                 else
                     warn "could not disable $disable_unit: it may start on the secondary at boot; run: systemctl disable $disable_unit"

@@ -7,6 +7,7 @@
 mod alike;
 mod attacker;
 mod containers;
+mod edits;
 mod firebird;
 mod generic;
 mod labels;

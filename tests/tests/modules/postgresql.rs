@@ -7,6 +7,7 @@ use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use tests::engine::poll_until_some;
+use tests::fault_injection::loop_disk::LoopDisk;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 
@@ -345,6 +346,37 @@ fn client_rule_follows_its_variable_and_keeps_its_position() {
         let wide = format!("{local}\n{}\n{reject}\n", rule("10.0.0.0/16"));
         assert_eq!(restart_with("10.0.0.0/16"), wide);
         assert_eq!(restart_with(""), format!("{local}\n{reject}\n"));
+    });
+}
+
+/// Regression test: the appended lines were lost or became NUL bytes, which prevented every start.
+#[test]
+fn edits_of_the_first_start_survive_a_power_cut() {
+    with_database("module-postgresql-power-cut", |mut database| {
+        let host = database.rig.host;
+        let disk = LoopDisk::create(host.dir.join("disk"), 128);
+        disk.mount(host);
+        let data = disk.mount_point().join("data");
+        host.run(["cp", "-a", path_as_str(&database.data), path_as_str(&data)]);
+        host.run(["sync", "-f", path_as_str(&data)]);
+        let rig = &mut database.rig;
+        rig.set_variable("PG_DATA", path_as_str(&data));
+        rig.set_variable("PG_CLIENTS", "10.0.0.0/24");
+        rig.set_replicated_directories(&[&data]);
+        rig.run_script("start").assert_success();
+        let read_files = || {
+            ["postgresql.auto.conf", "pg_hba.conf"]
+                .map(|name| host.run(["cat", path_as_str(&data.join(name))]))
+        };
+        let edited = read_files();
+        assert!(edited[0].ends_with("listen_addresses = '*'\n"));
+
+        disk.force_fs_shutdown(host);
+        rig.force_stop().assert_success();
+        disk.unmount(host);
+        disk.mount(host);
+        assert_eq!(read_files(), edited);
+        rig.run_script("start").assert_success();
     });
 }
 
