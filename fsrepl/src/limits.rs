@@ -451,9 +451,21 @@ pub const MAX_MANIFEST_DIRECTORIES: usize = 1000;
 /// Maximum bytes of a record in the pre-resync snapshot's undo log, excluding saved content. All
 /// extended attributes of an object fit (see [`XATTR_TOTAL_BYTES`]).
 pub const SNAPSHOT_RECORD_BYTES: usize = 8 * 1024 * 1024;
-/// Maximum names, attributes and content chunks saved before the pre-resync snapshot is abandoned.
+/// Maximum names, attributes and content chunks that the pre-resync snapshot saves.
 /// Each needs an index entry in memory.
 pub const SNAPSHOT_MAX_RECORDS: usize = 1_000_000;
+/// Bytes that the pre-resync snapshot reserves, so that a rollback can begin on a full disk.
+pub const SNAPSHOT_RESERVE_BYTES: u64 = 2 << 20;
+/// A resync is expected to fit if the size of the data, divided by this number, remains free.
+pub const RESYNC_SPACE_MARGIN_DIVISOR: u64 = 100;
+/// The bounds of that margin, in bytes.
+pub const RESYNC_SPACE_MARGIN: std::ops::RangeInclusive<u64> = 2 << 20..=256 << 20;
+/// The inodes that must remain free for a resync to be expected to fit.
+pub const RESYNC_SPARE_INODES: u64 = 16;
+/// The primary measures its data at most once in this multiple of the time that it takes.
+pub const RESYNC_SPACE_BACKOFF: u32 = 10;
+/// The time for which the secondary relies on that measurement.
+pub const RESYNC_SPACE_MAX_AGE: Duration = Duration::from_secs(5);
 /// The block size in bytes in which the pre-resync snapshot saves content.
 pub const SNAPSHOT_BLOCK: u64 = 4096;
 /// Maximum bytes of saved content awaiting a flush.

@@ -510,6 +510,57 @@ pub fn read_btrfs_fsid(fd: BorrowedFd<'_>) -> Sys<[u8; 16]> {
     Ok(info[16..32].try_into().expect("sixteen bytes"))
 }
 
+/// Returns the bytes of `file` that share no blocks with another file.
+pub fn count_unshared_bytes(file: BorrowedFd<'_>) -> Sys<u64> {
+    const FS_IOC_FIEMAP: u32 = 0xc020_660b;
+    const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
+    const BATCH: usize = 32;
+    /// `struct fiemap_extent`.
+    #[derive(Default)]
+    #[repr(C)]
+    struct Extent {
+        logical: u64,
+        physical: u64,
+        length: u64,
+        reserved64: [u64; 2],
+        flags: u32,
+        reserved: [u32; 3],
+    }
+    /// `struct fiemap`, followed by its extents.
+    #[derive(Default)]
+    #[repr(C)]
+    struct ExtentMap {
+        start: u64,
+        length: u64,
+        flags: u32,
+        mapped: u32,
+        capacity: u32,
+        reserved: u32,
+        extents: [Extent; BATCH],
+    }
+    let (mut offset, mut bytes) = (0, 0);
+    loop {
+        let mut map = ExtentMap {
+            start: offset,
+            length: u64::MAX,
+            capacity: BATCH as u32,
+            ..ExtentMap::default()
+        };
+        let request = libc::Ioctl::from(FS_IOC_FIEMAP);
+        // SAFETY: `map` has the layout that the request expects, with room for `capacity` extents.
+        int_result_or_errno(unsafe { libc::ioctl(file.as_raw_fd(), request, &raw mut map) })?;
+        for extent in map.extents.iter().take(map.mapped as usize) {
+            if extent.flags & FIEMAP_EXTENT_SHARED == 0 {
+                bytes += extent.length;
+            }
+            offset = extent.logical + extent.length;
+        }
+        if (map.mapped as usize) < BATCH || offset <= map.start {
+            return Ok(bytes);
+        }
+    }
+}
+
 /// A request to `/dev/loop-control`.
 #[derive(Clone, Copy, Debug)]
 pub enum LoopControl {

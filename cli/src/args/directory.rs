@@ -302,7 +302,9 @@ lost before the resync completes, `restore` returns the copy to that outdated bu
   Skip a copy that does not fit:    understudy kept data waive
 
 A resync waits until the data that only the secondary has is saved as a conflict copy. `waive`
-discards that data permanently instead. First copy what you need from the secondary's directory.";
+discards that data permanently instead. First copy what you need from the secondary's directory.
+If the resync is instead waiting until the primary's data fits, `waive` starts it without a
+snapshot. --dry-run shows which of the two applies.";
 
 #[derive(Clone, Debug, Args)]
 #[command(

@@ -39,7 +39,7 @@ pub fn run_conflict_copy_command(args: &KeptArgs, global: &Global) -> EngineResu
             print_conflict_copies_and_snapshots(None, global)
         }
         [name, "restore"] => restore_pre_resync_snapshot(name, args, global),
-        [name, "waive"] => allow_resync_without_conflict_copy(name, args, global),
+        [name, "waive"] => waive_resync_obstacle(name, args, global),
         ["remove", id] => remove_conflict_copy(None, id, args, global),
         ["export", id, to] => export_conflict_copy(None, id, to, args, global),
         [name, "export", id, to] => export_conflict_copy(Some(name), id, to, args, global),
@@ -378,13 +378,8 @@ fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> 
     Ok(())
 }
 
-/// Allows a blocked resync to proceed without first saving the data that it overwrites as a
-/// conflict copy.
-fn allow_resync_without_conflict_copy(
-    name: &str,
-    args: &KeptArgs,
-    global: &Global,
-) -> EngineResult {
+/// Allows a blocked resync to proceed without the conflict copy or the snapshot that blocks it.
+fn waive_resync_obstacle(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
     let (dry_run, mut last_error) = (args.dry_run, None);
     let is_chosen =
         |holder: &CopyHolder| args.node.is_none() || holder.node() == args.node.as_deref();
@@ -394,14 +389,15 @@ fn allow_resync_without_conflict_copy(
         .into_iter()
         .filter(is_chosen)
     {
-        let at_risk = match holder
+        let (at_risk, snapshot) = match holder
             .send_engine_request::<WaiveResponse>(Request::KeptWaive { dry_run }, global)
         {
             Ok(WaiveResponse {
                 waived: true,
                 at_risk,
+                snapshot,
                 ..
-            }) => at_risk,
+            }) => (at_risk, snapshot),
             Ok(_) => continue,
             Err(err) => {
                 last_error = Some(err);
@@ -411,9 +407,23 @@ fn allow_resync_without_conflict_copy(
         let node = holder.node().unwrap_or("this node");
         if global.json {
             let node = holder.node();
-            output::print_json(
-                &json!({ "module": name, "node": node, "dry_run": dry_run, "at_risk": at_risk }),
-            );
+            output::print_json(&json!({
+                "module": name,
+                "node": node,
+                "dry_run": dry_run,
+                "at_risk": at_risk,
+                "snapshot": snapshot,
+            }));
+        } else if snapshot && dry_run {
+            output::print_line(&format!(
+                "the resync of {name} would run without a snapshot, and leave {node} without a \
+                 usable copy until it completes; nothing was changed"
+            ));
+        } else if snapshot {
+            output::print_line(&format!(
+                "the resync of {name} will now run without a snapshot; {node} has no usable copy \
+                 until it completes"
+            ));
         } else if dry_run {
             for data in &at_risk {
                 output::print_text(&render::render_data_lost_without_conflict_copy(node, data));
@@ -432,8 +442,8 @@ fn allow_resync_without_conflict_copy(
     Err(last_error.unwrap_or_else(|| {
         Failure::new(
             FailureKind::Refused,
-            format!("cannot let {name} resync without a conflict copy"),
-            "no resync is waiting for a conflict copy to be made",
+            format!("cannot let {name} resync without a conflict copy or a snapshot"),
+            "no resync is waiting for a conflict copy or for space",
             format!("run `understudy status {name}` to see the current state"),
         )
     }))

@@ -88,6 +88,7 @@ cases! {
     Outdated
     MayBeOutdated
     Incomplete
+    IncompleteWithoutSnapshot
     NoCurrentCopy
     Split
     FenceFailed
@@ -520,7 +521,18 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "Bring {peer} back, and {module} starts automatically. If that node is permanently \
              lost, {switch_off}, restore the snapshot taken before the resync with `understudy \
              kept {module} restore --node {node}`, then run `understudy promote {module} --node \
-             {node} --accept outdated`.",
+             {node} --accept outdated`. If there is no snapshot, `promote` explains what remains.",
+        ),
+        Case::IncompleteWithoutSnapshot => (
+            Critical,
+            HealthCode::Incomplete,
+            "{module} is down: {down}. The copy on {node} is incomplete, and has no snapshot to \
+             return to.",
+            "Whether data is lost is unknown until {peer} is back.",
+            "Bring {peer} back, and {module} starts automatically. If that node is permanently \
+             lost, {switch_off}, then run `understudy promote {module} --node {node} --accept \
+             inconsistent`. The files are a mixture of old and new data, so check them or restore \
+             a backup.",
         ),
         Case::NoCurrentCopy => (
             Critical,

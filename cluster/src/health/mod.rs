@@ -28,6 +28,7 @@ use cluster_config::{ModuleKind, QuorumBackend};
 use cluster_core::failover::{FailedComponent, LastFailure, ReasonCode, State};
 use cluster_core::heartbeat::LinkState;
 use fsrepl::engine::control::api::{ResyncFailure, group_conflict_copies};
+use fsrepl::snapshot::SnapshotState;
 use fsrepl_types::report::format_bytes;
 use fsrepl_types::report::{DataState, OpenEnum};
 use messages::Case;
@@ -295,7 +296,12 @@ fn classify_why_mirror_module_is_down(module: &ModuleStatus) -> Classification<'
                     pair(Case::NoCurrentCopy, node_status)
                 }
                 Some(ReasonCode::Inconsistent | ReasonCode::Unusable) => {
-                    pair(Case::Incomplete, node_status)
+                    match module.consistent.as_ref().map(|snapshot| snapshot.state) {
+                        Some(SnapshotState::GivenUp) => {
+                            pair(Case::IncompleteWithoutSnapshot, node_status)
+                        }
+                        Some(SnapshotState::Kept) | None => pair(Case::Incomplete, node_status),
+                    }
                 }
                 Some(ReasonCode::FailoverOff) => pair(Case::PromotionWaits, node_status),
                 Some(ReasonCode::PeerUnwilling) if stopped => {

@@ -24,6 +24,8 @@ pub(super) enum ActivateError {
          --keep-budget) to 0 to resync without the snapshot"
     )]
     Open(#[source] io::Error),
+    #[error("there is no space for the pre-resync snapshot; the resync is retried automatically")]
+    NoSpace,
     #[error("failed to remove an unusable pre-resync snapshot: {0}; check the disk")]
     Discard(#[source] io::Error),
 }
@@ -37,7 +39,7 @@ fn is_out_of_space(err: &io::Error) -> bool {
 
 /// Creates the pre-resync snapshots of all directories for a session with a primary of generation
 /// `source_generation`. `local` is the identity of this replica before the session, and `budget` the
-/// configured size limit for each file system.
+/// configured size limit for each file system. Returns false if a disk has no space for a snapshot.
 ///
 /// # Errors
 /// A stale snapshot cannot be removed, or a new one cannot be created for a reason other than a
@@ -47,7 +49,8 @@ pub(super) fn prepare_snapshots(
     local: Option<&Identity>,
     source_generation: Uuid,
     budget: Option<u64>,
-) -> io::Result<()> {
+) -> io::Result<bool> {
+    let mut has_space = true;
     let boot = boot_id().unwrap_or_default();
     let lost_power = local.is_some_and(|local| local.has_lost_page_cache(&boot));
     // Give all snapshots the same timestamp, so that a restore can check that they belong together.
@@ -70,8 +73,7 @@ pub(super) fn prepare_snapshots(
         };
         let budget = match budget {
             Some(0) => continue,
-            Some(budget) => budget,
-            None => snapshot::default_size_limit(meta_dir)?,
+            configured => snapshot::choose_size_limit(meta_dir, configured)?,
         };
         let sharing = devices.iter().filter(|other| *other == device).count();
         let header = UndoHeader {
@@ -89,19 +91,14 @@ pub(super) fn prepare_snapshots(
             consistency,
         };
         match snapshot::prepare_snapshot(meta_dir, header) {
-            // The disk is full. Continue without a snapshot, because only the resync can free
-            // space, by applying the primary's deletions.
             Err(err) if is_out_of_space(&err) => {
-                tracing::warn!(
-                    %err,
-                    "failed to create the pre-resync snapshot; the resync runs without one"
-                );
+                has_space = false;
                 snapshot::discard_snapshot(meta_dir)?;
             }
             other => other?,
         }
     }
-    Ok(())
+    Ok(has_space)
 }
 
 /// Starts or resumes saving changes to the pre-resync snapshot, if there is one. Must precede the
@@ -120,11 +117,7 @@ pub(super) fn activate_snapshot(
     };
     let writer = match Snapshot::open(meta_dir, &boot_id().unwrap_or_default(), flush_tree) {
         Ok(writer) => writer,
-        Err(err)
-            if err.kind() == ErrorKind::InvalidData
-                || is_out_of_space(&err)
-                || budget == Some(0) =>
-        {
+        Err(err) if err.kind() == ErrorKind::InvalidData || budget == Some(0) => {
             tracing::warn!(
                 %err,
                 "failed to open the pre-resync snapshot; the resync runs without it"
@@ -132,6 +125,7 @@ pub(super) fn activate_snapshot(
             discard_snapshot_in_background(meta_dir).map_err(ActivateError::Discard)?;
             None
         }
+        Err(err) if is_out_of_space(&err) => return Err(ActivateError::NoSpace),
         // Fail instead of discarding the snapshot: the error may be transient, and the snapshot may
         // become the only usable copy.
         Err(err) => return Err(ActivateError::Open(err)),
@@ -254,9 +248,6 @@ pub(super) fn restore_snapshot(
     identity: &Identity,
     mut store: impl FnMut(&dyn Fn(&mut Identity)) -> Result<(), Failure>,
 ) -> Result<RollbackReport, Failure> {
-    // The activity log does not cover the changes below. If the primary returns before they are
-    // complete, the resync must compare everything.
-    store(&Identity::require_full_resync)?;
     let failed = |cause: io::Error| {
         let hint = "check the disk and the free space of the replicated directory, then repeat the \
              command to resume the restore";
@@ -267,6 +258,12 @@ pub(super) fn restore_snapshot(
             hint,
         )
     };
+    for meta_dir in meta_dirs {
+        snapshot::release_reserve(meta_dir).map_err(|err| failed(err.into()))?;
+    }
+    // The activity log does not cover the changes below. If the primary returns before they are
+    // complete, the resync must compare everything.
+    store(&Identity::require_full_resync)?;
     let mut total: Option<RollbackReport> = None;
     for (objects, meta_dir) in objects.iter().zip(meta_dirs) {
         let report = roll_back_directory(objects, meta_dir, identity).map_err(failed)?;
@@ -287,7 +284,7 @@ pub(super) fn restore_snapshot(
         names = report.names,
         objects = report.objects,
         bytes = report.bytes,
-        "restored the pre-resync snapshot on request"
+        "restored the pre-resync snapshot"
     );
     for meta_dir in meta_dirs {
         if let Err(err) = discard_snapshot_in_background(meta_dir) {

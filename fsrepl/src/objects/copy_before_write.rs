@@ -58,8 +58,14 @@ pub trait SnapshotWriter: Send + Sync {
     fn count_trees_against_space_limit(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
     /// Excludes a directory from the snapshot because it is not part of the replicated tree.
     fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()>;
-    /// Abandons the snapshot to release its space, because the file system is full.
+    /// Abandons the snapshot to release its space, because the file system is full. Fails unless
+    /// the snapshot is expendable.
     fn abandon_to_free_space(&self) -> Sys<()>;
+    /// Returns the reason why the snapshot refuses all further changes, if it does.
+    fn failure(&self) -> Option<String>;
+    /// Lets the snapshot be abandoned instead of refusing a change. Returns false if it has already
+    /// refused one.
+    fn make_expendable(&self) -> bool;
     /// Returns the number of bytes that the snapshot uses.
     fn used_bytes(&self) -> u64;
 }

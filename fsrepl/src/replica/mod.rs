@@ -14,6 +14,7 @@ pub use mode::Ack;
 use crate::fs_limits::FsLimits;
 use crate::id::ObjectId;
 use crate::objects::image::VolumeLayout;
+use crate::resync::space::Space;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineReason, OpenEnum};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,9 @@ pub enum Hello {
         timeout_ms: u64,
         /// One element for each directory of `sender`, in the same order.
         directories: Vec<DirectoryHello>,
+        /// The current size of each directory, or nothing if it was not measured.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        sizes: Vec<Space>,
     },
     /// Opens the session's second (bulk) connection, which carries resync and verify queries.
     Bulk { session: Uuid },
@@ -79,6 +83,9 @@ pub struct Welcome {
     pub node: Uuid,
     /// One element for each directory of the [`Hello`].
     pub directories: Vec<DirectoryWelcome>,
+    /// True if the secondary is short of space, and needs the sizes in the next [`Hello`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_sizes: bool,
 }
 
 /// The part of a [`Welcome`] that concerns one directory.

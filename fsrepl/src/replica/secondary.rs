@@ -64,6 +64,8 @@ pub enum RecordError {
     SessionClosed,
     #[error("failed to write the activity log: {0}")]
     ActivityLog(#[source] io::Error),
+    #[error("the pre-resync snapshot could not save a change; the resync is retried")]
+    SnapshotFailed,
     /// The replica's metadata could not be written.
     #[error(transparent)]
     Store(#[from] Failure),
@@ -101,6 +103,19 @@ pub enum SessionEnd {
     /// be acknowledged is a [`SessionEnd::Wire`] error.
     #[error("this node failed to complete a flush; see its log for the cause")]
     FlushFailed,
+}
+
+impl SessionEnd {
+    /// Returns true if an operation failed for lack of space.
+    pub fn is_out_of_space(&self) -> bool {
+        matches!(
+            self,
+            SessionEnd::Apply(ApplyError::System {
+                err: Errno::NOSPC | Errno::DQUOT,
+                ..
+            })
+        )
+    }
 }
 
 /// The way in which a frame from the primary violates the protocol.
@@ -226,26 +241,6 @@ impl SessionDirectory {
         let everything = Aspect::ALL.into_iter().map(RegionKey::for_all_objects);
         if let Err(err) = activity_log.begin_op().mark_regions_dirty(everything) {
             tracing::error!(%err, "failed to write the activity log");
-        }
-    }
-
-    /// Frees the disk space that the resync occupies. `target` is the state of the resync, or
-    /// `None` if the resync has ended.
-    fn discard_snapshot_and_resync_temp_files(&self, target: Option<ResyncTarget>) {
-        let freed = match target {
-            Some(mut target) => target.delete_snapshot_and_outdated_files(&self.objects),
-            None => with_context(
-                "pre-resync snapshot",
-                (self.objects.snapshot_writer())
-                    .map_or(Ok(()), |writer| writer.abandon_to_free_space()),
-            ),
-        };
-        if let Err(err) = freed {
-            tracing::error!(
-                %err,
-                "failed to free space by discarding the pre-resync snapshot or the temporary \
-                 files of the resync"
-            );
         }
     }
 }
@@ -589,18 +584,19 @@ impl Session {
             .get(index)
             .and_then(|target| target.as_ref()?.current_object());
         // Without free space, the next resync would fail at the same point. Free space in all
-        // directories: any of them may share the full file system, and the pre-resync snapshot is
-        // useful only if it includes every directory.
-        if let SessionEnd::Apply(ApplyError::System {
-            err: Errno::NOSPC | Errno::DQUOT,
-            ..
-        }) = ended
-        {
-            let mut targets = targets.into_iter();
-            for directory in &self.directories {
-                directory.discard_snapshot_and_resync_temp_files(targets.next().flatten());
+        // directories, because any of them may share the full file system.
+        if ended.is_out_of_space() {
+            for (directory, target) in self.directories.iter().zip(targets) {
+                if let Some(mut target) = target
+                    && let Err(err) = target.delete_outdated_files(&directory.objects)
+                {
+                    tracing::error!(%err, "failed to delete outdated files to free space");
+                }
             }
         }
+        let cause = (directory.objects.snapshot_writer())
+            .and_then(|writer| writer.failure())
+            .unwrap_or_else(|| ended.to_string());
         let has_diverged = matches!(&ended, SessionEnd::Apply(error) if is_tree_mismatch(error));
         if has_diverged {
             directory.mark_all_dirty();
@@ -609,13 +605,13 @@ impl Session {
             SessionEnd::Wire(_) => {}
             SessionEnd::Apply(_) if self.directories.len() > 1 => {
                 let reason = format!(
-                    "the secondary cannot continue: {ended} (directory {})",
+                    "the secondary cannot continue: {cause} (directory {})",
                     directory.name
                 );
                 self.report_store_failure(&reason, index, failed_object)
             }
             SessionEnd::Apply(_) => {
-                let reason = format!("the secondary cannot continue: {ended}");
+                let reason = format!("the secondary cannot continue: {cause}");
                 self.report_store_failure(&reason, index, failed_object)
             }
             _ => self.report_failure_to_primary(&format!("the secondary cannot continue: {ended}")),

@@ -18,6 +18,7 @@ mod file;
 mod names;
 mod progress;
 mod source;
+pub mod space;
 pub mod target;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -12,9 +12,10 @@
 //! - A *view* ([`view`]) preserves one state of an in-sync secondary for a backup. Its log is never
 //!   flushed. Another process combines it with the live tree ([`frozen`]).
 //!
-//! The size of a snapshot is limited. When the limit is reached or something cannot be saved, the
-//! snapshot is abandoned before the change is made. Replication does not wait or fail for the sake
-//! of a snapshot.
+//! The size of a snapshot is limited. When the limit is reached or something cannot be saved, a
+//! view is abandoned before the change is made. A pre-resync snapshot refuses the change instead,
+//! because it may be the last consistent copy. The engine then decides whether to call
+//! [`abandon_snapshot`] (ADR 109).
 
 pub mod frozen;
 mod log;
@@ -32,21 +33,25 @@ pub use rollback::{RollbackReport, roll_back};
 use crate::faults::inject_disk_fault_at;
 use crate::free_space::measure_free_bytes;
 use crate::id::IdSet;
-use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_SAVE_AHEAD};
+use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_RESERVE_BYTES, SNAPSHOT_SAVE_AHEAD};
 use crate::objects::Kind;
-use crate::objects::trees::{list_names, open_directory, remove_tree};
-use crate::sys::Sys;
+use crate::objects::trees::{list_names, open_directory, open_file_or_dir, remove_tree};
+use crate::resync::space::Space;
+use crate::resync::target::PARKED;
+use crate::sys::{self, Sys};
 use log::{UndoLog, UndoRecord};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{Mode, mkdirat};
+use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, openat, unlinkat};
 use rustix::io::Errno;
 pub(crate) use save::RangeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -61,6 +66,10 @@ const REMOVED_DIR: &CStr = c"gone";
 const CLONES_DIR: &CStr = c"clones";
 /// The directory for objects that a rollback has moved out of the tree.
 const DISPLACED_DIR: &CStr = c"aside";
+/// The file that holds [`SNAPSHOT_RESERVE_BYTES`] for a rollback.
+const RESERVE_FILE: &CStr = c"reserve";
+/// The reason that is reported if a snapshot lacks disk space.
+pub const DISK_FULL: &str = "the file system is full";
 
 /// The original size and the saved ranges of a file in the snapshot.
 #[derive(Default)]
@@ -107,9 +116,11 @@ struct Inner {
     last_removed_number: u64,
     /// Whether the file system supports reflinks. `None` until the first attempt.
     supports_reflink: Option<bool>,
-    /// The reason for abandoning the snapshot. It is set while the snapshot is incomplete but its
-    /// undo log does not record that yet. The tree must not be changed until the log does.
-    abandoning: Option<String>,
+    /// The reason why a save failed. The index may then list data that the log lacks, so the tree
+    /// must not change until the snapshot has been reopened or durably abandoned.
+    failure: Option<String>,
+    /// True if a pre-resync snapshot is no longer the only consistent copy on this node.
+    is_expendable: bool,
 }
 
 /// The use of a snapshot, which determines what is saved and whether it is flushed.
@@ -207,10 +218,103 @@ fn open_snapshot_dir(meta_dir: impl AsFd) -> Sys<Option<OwnedFd>> {
     }
 }
 
-/// Returns the default size limit in bytes: the current free space divided by
-/// [`CONFLICT_COPY_SPACE_DIVISOR`].
-pub fn default_size_limit(root: impl AsFd) -> Sys<u64> {
-    Ok(measure_free_bytes(root)? / CONFLICT_COPY_SPACE_DIVISOR)
+/// Returns the size limit in bytes for a new snapshot. It never exceeds the free space, because a
+/// rollback needs room for the original data and the undo log together.
+pub fn choose_size_limit(root: impl AsFd, configured: Option<u64>) -> Sys<u64> {
+    let free = measure_free_bytes(root)?;
+    Ok(
+        configured.map_or(free / CONFLICT_COPY_SPACE_DIVISOR, |limit| {
+            limit.min(free.saturating_sub(2 * SNAPSHOT_RESERVE_BYTES))
+        }),
+    )
+}
+
+fn allocate_reserve(snapshot_dir: &OwnedFd) -> Sys<()> {
+    let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = openat(snapshot_dir, RESERVE_FILE, flags, Mode::RUSR | Mode::WUSR)?;
+    match sys::fallocate(file.as_fd(), 0, 0, SNAPSHOT_RESERVE_BYTES) {
+        Err(Errno::OPNOTSUPP) => Ok(()),
+        other => other,
+    }
+}
+
+/// Frees the space that the snapshot has reserved for a rollback.
+pub fn release_reserve(meta_dir: &OwnedFd) -> Sys<()> {
+    let Some(snapshot_dir) = open_snapshot_dir(meta_dir)? else {
+        return Ok(());
+    };
+    match unlinkat(&snapshot_dir, RESERVE_FILE, AtFlags::empty()) {
+        Err(Errno::NOENT) => Ok(()),
+        other => other,
+    }
+}
+
+/// Returns true if `path` in the metadata directory holds data that a resync has replaced, and is
+/// freed with the snapshot. Reflinks are left to [`measure_clones`].
+pub fn holds_old_data(path: &Path) -> bool {
+    let mut names = path.iter().map(OsStrExt::as_bytes);
+    let (first, second) = (names.next(), names.next());
+    let is = |name: Option<&[u8]>, expected: &CStr| name == Some(expected.to_bytes());
+    is(first, PARKED)
+        || is(first, SNAPSHOT_DIR) && !is(second, CLONES_DIR) && !is(second, RESERVE_FILE)
+}
+
+/// Returns the space that deleting the snapshot's reflinks would free.
+pub fn measure_clones(meta_dir: &OwnedFd) -> Sys<Space> {
+    let mut total = Space::default();
+    let clones_dir = match open_snapshot_dir(meta_dir)?.map(|dir| open_directory(dir, CLONES_DIR)) {
+        None | Some(Err(Errno::NOENT)) => return Ok(total),
+        Some(other) => other?,
+    };
+    for name in list_names(&clones_dir)? {
+        if let Some(clone) = open_file_or_dir(clones_dir.as_fd(), &name)? {
+            let bytes = match sys::count_unshared_bytes(clone.as_fd()) {
+                Err(Errno::OPNOTSUPP) => 0,
+                other => other?,
+            };
+            total = total.saturating_add(Space { bytes, inodes: 1 });
+        }
+    }
+    Ok(total)
+}
+
+/// Durably abandons the snapshot, if there is one. No session may be using it. The next
+/// [`Snapshot::open`] frees its space.
+pub fn abandon_snapshot(meta_dir: &OwnedFd, reason: &str) -> io::Result<()> {
+    let Some(snapshot_dir) = open_snapshot_dir(meta_dir)? else {
+        return Ok(());
+    };
+    release_reserve(meta_dir)?;
+    match UndoLog::open(&snapshot_dir, |_, _| ()) {
+        Ok(Some(log)) if matches!(log.header().stage, Stage::Abandoned(_)) => Ok(()),
+        Ok(Some(mut log)) => Ok(record_abandonment(&snapshot_dir, &mut log, reason)?),
+        Ok(None) | Err(_) => Ok(remove_log(&snapshot_dir)?),
+    }
+}
+
+fn record_abandonment(snapshot_dir: &OwnedFd, log: &mut UndoLog, reason: &str) -> Sys<()> {
+    let recorded = inject_disk_fault_at("snapshot-abandon")
+        .map_err(io::Error::from)
+        .and_then(|()| log.set_stage(Stage::Abandoned(reason.to_owned())));
+    if let Err(err) = recorded {
+        tracing::warn!(
+            %err,
+            "failed to mark the pre-resync snapshot as abandoned; removing its log"
+        );
+        remove_log(snapshot_dir)?;
+    }
+    tracing::warn!(
+        reason,
+        "abandoned the pre-resync snapshot; the resync continues"
+    );
+    Ok(())
+}
+
+fn remove_log(snapshot_dir: &OwnedFd) -> Sys<()> {
+    match unlinkat(snapshot_dir, c"log", AtFlags::empty()) {
+        Ok(()) | Err(Errno::NOENT) => rustix::fs::fsync(snapshot_dir),
+        Err(err) => Err(err),
+    }
 }
 
 /// Creates an empty undo log for the current, consistent state, replacing any previous snapshot.
@@ -219,6 +323,11 @@ pub fn prepare_snapshot(meta_dir: &OwnedFd, header: UndoHeader) -> io::Result<()
     discard_snapshot(meta_dir)?;
     let snapshot_dir = create_or_open_dir(meta_dir, SNAPSHOT_DIR)?;
     inject_disk_fault_at("snapshot-create")?;
+    // Allocate everything now, so that a full disk is noticed while the copy is still usable.
+    allocate_reserve(&snapshot_dir)?;
+    for name in [REMOVED_DIR, CLONES_DIR] {
+        create_or_open_dir(&snapshot_dir, name)?;
+    }
     UndoLog::create(&snapshot_dir, header)?;
     rustix::fs::fsync(&snapshot_dir)?;
     Ok(rustix::fs::fsync(meta_dir)?)
@@ -239,6 +348,7 @@ pub fn discard_snapshot(meta_dir: &OwnedFd) -> io::Result<()> {
         return Ok(());
     }
     delete_discarded_snapshot(meta_dir)?;
+    release_reserve(meta_dir)?;
     inject_disk_fault_at("snapshot-discard")?;
     rustix::fs::renameat(meta_dir, SNAPSHOT_DIR, meta_dir, DISCARDED_DIR)?;
     inject_disk_fault_at("snapshot-discarded")?;
@@ -271,7 +381,8 @@ impl Inner {
             used_bytes: 0,
             last_removed_number: 0,
             supports_reflink: None,
-            abandoning: None,
+            failure: None,
+            is_expendable: false,
         }
     }
 
@@ -370,6 +481,8 @@ impl Snapshot {
                 remove_tree(&snapshot_dir, name, &AtomicBool::new(false))?;
             }
         }
+        // An interrupted rollback has released the reserve.
+        allocate_reserve(&snapshot_dir)?;
         let (removed_dir, clones_dir) = (
             create_or_open_dir(&snapshot_dir, REMOVED_DIR)?,
             create_or_open_dir(&snapshot_dir, CLONES_DIR)?,
@@ -432,7 +545,8 @@ impl Snapshot {
     /// Abandons the snapshot: nothing more is saved, and it can no longer be restored.
     ///
     /// # Errors
-    /// Fails only if this cannot be recorded durably. The pending change must then not be made.
+    /// The snapshot is not expendable, or its end cannot be recorded durably. The pending change
+    /// must then not be made.
     fn abandon(&self, inner: &mut Inner, reason: &str) -> Sys<()> {
         if !self.is_active() {
             return Ok(());
@@ -440,26 +554,13 @@ impl Snapshot {
         if self.purpose == Purpose::View {
             return self.abandon_view(inner, reason);
         }
-        inner.abandoning = Some(reason.to_owned());
-        let recorded = inject_disk_fault_at("snapshot-abandon")
-            .map_err(io::Error::from)
-            .and_then(|()| inner.log.set_stage(Stage::Abandoned(reason.to_owned())));
-        if let Err(err) = recorded {
-            tracing::warn!(
-                %err,
-                "failed to mark the pre-resync snapshot as abandoned; removing its log"
-            );
-            match rustix::fs::unlinkat(&self.snapshot_dir, c"log", rustix::fs::AtFlags::empty()) {
-                Ok(()) | Err(Errno::NOENT) => rustix::fs::fsync(&self.snapshot_dir)?,
-                Err(err) => return Err(err),
-            }
+        inner.failure = Some(reason.to_owned());
+        if !inner.is_expendable {
+            // The original error could be mistaken for a difference between the trees.
+            return Err(Errno::NOSPC);
         }
+        record_abandonment(&self.snapshot_dir, &mut inner.log, reason)?;
         self.active.store(false, SeqCst);
-        tracing::warn!(
-            reason,
-            used = inner.used_bytes,
-            "abandoned the pre-resync snapshot; the resync continues"
-        );
         let _ = inner.log.discard_records();
         inner.clear_index();
         spawn_abandoned_snapshot_cleanup(&self.snapshot_dir);

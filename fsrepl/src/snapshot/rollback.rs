@@ -6,7 +6,8 @@
 //! 1. Restore names. Conflicting entries are moved aside, directories that must move are detached
 //!    from the tree, and then all objects are linked under their saved names. Objects are found by
 //!    file handle, wherever they are.
-//! 2. Restore content and sizes.
+//! 2. Restore content and sizes. The space that the resync has filled is released first, because
+//!    the disk may be full.
 //! 3. Restore attributes. No later step changes a modification time.
 //! 4. Flush the tree and mark the log as obsolete. Only then are the leftovers removed: records may
 //!    refer to them, so steps 1 to 3 could not be repeated afterwards.
@@ -21,7 +22,9 @@ use crate::faults::inject_disk_fault_at;
 use crate::id::Timestamp;
 use crate::identity::boot_id;
 use crate::objects::flags::retry_with_immutable_and_append_cleared;
-use crate::objects::trees::{find_parent_and_name, list_names, open_file_or_dir, remove_tree};
+use crate::objects::trees::{
+    find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree, walk_tree,
+};
 use crate::objects::{Kind, credentials, flags, set_mtime};
 use crate::op::Bytes;
 use crate::resync::target::PARKED;
@@ -74,6 +77,13 @@ enum SavedChunk {
     Data { offset: u64, at: u64, length: u64 },
     Hole { offset: u64, length: u64 },
     Clone,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ContentPass {
+    /// Restores sizes, holes and reflinks.
+    ReleaseSpace,
+    WriteData,
 }
 
 impl SavedState {
@@ -158,7 +168,11 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
     ) = (log.header().generation, log.header().source_generation);
     rollback.clear_immutable_and_append_flags(&saved.attributes)?;
     rollback.restore_directory_entries(&saved.names)?;
-    rollback.restore_content(&saved, &log)?;
+    let emptied = rollback.empty_leftover_files(meta_dir)?;
+    (saved.attributes).retain(|attributes| !emptied.contains(&attributes.object.inode));
+    for pass in [ContentPass::ReleaseSpace, ContentPass::WriteData] {
+        rollback.restore_content(&saved, &log, pass)?;
+    }
     rollback.restore_attributes(&saved.attributes)?;
     inject_disk_fault_at("rollback-flush")?;
     sys::syncfs(root)?;
@@ -323,7 +337,48 @@ impl Rollback<'_> {
         }
     }
 
-    fn restore_content(&mut self, saved: &SavedState, log: &UndoLog) -> io::Result<()> {
+    /// Truncates the files that have no name in the restored tree, and returns their inode numbers.
+    /// They cannot be removed yet, because records may refer to them.
+    fn empty_leftover_files(&self, meta_dir: &OwnedFd) -> io::Result<FxHashSet<u64>> {
+        let (mut emptied, mut links) = (FxHashSet::default(), FxHashMap::default());
+        for (parent, name) in self.list_leftover_dirs(meta_dir) {
+            let leftovers = match open_directory(parent, name) {
+                Err(Errno::NOENT) => continue,
+                other => other?,
+            };
+            walk_tree(leftovers.as_fd(), |dir, name, _| {
+                let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+                let kind = Kind::from_mode(stat.st_mode);
+                let seen = links.entry(stat.st_ino).or_insert(0);
+                *seen += 1;
+                if kind == Kind::File && *seen == stat.st_nlink {
+                    let flags = OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+                    // An immutable file keeps its space until it is removed.
+                    if openat(dir, name, flags, Mode::empty()).is_ok() {
+                        emptied.insert(stat.st_ino);
+                    }
+                }
+                Ok(kind == Kind::Directory)
+            })?;
+        }
+        Ok(emptied)
+    }
+
+    /// Returns the parent and the name of each directory that holds objects outside the tree.
+    fn list_leftover_dirs<'a>(&'a self, meta_dir: &'a OwnedFd) -> [(&'a OwnedFd, &'a CStr); 3] {
+        [
+            (self.snapshot_dir, REMOVED_DIR),
+            (self.snapshot_dir, DISPLACED_DIR),
+            (meta_dir, PARKED),
+        ]
+    }
+
+    fn restore_content(
+        &mut self,
+        saved: &SavedState,
+        log: &UndoLog,
+        pass: ContentPass,
+    ) -> io::Result<()> {
         let clones = create_or_open_dir(self.snapshot_dir, CLONES_DIR)?;
         for attributes in saved
             .attributes
@@ -347,9 +402,10 @@ impl Rollback<'_> {
             else {
                 continue;
             };
-            if chunks
-                .iter()
-                .any(|chunk| matches!(chunk, SavedChunk::Clone))
+            if pass == ContentPass::ReleaseSpace
+                && chunks
+                    .iter()
+                    .any(|chunk| matches!(chunk, SavedChunk::Clone))
             {
                 let name = CString::new(attributes.object.inode.to_string()).expect("digits");
                 let clone = openat(
@@ -362,7 +418,10 @@ impl Rollback<'_> {
                 rustix::fs::ioctl_ficlone(&file, &clone)?;
             }
             rustix::fs::ftruncate(&file, attributes.size)?;
-            for chunk in chunks {
+            let is_due = |chunk: &&SavedChunk| {
+                matches!(chunk, SavedChunk::Data { .. }) == (pass == ContentPass::WriteData)
+            };
+            for chunk in chunks.iter().filter(is_due) {
                 inject_disk_fault_at("rollback-content")?;
                 self.restore_chunk(&file, chunk, log)?;
             }
@@ -424,11 +483,7 @@ impl Rollback<'_> {
     /// of the snapshot have their names again. Reflinked copies are removed later.
     fn delete_files_moved_out_of_tree(&self, meta_dir: &OwnedFd) -> Sys<()> {
         let never_stop = AtomicBool::new(false);
-        for (parent, name) in [
-            (self.snapshot_dir, REMOVED_DIR),
-            (self.snapshot_dir, DISPLACED_DIR),
-            (meta_dir, PARKED),
-        ] {
+        for (parent, name) in self.list_leftover_dirs(meta_dir) {
             inject_disk_fault_at("rollback-clear")?;
             remove_tree(parent, name, &never_stop)?;
         }

@@ -1,11 +1,10 @@
 //! The copy-before-write hooks of a snapshot.
 //!
-//! When a hook returns, either the previous state is in the log or the snapshot has been abandoned.
-//! The hooks rarely fail: if something cannot be saved, the snapshot is abandoned and the change
-//! proceeds.
+//! When a hook succeeds, either the previous state is in the log or the snapshot has been
+//! abandoned. Only an expendable snapshot is abandoned; otherwise the hook fails.
 
 use super::log::{Attributes, InodeStatus, ObjectRef, UndoRecord};
-use super::{Inner, Purpose, Snapshot, hash_directory_entry};
+use super::{DISK_FULL, Inner, Purpose, Snapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
 use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
@@ -88,7 +87,8 @@ impl Inner {
 }
 
 impl Snapshot {
-    /// Runs `save` and flushes the log. Abandons the snapshot if either fails.
+    /// Runs `save` and flushes the log. If either fails, [`Snapshot::abandon`] decides whether the
+    /// change may proceed.
     fn save_or_abandon_snapshot(&self, save: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
         if !self.is_active() {
             return Ok(());
@@ -97,7 +97,7 @@ impl Snapshot {
         if !self.is_active() {
             return Ok(());
         }
-        if let Some(reason) = inner.abandoning.clone() {
+        if let Some(reason) = inner.failure.clone() {
             return self.abandon(&mut inner, &reason);
         }
         match save(&mut inner).and_then(|()| Ok(inner.log.flush()?)) {
@@ -466,7 +466,21 @@ impl SnapshotWriter for Snapshot {
     }
 
     fn abandon_to_free_space(&self) -> Sys<()> {
-        self.abandon(&mut self.inner.lock(), "the file system is full")
+        self.abandon(&mut self.inner.lock(), DISK_FULL)
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.inner
+            .lock()
+            .failure
+            .clone()
+            .filter(|_| self.is_active())
+    }
+
+    fn make_expendable(&self) -> bool {
+        let mut inner = self.inner.lock();
+        inner.is_expendable |= inner.failure.is_none();
+        inner.is_expendable
     }
 
     fn used_bytes(&self) -> u64 {

@@ -6,6 +6,7 @@ use super::{
     prepare_snapshot, read_header, roll_back,
 };
 use crate::apply::META_DIR;
+use crate::objects::SnapshotWriter;
 use crate::resync::Plan;
 use crate::resync::tests::compare::{
     clear_inode_flags_recursively, copy_inode_flags_recursively, diff_trees,
@@ -286,8 +287,8 @@ fn checker_detects_skipped_snapshot_save() {
     );
 }
 
-/// When the snapshot's size limit is exceeded, the snapshot is abandoned permanently and its space
-/// is freed. The resync still completes.
+/// An expendable snapshot that exceeds its size limit is abandoned permanently and its space is
+/// freed. The resync still completes.
 #[test]
 fn resync_completes_after_snapshot_exceeds_size_limit() {
     let mut pair = Pair::new(1024);
@@ -298,6 +299,7 @@ fn resync_completes_after_snapshot_exceeds_size_limit() {
     pair.disconnect_replicas();
     (0..60).for_each(|_| primary.run_random_op(&pair.primary));
     let snapshot = take_snapshot(&pair, 2000);
+    assert!(snapshot.make_expendable());
     let plan = pair.build_resync_plan();
     pair.run_session(plan, &|| (), None).unwrap();
     pair.disconnect_replicas();
@@ -324,4 +326,36 @@ fn resync_completes_after_snapshot_exceeds_size_limit() {
     discard_snapshot(&meta_dir).unwrap();
     delete_discarded_snapshot(&meta_dir).unwrap();
     assert!(read_header(&meta_dir).unwrap().is_none());
+}
+
+/// A snapshot that reaches its limit at any point stops the resync and can still be restored.
+#[test]
+fn snapshot_at_its_size_limit_remains_restorable() {
+    let mut failures = 0;
+    for seed in select_seeds(60) {
+        let mut pair = Pair::new(1024);
+        let primary = Workload::new(&pair.primary_root, seed);
+        (0..60).for_each(|_| primary.run_random_op(&pair.primary));
+        pair.run_session(Plan::compare_everything(), &|| (), None)
+            .unwrap();
+        pair.disconnect_replicas();
+        (0..60).for_each(|_| primary.run_random_op(&pair.primary));
+        let snapshot = take_snapshot(&pair, 4096 + Rng(seed).next_below(6000));
+        let before = copy_tree_to_temp_dir(&pair.secondary_root);
+        let plan = pair.build_resync_plan();
+        // The simulated session panics if an operation fails.
+        let session = std::panic::AssertUnwindSafe(|| pair.run_session(plan, &|| (), None));
+        if std::panic::catch_unwind(session).is_err() {
+            assert!(snapshot.failure().is_some(), "seed {seed}");
+            failures += 1;
+        }
+        pair.secondary.objects.write_pending_mtimes(0);
+        assert!(snapshot.is_active(), "seed {seed}");
+        let meta_dir = open_directory(&pair.secondary_root.join(META_DIR));
+        roll_back(open_directory(&pair.secondary_root).as_fd(), &meta_dir).unwrap();
+        let differences = diff_trees(before.path(), &pair.secondary_root);
+        clear_inode_flags_recursively(before.path());
+        assert_eq!(differences, [""; 0], "seed {seed}");
+    }
+    assert!(failures > 0, "no snapshot reached its limit");
 }

@@ -73,6 +73,7 @@ mod read_requests;
 mod refused_once;
 mod repair;
 mod repeated_swaps;
+mod resync_space;
 mod samba;
 mod scripted_address;
 mod secondary_killed;

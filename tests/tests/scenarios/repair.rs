@@ -314,7 +314,10 @@ fn repair_without_free_space_overwrites_nothing() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
         let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
-        create_files_and_start_pair(&mut pair, &["file"], |receive| receive);
+        // With a snapshot, no resync would begin on a disk as full as this one will be.
+        create_files_and_start_pair(&mut pair, &["file"], |receive| {
+            receive.args(["--keep-budget", "0"])
+        });
         let rotten = corrupt_file_preserving_mtime(
             &bind_mount_backing_dir(&pair.a, &pair.dir_a).join("file"),
             0,

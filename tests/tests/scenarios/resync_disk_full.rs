@@ -4,10 +4,13 @@
 use crate::LIMIT;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
+use tests::files::copy_tree;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
+use tests::tree::{Ignore, list_tree_differences};
 
 fn reports_full_disk(reported: &OutputEvent) -> bool {
     matches!(reported, OutputEvent::State { reason, .. } if reason.contains("No space") || reason.contains("full") || reason.contains("space"))
@@ -183,4 +186,73 @@ fn resync_releases_space_of_truncated_and_punched_files() {
         pair.restart_secondary();
         pair.stop_and_compare();
     });
+}
+
+/// Lets a resync fill the disk after it has overwritten, truncated and removed files. It must be
+/// rolled back, and must resume once the data fits, although only without the snapshot.
+fn check_rollback_of_oversized_resync(name: &str, fs_type: &'static str, megabytes: u64) {
+    run_scenario(name, LIMIT, move |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let (dir_a, disk) = (
+            a.dir.join("data"),
+            b.create_small_disk("disk", fs_type, megabytes),
+        );
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
+        pair.start();
+        let root = pair.mount_path();
+        let write = |name: &str, byte: u8, mebibytes: usize| {
+            let mut options = fs::File::options();
+            let file = options
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(root.join(name));
+            (file
+                .expect("open")
+                .write_all_at(&vec![byte; mebibytes << 20], 0))
+            .expect("write");
+        };
+        for (name, mebibytes) in [("rewritten", 24), ("truncated", 6), ("removed", 2)] {
+            write(name, 1, mebibytes);
+        }
+        pair.flush_both_nodes();
+        let disk = pair.b.path_from_test_process(&disk);
+        let usage = rustix::fs::statvfs(&disk).expect("statvfs");
+        let ballast = fs::File::create(disk.join("ballast")).expect("create");
+        let surplus = usage.f_bavail * usage.f_frsize - (32 << 20);
+        fallocate(ballast, FallocateFlags::empty(), 0, surplus).expect("allocate");
+        pair.kill_secondary_and_wait_degraded();
+        let expected = lab.dir.join("expected");
+        copy_tree(&pair.replica_path(), &expected);
+
+        write("rewritten", 2, 1);
+        fs::write(root.join("truncated"), "short").expect("truncate");
+        fs::remove_file(root.join("removed")).expect("remove");
+        write("log", 3, 64);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        let is_held = |event: &OutputEvent| {
+            matches!(event, OutputEvent::State { data, reason, .. }
+                if data == "outdated" && reason.contains("more free space"))
+        };
+        (pair.secondary()).wait_for_event_since(0, "a waiting resync", LIMIT, is_held);
+        let differences =
+            list_tree_differences(&expected, &pair.replica_path(), &Ignore::default());
+        assert_eq!(differences, [""; 0]);
+
+        write("rewritten", 4, 24);
+        let log = fs::File::options().write(true).open(root.join("log"));
+        log.expect("open").set_len(30 << 20).expect("truncate");
+        pair.wait_in_sync();
+        pair.stop_and_compare();
+    });
+}
+
+#[test]
+fn oversized_resync_is_rolled_back_on_ext4() {
+    check_rollback_of_oversized_resync("resync-oversized", "ext4", 96);
+}
+
+#[test]
+fn oversized_resync_is_rolled_back_on_xfs() {
+    check_rollback_of_oversized_resync("resync-oversized-x", "xfs", 320);
 }

@@ -354,7 +354,7 @@ fn check_fault_at_each_snapshot_step(name: &'static str, fault: Fault) {
     use Outcome::{Reported, Restorable, Untouched};
     // For each step, the expected outcomes of a crash, ENOSPC and EIO.
     let steps = [
-        ("snapshot-create:1", [Untouched, Reported, Restorable]),
+        ("snapshot-create:1", [Untouched, Restorable, Restorable]),
         ("snapshot-activate:1", [Restorable, Reported, Restorable]),
         ("snapshot-append:9", [Restorable, Reported, Reported]),
         ("snapshot-flush:4", [Restorable, Reported, Reported]),

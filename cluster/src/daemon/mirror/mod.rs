@@ -628,7 +628,9 @@ fn build_module_status(
     let data = disk.is_replica().then(|| disk.replica_state().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
     let health = &machine.decision_inputs().health;
-    let blocked = view.and_then(|view| view.resync_blocked.as_deref());
+    // Without a primary, the operator needs to know why this node does not take over.
+    let has_peer = machine.decision_inputs().presence != Presence::Lost;
+    let blocked = view.and_then(|view| view.resync_blocked.as_deref().filter(|_| has_peer));
     let (reason, code) =
         blocked.map_or((reason, code), |reason| (reason, ReasonCode::ResyncBlocked));
     let mut reason = reason.to_owned();

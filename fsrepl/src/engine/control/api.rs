@@ -671,8 +671,11 @@ pub struct RestoreResponse {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WaiveResponse {
     pub schema: u32,
-    /// True if a conflict copy was outstanding.
+    /// True if a conflict copy was outstanding, or the resync was waiting for space.
     pub waived: bool,
+    /// True if the waiver concerns the pre-resync snapshot, and not a conflict copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snapshot: bool,
     /// After a dry run, the affected directories that could be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub at_risk: Vec<DataAtRisk>,

@@ -9,6 +9,7 @@ use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::replica::primary::Primary;
 use crate::replica::{DirectoryHello, Hello, Refusal, Welcome};
+use crate::resync::space::Space;
 use crate::resync::{BulkChannel, BulkError};
 use fsrepl_net::transport::{self, Link, ReaderThread, Receiver};
 use fsrepl_net::wire::{self, Channel, Established, FrameReader, HandshakeError, Header, Sealer};
@@ -123,6 +124,8 @@ pub struct RunInfo {
     pub lost_power: bool,
     /// The state of each directory.
     pub directories: Vec<DirectoryHello>,
+    /// The size of each directory, if it was just measured.
+    pub sizes: Vec<Space>,
 }
 
 /// Makes one attempt to establish a session.
@@ -149,6 +152,7 @@ pub fn connect_to_secondary(
 
         timeout_ms: timeout.as_millis() as u64,
         directories: run_info.directories,
+        sizes: run_info.sizes,
     };
     let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
     let invalid_hello = |reason: &dyn Display| {

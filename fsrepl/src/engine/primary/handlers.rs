@@ -150,6 +150,7 @@ pub(crate) fn handle_primary_request(
         Request::KeptWaive { .. } => encode_response(WaiveResponse {
             schema: SCHEMA,
             waived: false,
+            snapshot: false,
             at_risk: Vec::new(),
         }),
         Request::Verify(request) => {

@@ -14,6 +14,7 @@ mod keepalive;
 mod link_switch;
 mod resync_checkpoint;
 mod resync_failure;
+mod tree_sizes;
 
 use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
 use crate::activity_log::{ActivityLog, DirtySet, RegionKey};
@@ -38,6 +39,7 @@ use crate::objects::Objects;
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::{DirectoryStream, Lost, Mode, Primary};
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Refusal, Welcome};
+use crate::resync::space::Space;
 use crate::resync::{BulkError, Plan, Progress, ResyncActivity, ResyncError, ResyncSource};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use fsrepl_types::identity::{Activity, Identity, Origin, Side};
@@ -54,6 +56,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use tree_sizes::TreeSizeMeter;
 use uuid::Uuid;
 
 /// The reason why the resync of one directory failed.
@@ -442,13 +445,14 @@ impl PrimaryShared {
             .disconnect_peer("this node is stopping", EngineReason::Stopping);
     }
 
-    fn build_handshake_info(&self) -> RunInfo {
+    fn build_handshake_info(&self, sizes: Vec<Space>) -> RunInfo {
         let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
             HELLO_DIRTY_REGIONS_EXACT
         } else {
             HELLO_DIRTY_REGIONS
         };
         RunInfo {
+            sizes,
             incarnation: self.incarnation,
             lost_power: self.lost_power.load(SeqCst),
             directories: (self.directories.iter())
@@ -513,6 +517,7 @@ pub(crate) fn start_supervisor(
             stalled_resyncs: 0,
             received_data_flushed: false,
             resync_checkpoint: Cell::new(None),
+            tree_sizes: TreeSizeMeter::default(),
         };
         if let Err(failure) = supervisor.run() {
             supervisor.shared.fail_fatally(failure, &stop);
@@ -535,6 +540,7 @@ struct Supervisor {
     received_data_flushed: bool,
     /// The checkpoint at the end of the last session's resync, if that resync completed.
     resync_checkpoint: Cell<Option<ResyncCheckpoint>>,
+    tree_sizes: TreeSizeMeter,
 }
 
 impl Supervisor {
@@ -555,6 +561,10 @@ impl Supervisor {
             {
                 self.received_data_flushed |= self.shared.flush_backing_fs().is_ok();
             }
+            let sizes = self.tree_sizes.measure_if_due(&self.shared);
+            if self.shared.is_stopping() {
+                break;
+            }
             let identity = self.shared.identity.lock().clone();
             let record_session = |welcome: &Welcome| {
                 self.shared
@@ -574,7 +584,7 @@ impl Supervisor {
             match connect_to_secondary(
                 &self.shared.options,
                 &identity,
-                self.shared.build_handshake_info(),
+                self.shared.build_handshake_info(sizes),
                 record_session,
             ) {
                 Ok(connected) => {
@@ -728,6 +738,11 @@ impl Supervisor {
         if !is_complete && !shared.is_stopping() {
             shared.record_resync_failure(&lost, local_failure, &progress);
         }
+        // Anticipating the request after a failure on the secondary saves one declined session.
+        let failure = shared.resync_failure.lock().current();
+        self.tree_sizes.is_requested = !is_complete
+            && (connected.welcome.needs_sizes
+                || failure.is_some_and(|failure| !failure.on_primary));
         Ok(())
     }
 

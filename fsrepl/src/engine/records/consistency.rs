@@ -157,6 +157,17 @@ pub(crate) fn record_clean_primary_stop(meta_dir: &OwnedFd, identity: &Identity)
     write_flush_record(meta_dir, identity, Consistency::Full);
 }
 
+/// Keeps the flush record valid for a session that has not begun to change the tree.
+pub(crate) fn renew_flush_record(meta_dir: &OwnedFd, previous: &Identity, next: &Identity) {
+    let consistency = FlushRecord::load(meta_dir)
+        .and_then(|record| record.consistency_if_identity_matches(previous));
+    if let Some(consistency) = consistency
+        && next.data_state() == DataState::Outdated
+    {
+        write_flush_record(meta_dir, next, consistency);
+    }
+}
+
 /// Writes the flush record. A failure is only logged: without the record, the next pre-resync
 /// snapshot is labelled crash-consistent.
 fn write_flush_record(meta_dir: &OwnedFd, identity: &Identity, consistency: Consistency) {

@@ -256,8 +256,18 @@ fn handle_request(
             dry_run,
             put_back: secondary.restore_snapshot(dry_run)?,
         }),
+        // One request waives only the obstacle that the status reports.
+        Request::KeptWaive { dry_run } if secondary.waive_snapshot(dry_run) => {
+            encode_response(WaiveResponse {
+                schema: SCHEMA,
+                waived: true,
+                snapshot: true,
+                at_risk: Vec::new(),
+            })
+        }
         Request::KeptWaive { dry_run } => encode_response(WaiveResponse {
             schema: SCHEMA,
+            snapshot: false,
             // Skipping the conflict copy affects all directories, so list them all.
             at_risk: (options.directories.iter())
                 .filter(|_| dry_run && has_pending_conflict_copy(secondary))

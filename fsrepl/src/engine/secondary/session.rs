@@ -8,6 +8,7 @@ mod image;
 mod keepalive;
 mod preserve;
 mod scan;
+mod space;
 mod untracked;
 mod view;
 
@@ -27,13 +28,16 @@ use crate::engine::records::registry::Registry;
 use crate::engine::rollback;
 use crate::engine::status::StatusCell;
 use crate::id::ObjectId;
-use crate::limits::{HANDSHAKE_TIMEOUT, LAZY_MTIME_DELAY, SESSION_CLOSE_TIMEOUT};
+use crate::limits::{
+    HANDSHAKE_TIMEOUT, LAZY_MTIME_DELAY, RETRY_REPORT_DELAY, SESSION_CLOSE_TIMEOUT,
+};
 use crate::objects::Housekeeper;
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::parallel::map_in_parallel;
 use crate::replica::secondary::{RecordError, Session, SessionDirectory, SessionObserver};
 use crate::replica::{Compare, Hello, Refusal};
 use crate::resync::digest;
+use crate::resync::space::Space;
 use crate::snapshot;
 use crate::verify;
 use fsrepl_net::connection_limiter::{LogRateLimiter, PortSlot};
@@ -79,6 +83,8 @@ struct AdmittedDirectory {
     dirty: DirtySet,
     compare: Compare,
     volume: Option<VolumeLayout>,
+    /// The size on the primary, if it was measured for this session.
+    size: Option<Space>,
 }
 
 /// The state of a secondary's engine.
@@ -107,6 +113,8 @@ pub(crate) struct Secondary {
     rejection_log: LogRateLimiter,
     /// The reason why the last session was declined before anything was applied.
     declined: Mutex<Option<String>>,
+    /// Set from a lack of space until a resync may proceed. This is a leaf lock.
+    shortage: Mutex<Option<space::Shortage>>,
     pub(crate) stopping: AtomicBool,
     primary_stopped_cleanly: AtomicBool,
     /// True while the pre-resync snapshot is being restored. No primary is admitted during that
@@ -158,6 +166,7 @@ impl Secondary {
             rejection_log: LogRateLimiter::default(),
 
             declined: Mutex::default(),
+            shortage: Mutex::default(),
             stopping: AtomicBool::new(false),
             primary_stopped_cleanly: AtomicBool::new(false),
             restoring: AtomicBool::new(false),
@@ -434,11 +443,6 @@ impl Secondary {
             }
             (current.timeout, current.from, current.directories.clone())
         };
-        let budget = self.options.snapshot_budget;
-        let snapshot =
-            (self.directories.iter().zip(&objects)).try_for_each(|(directory, objects)| {
-                rollback::activate_snapshot(objects, &directory.meta_dir, budget)
-            });
         let (mut removed_patterns, mut directories) = (Vec::new(), Vec::new());
         for ((directory, admitted), objects) in self.directories.iter().zip(&admitted).zip(objects)
         {
@@ -470,13 +474,25 @@ impl Secondary {
         let keepalive_thread = keepalive::spawn_monitor(self.clone(), session.clone(), timeout)?;
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
-        let prepared = snapshot.map_err(ResyncBlocked::Snapshot).and_then(|()| {
+        let prepared = self.resolve_shortage(&session, &admitted).and_then(|()| {
+            self.activate_snapshots(&session)?;
             self.save_conflict_copies_before_resync(&session, &admitted, &removed_patterns)
         });
         *self.declined.lock() = prepared.as_ref().err().map(ToString::to_string);
         self.status.notify_watchers();
         let ended = match prepared {
-            Ok(()) => session.serve(reader),
+            Ok(()) => {
+                // A copy that was waiting for space has only now become inconsistent, and the
+                // keepalive thread reports no resync during the measurement.
+                if self.status.get().0.data != DataState::Inconsistent
+                    || session.elapsed() > RETRY_REPORT_DELAY
+                {
+                    self.publish_resync_status();
+                }
+                let ended = session.serve(reader);
+                self.record_shortage_after_session(&session, &ended);
+                ended
+            }
             Err(err) => {
                 let reason = err.to_string();
                 session.set_end_cause(reason.clone(), EngineReason::ResyncBlocked);
@@ -526,6 +542,17 @@ impl Secondary {
         Ok(())
     }
 
+    fn activate_snapshots(&self, session: &Session) -> Result<(), rollback::ActivateError> {
+        let budget = self.options.snapshot_budget;
+        let result = session.directories().iter().try_for_each(|directory| {
+            rollback::activate_snapshot(&directory.objects, &directory.meta_dir, budget)
+        });
+        if let Err(rollback::ActivateError::NoSpace) = result {
+            self.record_snapshot_failure(snapshot::DISK_FULL.into());
+        }
+        result
+    }
+
     /// Saves the local data that the resync would overwrite as conflict copies. No operation of the
     /// session may be applied unless this succeeds.
     fn save_conflict_copies_before_resync(
@@ -566,7 +593,9 @@ impl Secondary {
     /// Publishes the resync status, if the resync is still running.
     fn publish_resync_status(&self) {
         let resync_status = self.resync_status.lock();
-        if let Some(reason) = resync_status.as_ref() {
+        if let Some(reason) = resync_status.as_ref()
+            && !self.is_short_of_space()
+        {
             self.status.set(
                 State::Second,
                 DataState::Inconsistent,
@@ -796,8 +825,11 @@ impl Secondary {
             // connected.
             self.status.notify_watchers();
         }
-        if let Some(bulk) = ended.and_then(|current| current.bulk) {
-            bulk.shutdown();
+        if let Some(ended) = ended {
+            if let Some(bulk) = ended.bulk {
+                bulk.shutdown();
+            }
+            self.roll_back_if_resync_cannot_fit(&ended.sender);
         }
     }
 }
@@ -809,6 +841,15 @@ impl SessionObserver for Secondary {
             let current = current.as_ref().ok_or(RecordError::SessionClosed)?;
             (current.sender.clone(), current.from)
         };
+        // The tree is complete and flushed, unless a snapshot has refused a change that no
+        // operation waited for, such as a deferred modification time.
+        for directory in &self.directories {
+            let writer =
+                (directory.objects.lock().as_ref()).and_then(|open| open.snapshot_writer());
+            if writer.is_some_and(|writer| !writer.make_expendable()) {
+                return Err(RecordError::SnapshotFailed);
+            }
+        }
         // Clear the activity log before recording the in-sync state, because that state implies
         // that the log holds only later changes.
         for (directory, high_water) in self.directories.iter().zip(high_water) {
@@ -985,6 +1026,7 @@ impl Secondary {
                     .map_err(|err| err.into_failure(operation, hint))
             })
         });
+        self.forget_reclaimable_space();
         self.restoring.store(false, SeqCst);
         let report = outcome?;
         let reason = "the pre-resync snapshot was restored".to_owned();

@@ -84,21 +84,15 @@ impl ResyncTarget {
         Ok(())
     }
 
-    /// Frees space by abandoning the pre-resync snapshot and by deleting the objects that the
-    /// resync has set aside (parked). Normally they are deleted only after all directory listings.
+    /// Frees space by deleting the objects that the resync has set aside (parked), unless a
+    /// snapshot needs them. Normally they are deleted only after all directory listings.
     ///
     /// A deleted object that turns out to be needed is recreated and sent like any other missing
     /// object.
-    pub fn delete_snapshot_and_outdated_files(
-        &mut self,
-        objects: &Objects,
-    ) -> Result<(), ApplyError> {
-        with_context(
-            "updating the pre-resync snapshot",
-            objects
-                .snapshot_writer()
-                .map_or(Ok(()), |snapshot| snapshot.abandon_to_free_space()),
-        )?;
+    pub fn delete_outdated_files(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+        if objects.snapshot_writer().is_some() {
+            return Ok(());
+        }
         self.delete_set_aside_objects(objects)?;
         with_context(
             "deleting outdated files",

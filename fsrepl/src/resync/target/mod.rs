@@ -805,7 +805,7 @@ impl ResyncTarget {
             rustix::fs::renameat(dir, path, &self.parked, parked_as)
         });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
-            self.delete_snapshot_and_outdated_files(objects)?;
+            self.delete_outdated_files(objects)?;
             moved = retry_with_immutable_and_append_cleared(&fds, || {
                 rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });

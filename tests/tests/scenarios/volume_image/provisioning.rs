@@ -127,12 +127,13 @@ fn lack_of_space_for_a_thick_image_is_reported_until_space_is_freed() {
         pair.wait_in_sync();
         assert_allocated(&pair, SIZE);
 
-        // The resync after this failure begins by trimming the image.
+        // The secondary now has a consistent copy, which it keeps until the image fits.
         let ballast = leave_free_space(&pair, 24 * MIB);
         open_image(&pair.mount_path())
             .set_len(2 * SIZE)
             .expect("grow");
-        wait_for_reason(pair.primary(), "cannot reserve 128 MiB");
+        wait_for_reason(pair.primary(), "more free space");
+        pair.secondary().wait_state("WAIT", "outdated");
         discard(&pair.mount_path(), 0, SIZE);
         fs::remove_file(ballast).expect("remove");
         pair.wait_in_sync();

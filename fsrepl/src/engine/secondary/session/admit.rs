@@ -9,14 +9,15 @@ use crate::engine::admission::{
     Admission, Local, Preserve, Sender, UnusedSession, decide_admission,
 };
 use crate::engine::options::Listen;
+use crate::engine::records::consistency::renew_flush_record;
 use crate::engine::rollback;
 use crate::fs_limits::record_peer_limits;
 use crate::identity::boot_id;
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, Welcome};
-use crate::{conflict_copy, op};
+use crate::{conflict_copy, op, snapshot};
 use fsrepl_net::wire::Channel;
 use fsrepl_types::identity::{ConflictScope, Identity, MemberState};
-use fsrepl_types::report::{Cause, EngineReason, State, StateLine};
+use fsrepl_types::report::{Cause, DataState, EngineReason, State, StateLine};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -60,6 +61,7 @@ impl Secondary {
                     lost_power,
                     timeout_ms,
                     directories,
+                    sizes,
                 },
             ) => {
                 // Without this lock, the disk could record the number of a refused session while
@@ -86,6 +88,7 @@ impl Secondary {
                 crate::faults::hold("UNDERSTUDY_TEST_ADMISSION_HOLD", || {
                     self.stopping.load(SeqCst)
                 });
+                let mut sizes = sizes.into_iter();
                 let directories = (directories
                     .into_iter()
                     .zip(excludes)
@@ -96,6 +99,7 @@ impl Secondary {
                     dirty: DirtySet::from_wire(hello.dirty, hello.id_high_water),
                     compare: welcome.compare,
                     volume: hello.volume,
+                    size: sizes.next(),
                 })
                 .collect();
                 let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000));
@@ -376,13 +380,19 @@ impl Secondary {
             .iter()
             .map(|directory| &directory.meta_dir)
             .collect();
-        rollback::prepare_snapshots(
+        let has_space = rollback::prepare_snapshots(
             &meta_dirs,
             local,
             sender.current,
             self.options.snapshot_budget,
         )
         .map_err(|err| record_failed(err.to_string()))?;
+        if !has_space {
+            self.record_snapshot_failure(snapshot::DISK_FULL.into());
+        } else if local.is_some_and(|local| local.data_state() != DataState::Inconsistent) {
+            self.clear_snapshot_failure();
+        }
+        let is_short_of_space = self.is_short_of_space();
         let mut next = local
             .cloned()
             .unwrap_or_else(|| self.identity_store.join(sender, &self.options.name, &boot));
@@ -391,10 +401,21 @@ impl Secondary {
             Some(unused) => unused.recorded,
             None => previous.max(reported) + 1,
         };
-        update_identity_for_accepted_primary(&mut next, sender, &accepted, boot);
+        update_identity_for_accepted_primary(&mut next, sender, &accepted);
+        if is_short_of_space && next.data_state() != DataState::Inconsistent {
+            // The copy remains usable until the resync is expected to fit.
+            next.mark_superseded();
+        } else {
+            next.begin_receiving(boot);
+        }
         self.identity_store
             .store(&next)
             .map_err(|failure| record_failed(failure.without_hint()))?;
+        if let Some(previous) = local {
+            for meta_dir in meta_dirs {
+                renew_flush_record(meta_dir, previous, &next);
+            }
+        }
         let (session, node) = (next.session, next.node);
         let stored = identity.insert(next);
         *self.unused_session.lock() = Some(UnusedSession {
@@ -440,6 +461,7 @@ impl Secondary {
             code: widest.reason_code.into(),
             session,
             node,
+            needs_sizes: is_short_of_space,
             directories: (accepted.iter().zip(next_ids).zip(self.directories.iter()))
                 .map(|((accepted, next), directory)| DirectoryWelcome {
                     compare: accepted.compare,
@@ -506,7 +528,6 @@ fn update_identity_for_accepted_primary(
     identity: &mut Identity,
     sender: &Identity,
     accepted: &[Accepted],
-    boot: String,
 ) {
     for (index, accepted) in accepted.iter().enumerate() {
         // Record the need for a conflict copy in the same write as the new session number, which
@@ -531,7 +552,6 @@ fn update_identity_for_accepted_primary(
             identity.require_full_resync();
         }
     }
-    identity.begin_receiving(boot);
     identity.peer = sender.node;
 }
 

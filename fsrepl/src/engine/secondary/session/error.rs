@@ -2,6 +2,7 @@
 
 use crate::engine::rollback::ActivateError;
 use crate::replica::secondary::RecordError;
+use crate::resync::space::Shortfall;
 use rustix::io::Errno;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,6 +37,15 @@ pub(crate) enum IdentityChangeError {
 pub(super) enum ResyncBlocked {
     #[error(transparent)]
     Snapshot(#[from] ActivateError),
+    #[error(
+        "{cause}; the secondary keeps its consistent copy, and the resync resumes automatically \
+         when the data fits; to resync now at the risk of that copy, run `understudy kept \
+         {module} waive`"
+    )]
+    Space {
+        module: String,
+        cause: Arc<SpaceError>,
+    },
     #[error(
         "the scan for files modified out of band has not finished; the resync is retried \
          automatically"
@@ -72,6 +82,20 @@ pub(super) enum ResyncBlocked {
     SessionClosed,
     #[error(transparent)]
     Record(#[from] RecordError),
+}
+
+/// The reason why a resync is not expected to fit.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SpaceError {
+    #[error("the secondary is short of space, and the size of the data is being measured")]
+    Unmeasured,
+    #[error("failed to measure the space for the resync: {0}; check the secondary's disk")]
+    Measure(#[from] io::Error),
+    #[error(
+        "the resync needs {shortfall} in {path} on the secondary; enlarge that file system, or \
+         delete files on the primary"
+    )]
+    TooSmall { path: PathBuf, shortfall: Shortfall },
 }
 
 /// A failed attempt to make the conflict copy that a resync requires.

@@ -73,7 +73,8 @@ impl Secondary {
                 }
             }
             _ if identity.state.last_activity().is_none() => return Ok(()),
-            // An operator waived the conflict copy after this session had been admitted.
+            // Since this session was admitted, an operator has waived the conflict copy, or a
+            // shortage of space has been resolved.
             ConflictCopy::NotRequired | ConflictCopy::Waived => {}
         }
         let mut may_apply = false;
@@ -134,6 +135,10 @@ impl Secondary {
 
     /// Returns the reason why no resync can begin, or `None` if it is not blocked.
     pub fn resync_blocked_reason(&self) -> Option<String> {
+        // A shortage is assessed before any conflict copy is attempted.
+        if self.is_short_of_space() {
+            return self.declined.lock().clone();
+        }
         for directory in &self.directories {
             match &*directory.copy_attempt.lock() {
                 CopyAttempt::Failed { err, .. } => return Some(err.to_string()),

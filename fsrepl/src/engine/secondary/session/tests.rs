@@ -134,6 +134,7 @@ fn encode_hello(secondary: &Secondary, session: Uuid) -> Vec<u8> {
         incarnation: Uuid::new_v4(),
         lost_power: false,
         timeout_ms: 1000,
+        sizes: Vec::new(),
     })
 }
 

@@ -177,8 +177,10 @@ impl Secondary {
             .map(|one| Ok(fstat(&one.meta_dir)?.st_dev)))
         .collect::<io::Result<Vec<_>>>()?;
         let create_part = |directory: &Arc<SecondaryDirectory>| {
-            let budget =
-                max_bytes.map_or_else(|| snapshot::default_size_limit(&directory.meta_dir), Ok)?;
+            let budget = max_bytes.map_or_else(
+                || snapshot::choose_size_limit(&directory.meta_dir, None),
+                Ok,
+            )?;
             let sharing = devices
                 .iter()
                 .filter(|one| **one == devices[directory.index])
