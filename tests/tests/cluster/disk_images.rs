@@ -222,6 +222,8 @@ fn assert_starts_alone_after_site_power_cut(name: &'static str, survivor: usize)
 
         rig.boot(survivor);
         assert_serves(&rig.site.nodes[survivor], "newest");
+        let (_, status) = rig.site.nodes[survivor].try_run_cli(["status", MODULE]);
+        assert!(status.contains("No flushed writes were lost"), "{status}");
         rig.boot(1 - survivor);
         rig.site.wait_in_sync_with_primary(survivor);
     });

@@ -706,8 +706,9 @@ impl Controller {
             && local.role == Role::Primary
             && !local.has_all_acked_writes
             && !accepted;
+        let has_promised_writes = local.has_all_acked_writes || view.has_published_checkpoint();
         self.has_all_acked_writes =
-            (!unknown).then_some(!accepted && !may_lack_writes && local.has_all_acked_writes);
+            (!unknown).then_some(!accepted && !may_lack_writes && has_promised_writes);
         self.has_rebooted_alone = local.alone && local.rebooted;
         (self.engine_running, self.report) = (true, EngineReport::default());
         self.effects.push(Effect::Promote(Promotion {

@@ -407,7 +407,7 @@ impl View {
 
     /// Returns true if the witness's record shows that this replica has every flushed write, and
     /// that no other write was promised. The witness compares the checkpoint again when it grants.
-    fn has_published_checkpoint(&self) -> bool {
+    pub fn has_published_checkpoint(&self) -> bool {
         self.witness_record.as_ref().is_some_and(|record| {
             self.replica.current == Some(record.generation)
                 && record.checkpoint.is_some_and(|published| {
