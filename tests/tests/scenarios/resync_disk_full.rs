@@ -256,3 +256,8 @@ fn oversized_resync_is_rolled_back_on_ext4() {
 fn oversized_resync_is_rolled_back_on_xfs() {
     check_rollback_of_oversized_resync("resync-oversized-x", "xfs", 320);
 }
+
+#[test]
+fn oversized_resync_is_rolled_back_on_btrfs() {
+    check_rollback_of_oversized_resync("resync-oversized-b", "btrfs", 320);
+}

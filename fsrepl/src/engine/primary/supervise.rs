@@ -590,7 +590,9 @@ impl Supervisor {
                 Ok(connected) => {
                     let started = Instant::now();
                     self.run_session(connected)?;
-                    if started.elapsed() > Duration::from_secs(10) {
+                    if started.elapsed() > Duration::from_secs(10)
+                        || self.tree_sizes.should_reset_backoff()
+                    {
                         delay = RECONNECT_MIN_DELAY;
                     }
                 }

@@ -33,6 +33,10 @@ pub(super) struct Shortage {
     obstacle: Option<Arc<SpaceError>>,
     /// True if the last session found that the primary's data does not fit.
     is_rollback_due: bool,
+    /// True if only a partly resynchronised tree was found too small. That estimate can be too low
+    /// (Btrfs retains partly overwritten extents), so if the data fits right after the rollback,
+    /// another attempt with a snapshot would only repeat the cycle.
+    is_shortfall_unconfirmed: bool,
     is_waived: bool,
 }
 
@@ -51,7 +55,9 @@ impl Secondary {
 
     /// Records that a new snapshot has replaced any that failed.
     pub(super) fn clear_snapshot_failure(&self) {
-        if let Some(shortage) = self.shortage.lock().as_mut() {
+        if let Some(shortage) = self.shortage.lock().as_mut()
+            && !shortage.is_shortfall_unconfirmed
+        {
             shortage.snapshot_failure = None;
         }
     }
@@ -167,7 +173,10 @@ impl Secondary {
         let is_unchanged = self.data_state() != DataState::Inconsistent;
         let mut shortage = self.shortage.lock();
         let shortage = shortage.get_or_insert_default();
-        shortage.is_rollback_due = !is_unchanged && matches!(err, SpaceError::TooSmall { .. });
+        if matches!(err, SpaceError::TooSmall { .. }) {
+            shortage.is_rollback_due = !is_unchanged;
+            shortage.is_shortfall_unconfirmed = !is_unchanged;
+        }
         let cause = match (err, shortage.obstacle.take()) {
             (SpaceError::Unmeasured, Some(previous)) => previous,
             (err, _) => Arc::new(err),
