@@ -21,6 +21,7 @@ pub mod fuse;
 pub mod id;
 pub mod identity;
 pub mod image_copy;
+pub mod inode_flags;
 pub mod limits;
 pub mod objects;
 pub mod op;

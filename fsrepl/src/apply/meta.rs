@@ -3,8 +3,9 @@
 use super::peer_limits::is_portable_xattr;
 use super::volume::{Caller, ReplicatedDir, TrackedOp};
 use crate::id::ObjectId;
+use crate::inode_flags;
 use crate::limits::XATTR_LIST;
-use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
+use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Bytes, Create, Flags, Op, SetAttr, Xattr, kind};
 use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
@@ -357,7 +358,7 @@ impl ReplicatedDir {
     /// Gets or sets inode flags with one of the four ioctls of [`sys::inode_flags_ioctl`]. `data`
     /// is the argument structure of the ioctl.
     ///
-    /// Only root may change storage options (see [`flags::FlagChange`]).
+    /// Only root may change storage options (see [`inode_flags::FlagChange`]).
     pub fn get_or_set_inode_flags(
         &self,
         caller: Caller,
@@ -383,7 +384,7 @@ impl ReplicatedDir {
             // time first.
             self.objects.write_mtime_locked(id)?;
             credentials::switch_to_root();
-            let change = flags::prepare_flag_ioctl(object.as_fd(), call, &mut data)?;
+            let change = inode_flags::prepare_flag_ioctl(object.as_fd(), call, &mut data)?;
             if change.affects_storage && caller.with_missing_ids_from_process().uid != 0 {
                 return Err(Errno::OPNOTSUPP);
             }
@@ -391,7 +392,7 @@ impl ReplicatedDir {
             sys::inode_flags_ioctl(object.as_fd(), call, &mut data)?;
             object.invalidate_cached_flags();
             // The ioctl's argument includes flags that only this file system understands.
-            let body = match flags::get_flags(&object) {
+            let body = match inode_flags::get_flags(&object) {
                 Some(flags) if !change.affects_storage => Flags::from_replicated(flags),
                 _ => Flags {
                     call,

@@ -5,7 +5,8 @@ use super::exclusion_boundary::BoundaryCrossing;
 use super::meta::{ObjectStat, build_create_message, chown, name_to_bytes};
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
-use crate::objects::{Entry, Kind, OpenObject, credentials, flags, mtime};
+use crate::inode_flags;
+use crate::objects::{Entry, Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Name, Op, Rename, kind};
 use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, OwnedFd};
@@ -168,10 +169,10 @@ impl ReplicatedDir {
     /// `dir`. Each file system has its own rules of inheritance.
     fn read_inherited_flags(&self, dir: &OpenObject, id: ObjectId, stat: &Stat) -> Option<u32> {
         let can_have_flags = matches!(Kind::from_mode(stat.st_mode), Kind::File | Kind::Directory);
-        if !can_have_flags || flags::get_flags(dir)? == 0 {
+        if !can_have_flags || inode_flags::get_flags(dir)? == 0 {
             return None;
         }
-        flags::get_flags(&*self.objects.get_or_open(id).ok()?)
+        inode_flags::get_flags(&*self.objects.get_or_open(id).ok()?)
     }
 
     /// Marks an object that is created during the resync of replication session `epoch` as in sync.

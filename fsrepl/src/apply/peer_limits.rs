@@ -4,8 +4,8 @@
 //! The limits also apply to excluded and unnamed files, which can get a replicated name later.
 
 use crate::fs_limits::{FsLimits, count_xattr_bytes};
+use crate::inode_flags;
 use crate::limits::{MAX_FILE_SIZE, XATTR_NAMES_BYTES, XATTR_TOTAL_BYTES};
-use crate::objects::flags;
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustix::fd::BorrowedFd;
@@ -98,7 +98,7 @@ impl PeerLimits {
 
     /// Checks that an object can get the inode flags `added`.
     pub(super) fn check_inode_flags(&self, added: u32) -> Sys<()> {
-        if added & flags::DIRSYNC != 0 && self.current().lacks_dirsync {
+        if added & inode_flags::DIRSYNC != 0 && self.current().lacks_dirsync {
             return Err(Errno::OPNOTSUPP);
         }
         Ok(())

@@ -7,8 +7,9 @@ use super::META_DIR;
 use super::meta::update_owner_and_mode;
 use super::names::{NewObject, create_inode, open_path_fd, remove_acl_of_whiteout};
 use crate::id::{ObjectId, Timestamp};
+use crate::inode_flags;
 use crate::objects::{
-    Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, credentials, flags, set_mtime,
+    Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, credentials, set_mtime,
 };
 use crate::op::{self, Create, Fallocate, Flags, Name, Rename, SetAttr, Xattr, kind};
 use crate::sys::{self, Sys, to_cstring};
@@ -276,7 +277,7 @@ fn apply_create(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
         let object = with_context("create", objects.get_or_open(op.object))?;
         with_context(
             "set inode flags",
-            flags::try_set_flags(object.as_fd(), op.aux),
+            inode_flags::try_set_flags(object.as_fd(), op.aux),
         )?;
     }
     objects.times.set_pending_mtime(op.object, op.mtime);
@@ -449,7 +450,7 @@ fn apply_rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
             let file = with_context("rename", objects.get_or_open(op.object))?;
             with_context(
                 "rename",
-                flags::inherit_project_id(file.as_fd(), to.as_fd()),
+                inode_flags::inherit_project_id(file.as_fd(), to.as_fd()),
             )?;
             with_context("rename", try_rename())?;
         }
@@ -601,12 +602,12 @@ fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, A
         objects.snapshot_before_attribute_change(&*open_object),
     )?;
     let (fd, mut data) = (open_object.as_fd(), flags.data.into_vec());
-    let _flags_guard = flags::lock_inode_flag_changes();
+    let _flags_guard = inode_flags::lock_inode_flag_changes();
     let result = match (flags.call, data.first_chunk()) {
         (Flags::REPLICATED, Some(bytes)) => {
-            flags::try_set_flags(fd, u32::from_le_bytes(*bytes)).map(drop)
+            inode_flags::try_set_flags(fd, u32::from_le_bytes(*bytes)).map(drop)
         }
-        (call, _) => flags::prepare_flag_ioctl(fd, call, &mut data)
+        (call, _) => inode_flags::prepare_flag_ioctl(fd, call, &mut data)
             .and_then(|_| sys::inode_flags_ioctl(fd, call, &mut data)),
     };
     with_context("set inode flags", result)?;

@@ -13,8 +13,9 @@ use super::meta::{self, build_create_message};
 use super::read_xattrs;
 use super::volume::{Completion, ReplicatedDir};
 use crate::id::{ObjectId, Seq, Timestamp};
+use crate::inode_flags;
 use crate::limits::FUSE_MAX_WRITE;
-use crate::objects::{Kind, credentials, flags, mtime};
+use crate::objects::{Kind, credentials, mtime};
 use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
 use crate::sys::{Sys, find_next_data, find_next_hole, read_fully};
 use rustix::fd::AsFd;
@@ -155,7 +156,8 @@ impl ReplicatedDir {
                     .with_body(&body)
             });
         }
-        if is_file && let Some(flags) = flags::get_flags(&object).filter(|flags| *flags != 0) {
+        if is_file && let Some(flags) = inode_flags::get_flags(&object).filter(|flags| *flags != 0)
+        {
             let body = Flags::from_replicated(flags);
             self.send_if_in_sync(&|| Op::new(kind::FLAGS, id).with_body(&body));
         }

@@ -10,7 +10,8 @@ use super::names::{NewObject, create_as_caller};
 use super::staging::{Chunk, staging_name};
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
-use crate::objects::{OpenObject, credentials, flags};
+use crate::inode_flags;
+use crate::objects::{OpenObject, credentials};
 use crate::op::{Name, Op, kind};
 use crate::sys::{Sys, to_cstring};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
@@ -59,8 +60,9 @@ impl ReplicatedDir {
     ) {
         // An immutable or append-only file cannot be linked. Fail before copying it to the
         // secondary, which could not remove a temporary copy with these flags.
-        let is_locked =
-            |file: Arc<OpenObject>| flags::get_flags(&file).unwrap_or(0) & flags::LOCKING != 0;
+        let is_locked = |file: Arc<OpenObject>| {
+            inode_flags::get_flags(&file).unwrap_or(0) & inode_flags::LOCKING != 0
+        };
         if self.objects.get_or_open(id).is_ok_and(is_locked) {
             return done(Err(Errno::PERM));
         }

@@ -12,8 +12,9 @@ use super::{Budget, CopyBuilder, Provenance};
 use crate::apply::{META_DIR, read_directory, read_xattrs, update_owner_and_mode};
 use crate::faults;
 use crate::id::ObjectId;
+use crate::inode_flags;
 use crate::objects::trees::{find_parent_and_name, open_file_or_dir};
-use crate::objects::{Kind, Objects, OpenObject, credentials, flags, mtime, set_mtime};
+use crate::objects::{Kind, Objects, OpenObject, credentials, mtime, set_mtime};
 use crate::op::{Bytes, PreserveError, PreserveFailure, Preserved, Selection};
 use crate::sys::{self, Sys, to_errno};
 use fsrepl_types::identity::Role;
@@ -438,7 +439,7 @@ impl Copier<'_> {
     }
 
     fn record_inode_flags(&mut self, source: BorrowedFd<'_>, path: &[CString]) {
-        if let Some(flags) = flags::get_flags_by_fd(source).filter(|flags| *flags != 0) {
+        if let Some(flags) = inode_flags::get_flags(source).filter(|flags| *flags != 0) {
             self.flags += &format!("{flags:#x} {:?}\n", format_tree_path(path));
         }
     }

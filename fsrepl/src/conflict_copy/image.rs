@@ -1,7 +1,6 @@
 //! Connects conflict copies to the saved blocks of a volume's image ([`crate::image_copy`]).
 
-use super::large_files::resume_large_files;
-use super::{COPIES_DIR, CopyBuilder, LOST_FOUND, Manifest, copy, list_copies};
+use super::{COPIES_DIR, CopyBuilder, LOST_FOUND, Manifest, copy};
 use crate::activity_log::{Aspect, DirtySet, RegionKey};
 use crate::id::ObjectId;
 use crate::image_copy::{Range, SavedBlocks, Tracker};
@@ -15,7 +14,6 @@ use rustix::fs::{Mode, OFlags, Stat, fstat, ftruncate, openat};
 use rustix::io::Errno;
 use std::ffi::CString;
 use std::fs::File;
-use std::io;
 
 /// The protected ranges of an image that may have unique data anywhere.
 pub(super) const WHOLE_IMAGE: &[Range] = &[(0, u64::MAX)];
@@ -140,23 +138,20 @@ pub(super) fn open_copy_dir(meta_dir: BorrowedFd<'_>, id: &str) -> Sys<OwnedFd> 
     copy::open_directory(copies_dir.as_fd(), &id.ok_or(Errno::INVAL)?)
 }
 
-/// Activates the conflict copies that save blocks. Must precede the first change of every session.
-pub fn resume_image_copies(objects: &Objects, meta_dir: &OwnedFd) -> io::Result<()> {
+/// Activates the tracker of a copy's image, if it has one.
+pub(super) fn resume_image(
+    objects: &Objects,
+    meta_dir: BorrowedFd<'_>,
+    manifest: &Manifest,
+) -> Sys<()> {
+    let Some(size) = objects.provisioning().and(manifest.image_size) else {
+        return Ok(());
+    };
     let image = stat_image(objects.root())?;
-    let mut result = Ok(());
-    for manifest in list_copies(meta_dir)? {
-        result = result.and(resume_large_files(objects, meta_dir.as_fd(), &manifest));
-        let Some(size) = objects.provisioning().and(manifest.image_size) else {
-            continue;
-        };
-        let resumed = open_copy_dir(meta_dir.as_fd(), &manifest.id).and_then(|dir| {
-            objects
-                .image_trackers
-                .resume(&manifest.id, dir, size, image.as_ref(), None)
-        });
-        result = result.and(resumed);
-    }
-    Ok(result?)
+    let dir = open_copy_dir(meta_dir, &manifest.id)?;
+    objects
+        .image_trackers
+        .resume(&manifest.id, dir, size, image.as_ref(), None)
 }
 
 /// Opens the saved blocks of the conflict copy `id`.

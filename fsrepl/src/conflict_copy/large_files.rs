@@ -14,7 +14,7 @@ use crate::limits::{
     IMAGE_COPY_STATE_BYTES, LARGE_FILE_COUNT, LARGE_FILE_LINKS, LARGE_FILE_MIN_BYTES,
     LARGE_FILE_PRIORITY_BYTES, LARGE_FILE_SPACE_DIVISOR, LARGE_FILE_WHOLE_BYTES,
 };
-use crate::objects::trees::find_parent_and_name;
+use crate::objects::trees::{find_parent_and_name, remove_tree};
 use crate::objects::{Kind, Objects, mtime, set_mtime};
 use crate::sys::{self, Handle, Sys, to_errno};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -28,6 +28,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 const RECORD_FILE: &str = "file.json";
 /// An empty file with the owner, mode, modification time and extended attributes of the original.
@@ -216,7 +217,10 @@ pub(super) fn resume_large_files(
 pub fn release_restored_files(meta_dir: &OwnedFd) -> io::Result<()> {
     for manifest in list_copies(meta_dir)? {
         for dir in open_blocks_dirs(meta_dir.as_fd(), &manifest).flatten() {
-            image_copy::release_restored_file(&dir)?;
+            if image_copy::stat_retained_file(&dir).is_some_and(|stat| stat.st_nlink > 1) {
+                remove_tree(&dir, image_copy::RETAINED_FILE, &AtomicBool::new(false))?;
+                rustix::fs::fsync(&dir)?;
+            }
         }
     }
     Ok(())

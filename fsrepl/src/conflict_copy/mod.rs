@@ -21,7 +21,7 @@ pub use diverged::{
     can_copy_everything, has_dirty_objects, save_changes_as_conflict_copy,
     save_inodes_as_conflict_copy,
 };
-pub use image::{MIXED_IMAGE_FILE, open_saved_blocks, resume_image_copies};
+pub use image::{MIXED_IMAGE_FILE, open_saved_blocks};
 pub use large_files::{measure_large_files, release_restored_files};
 pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
@@ -357,6 +357,17 @@ impl Manifest {
         )?;
         Ok(rustix::fs::fsync(copies_dir)?)
     }
+}
+
+/// Activates the conflict copies that save blocks. Must precede the first change of every session.
+pub fn resume_image_copies(objects: &Objects, meta_dir: &OwnedFd) -> io::Result<()> {
+    let mut result = Ok(());
+    for manifest in list_copies(meta_dir)? {
+        for resume in [large_files::resume_large_files, image::resume_image] {
+            result = result.and(resume(objects, meta_dir.as_fd(), &manifest));
+        }
+    }
+    Ok(result?)
 }
 
 /// Returns the conflict copies of a replica, oldest first. A copy without a manifest is unfinished

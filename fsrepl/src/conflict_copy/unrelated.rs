@@ -14,8 +14,8 @@ use super::{
     open_copies_dir,
 };
 use crate::apply::{Exclude, META_DIR};
+use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::limits::CONFLICT_COPY_MAX_PASSES;
-use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{open_file_or_dir, walk_tree};
 use crate::objects::{Kind, credentials};
 use crate::sys::Sys;

@@ -22,16 +22,14 @@ pub use tracker::{CopyUsage, ImageChange, ImageTrackers, LiveFile, Subject, Trac
 
 use crate::durable;
 use crate::limits::IMAGE_COPY_STATE_BYTES;
-use crate::objects::trees::remove_tree;
 use crate::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, Stat, flock, fsync, openat, statat};
+use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, Stat, flock, openat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::ffi::CStr;
 use std::fs::File;
 use std::io::Write;
-use std::sync::atomic::AtomicBool;
 use store::BlockStore;
 
 const CHANGED_STORE: &str = "changed";
@@ -41,7 +39,7 @@ const PROTECTED_FILE: &str = "protected.json";
 /// The file that holds the [`Stamp`] between two sessions.
 const STAMP_FILE: &str = "stamp.json";
 /// A link to a large file that was removed from the tree while it had protected ranges.
-const RETAINED_FILE: &CStr = c"removed";
+pub(crate) const RETAINED_FILE: &CStr = c"removed";
 
 /// The inode number and the ctime of an image, which any modification changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,15 +83,6 @@ pub(crate) fn has_protected_ranges(copy_dir: &OwnedFd) -> bool {
 /// Returns the attributes of the removed file that the copy retains, if any.
 pub(crate) fn stat_retained_file(copy_dir: &OwnedFd) -> Option<Stat> {
     statat(copy_dir, RETAINED_FILE, AtFlags::SYMLINK_NOFOLLOW).ok()
-}
-
-/// Removes the copy's link to a retained file if that has another name again.
-pub(crate) fn release_restored_file(copy_dir: &OwnedFd) -> Sys<()> {
-    if stat_retained_file(copy_dir).is_some_and(|stat| stat.st_nlink > 1) {
-        remove_tree(copy_dir, RETAINED_FILE, &AtomicBool::new(false))?;
-        fsync(copy_dir)?;
-    }
-    Ok(())
 }
 
 /// The saved blocks of a conflict copy, opened for reading.

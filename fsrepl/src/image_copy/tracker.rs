@@ -6,12 +6,12 @@ use super::{
     stat_retained_file, store_json, write_json,
 };
 use crate::free_space::measure_free_bytes;
+use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::limits::{
     CONFLICT_COPY_CHUNK, CONFLICT_COPY_RETRY_SPACE, IMAGE_COPY_BASE_PER_CHANGE,
     IMAGE_COPY_MIN_FREE, IMAGE_COPY_STATE_BYTES, IMAGE_COPY_TRACKED, LARGE_FILE_BASE_BYTES,
     LARGE_FILE_BASE_STORES, LARGE_FILE_SPACE_DIVISOR,
 };
-use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::sys::{self, Sys};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};

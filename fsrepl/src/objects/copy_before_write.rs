@@ -5,11 +5,11 @@
 //! Most of the time there is no snapshot and the checks are off, and each hook only reads atomic
 //! flags.
 
-use super::flags::retry_with_immutable_and_append_cleared;
 use super::image::{open_image, stat_image};
 use super::trees::{open_file_or_dir, walk_tree};
 use super::{Kind, Objects};
 use crate::image_copy::{ImageChange, Subject};
+use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::sys::{Sys, to_errno};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, OFlags, Stat, fstat, statat, unlinkat};
@@ -276,7 +276,7 @@ impl Objects {
     ) -> Sys<()> {
         fds.into_iter()
             .filter(|fd| {
-                super::flags::get_flags_by_fd(*fd).unwrap_or(0) & super::flags::LOCKING != 0
+                crate::inode_flags::get_flags(*fd).unwrap_or(0) & crate::inode_flags::LOCKING != 0
             })
             .try_for_each(|fd| self.snapshot_before_attribute_change(fd))
     }

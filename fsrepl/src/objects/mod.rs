@@ -7,7 +7,6 @@ mod ctime_check;
 mod entry;
 mod excluded_names;
 mod fd_cache;
-pub mod flags;
 mod flush_state;
 pub mod image;
 mod locks;
@@ -30,6 +29,7 @@ pub use times::{Housekeeper, Times, now as times_now};
 use crate::activity_log::{Aspect, DirtySet, RegionKey};
 use crate::id::{ObjectId, Timestamp};
 use crate::image_copy::ImageTrackers;
+use crate::inode_flags;
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustc_hash::FxHashSet;
@@ -666,7 +666,7 @@ impl Objects {
                 // No check for out-of-band modifications is needed: it already ran for the change
                 // that set this modification time.
                 self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))?;
-                flags::with_immutable_and_append_cleared(&object, || {
+                inode_flags::with_immutable_and_append_cleared(&object, || {
                     set_mtime(object.as_fd(), stamp)
                 })
             }

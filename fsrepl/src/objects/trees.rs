@@ -1,7 +1,7 @@
 //! Helpers for locating, listing and recursively removing directories.
 
 use super::Kind;
-use super::flags::{self, retry_with_immutable_and_append_cleared};
+use crate::inode_flags::{self, retry_with_immutable_and_append_cleared};
 use crate::sys::Sys;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -108,9 +108,9 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
                 Err(Errno::NOTEMPTY | Errno::EXIST) => {
                     let inner = Rc::new(open_directory(dir, name)?);
                     // The directory is removed with its content, so its flags are not restored.
-                    flags::set_flags_by_fd(
+                    inode_flags::set_flags(
                         inner.as_fd(),
-                        flags::get_flags_by_fd(inner.as_fd()).unwrap_or(0) & !flags::LOCKING,
+                        inode_flags::get_flags(inner.as_fd()).unwrap_or(0) & !inode_flags::LOCKING,
                     );
                     for child in list_names(&inner)? {
                         stack.push((inner.clone(), child));

@@ -44,7 +44,7 @@ impl Unnamed {
             Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ROFS) => {}
             Err(err) => return Err(err),
         }
-        super::flags::set_flags_by_fd(dir.as_fd(), 0);
+        crate::inode_flags::set_flags(dir.as_fd(), 0);
         // A second call opens the same directory, so the first descriptor is kept.
         let _ = self.dir.set(dir);
         Ok(())

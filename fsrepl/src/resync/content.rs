@@ -9,11 +9,12 @@ use super::progress::ResyncActivity;
 use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck};
 use crate::apply::read_xattrs;
 use crate::id::{ObjectId, Timestamp};
+use crate::inode_flags;
 use crate::limits::{
     COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
     RESYNC_QUERY_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
-use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
+use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
 use crate::sys::{self, find_next_data, find_next_hole, read_fully};
 use rustix::fd::AsFd;
@@ -390,13 +391,14 @@ impl ResyncSource<'_> {
         };
         let is_file = object.kind == Kind::File;
         let flags = if is_file || object.kind == Kind::Directory {
-            flags::get_flags(object)
+            inode_flags::get_flags(object)
         } else {
             None
         };
         let (xattrs, large) = split_large_xattrs(xattrs);
         // An immutable or append-only object would reject the attributes that follow SYNC_META.
-        let deferred_flags = flags.filter(|flags| flags & flags::LOCKING != 0 && !large.is_empty());
+        let deferred_flags =
+            flags.filter(|flags| flags & inode_flags::LOCKING != 0 && !large.is_empty());
         let body = SyncMeta {
             mode: stat.st_mode,
             uid: stat.st_uid,

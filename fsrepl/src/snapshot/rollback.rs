@@ -21,11 +21,12 @@ use crate::apply::{read_xattrs, update_owner_and_mode};
 use crate::faults::inject_disk_fault_at;
 use crate::id::Timestamp;
 use crate::identity::boot_id;
-use crate::objects::flags::retry_with_immutable_and_append_cleared;
+use crate::inode_flags;
+use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{
     find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree, walk_tree,
 };
-use crate::objects::{Kind, credentials, flags, set_mtime};
+use crate::objects::{Kind, credentials, set_mtime};
 use crate::op::Bytes;
 use crate::resync::target::PARKED;
 use crate::sys::{self, Sys};
@@ -223,10 +224,10 @@ impl Rollback<'_> {
             )
         }) {
             if let Some(fd) = self.open_saved_object(attributes)?
-                && let Some(actual) = flags::get_flags_by_fd(fd.as_fd())
-                && actual & flags::LOCKING != 0
+                && let Some(actual) = inode_flags::get_flags(fd.as_fd())
+                && actual & inode_flags::LOCKING != 0
             {
-                flags::set_flags_by_fd(fd.as_fd(), actual & !flags::LOCKING);
+                inode_flags::set_flags(fd.as_fd(), actual & !inode_flags::LOCKING);
             }
         }
         Ok(())
@@ -519,7 +520,7 @@ fn apply_attributes(fd: BorrowedFd<'_>, saved: &Attributes) -> Sys<()> {
         },
     )?;
     if let Some(saved) = saved.flags {
-        flags::set_flags_by_fd(fd, saved);
+        inode_flags::set_flags(fd, saved);
     }
     Ok(())
 }

@@ -8,13 +8,14 @@ use super::{DISK_FULL, Inner, Purpose, Snapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
 use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
+use crate::inode_flags;
+use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::limits::{
     SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS, VIEW_MAX_RECORDS,
     VIEW_MAX_SAVE_TIME, VIEW_MIN_SPARSE_RANGE,
 };
-use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{list_names, open_directory, open_file_or_dir};
-use crate::objects::{Kind, SnapshotWriter, flags};
+use crate::objects::{Kind, SnapshotWriter};
 use crate::op::Bytes;
 use crate::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -500,8 +501,8 @@ fn read_inode_flags(object: BorrowedFd<'_>, stat: &Stat) -> Option<u32> {
         Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
         _ => return None,
     };
-    flags::get_flags_by_fd(object)
-        .or_else(|| flags::get_flags_by_fd(sys::reopen(object, open).ok()?.as_fd()))
+    inode_flags::get_flags(object)
+        .or_else(|| inode_flags::get_flags(sys::reopen(object, open).ok()?.as_fd()))
 }
 
 /// Saves the hole or the chunk of data at the start of `from..to`. Returns its end and the number of

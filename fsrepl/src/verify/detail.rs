@@ -3,8 +3,9 @@
 
 use crate::apply::{Exclude, META_DIR, list_xattr_names, read_directory};
 use crate::id::ObjectId;
+use crate::inode_flags;
 use crate::limits::{RESYNC_ROUND, VERIFY_NAMES, VERIFY_RESPONSE_BYTES};
-use crate::objects::{Kind, Objects, OpenObject, credentials, flags, mtime};
+use crate::objects::{Kind, Objects, OpenObject, credentials, mtime};
 use crate::op::{Bytes, Entries, ObjectDetails};
 use crate::resync::digest;
 use crate::sys::{self, Sys};
@@ -82,7 +83,7 @@ pub fn read_object_details(
         target,
         xattrs,
         flags: if matches!(kind, Kind::File | Kind::Directory) {
-            flags::get_flags(&object)
+            inode_flags::get_flags(&object)
         } else {
             None
         },

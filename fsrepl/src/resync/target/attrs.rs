@@ -4,7 +4,8 @@ use super::{ResyncTarget, decode_body};
 use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, replace_xattr, with_context};
 use crate::apply::{list_xattr_names, update_owner_and_mode};
 use crate::id::ObjectId;
-use crate::objects::{Kind, Objects, OpenObject, flags, mtime, set_mtime};
+use crate::inode_flags;
+use crate::objects::{Kind, Objects, OpenObject, mtime, set_mtime};
 use crate::op::SyncMeta;
 use crate::sys;
 use rustix::fd::AsFd;
@@ -80,7 +81,7 @@ impl ResyncTarget {
         if let Some(expected) = meta
             .flags
             .filter(|_| matches!(object.kind, Kind::File | Kind::Directory))
-            && flags::set_flags(&object, expected)
+            && inode_flags::set_flags(&object, expected)
         {
             objects.close_cached_descriptor(op.object);
         }
@@ -103,8 +104,8 @@ impl ResyncTarget {
             return Ok(());
         }
         let object = with_context("opening a file or directory", objects.get_or_open(id))?;
-        let current = flags::get_flags(&object).unwrap_or(0);
-        if current & flags::LOCKING == 0 {
+        let current = inode_flags::get_flags(&object).unwrap_or(0);
+        if current & inode_flags::LOCKING == 0 {
             return Ok(());
         }
         with_context(
@@ -114,7 +115,7 @@ impl ResyncTarget {
         // Durably mark the object as dirty first, so that its attributes are resent after an
         // interruption.
         self.mark_dirty(std::iter::once((id, Kind::Special)))?;
-        if flags::set_flags(&object, current & !flags::LOCKING) {
+        if inode_flags::set_flags(&object, current & !inode_flags::LOCKING) {
             objects.close_cached_descriptor(id);
             self.cleared_flags.lock().entry(id.0).or_insert(current);
         }
@@ -140,7 +141,7 @@ impl ResyncTarget {
                 "setting the modification time",
                 objects.write_mtime_locked(id),
             )?;
-            if flags::set_flags(&object, current) {
+            if inode_flags::set_flags(&object, current) {
                 objects.close_cached_descriptor(id);
             }
         }

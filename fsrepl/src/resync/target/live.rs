@@ -11,8 +11,9 @@ use crate::apply::remote::{
     ApplyError, FlushSet, Incoming, apply_incoming_op, validate_name_in, with_context,
 };
 use crate::id::ObjectId;
+use crate::inode_flags;
 use crate::objects::trees::open_file_or_dir;
-use crate::objects::{Kind, Objects, flags};
+use crate::objects::{Kind, Objects};
 use crate::op::{Create, Name, Rename, kind};
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
@@ -258,9 +259,9 @@ impl ResyncTarget {
                     "updating the pre-resync snapshot",
                     objects.snapshot_before_clearing_inode_flags([object.as_fd()]),
                 )?;
-                flags::set_flags_by_fd(
+                inode_flags::set_flags(
                     object.as_fd(),
-                    flags::get_flags_by_fd(object.as_fd()).unwrap_or(0) & !flags::LOCKING,
+                    inode_flags::get_flags(object.as_fd()).unwrap_or(0) & !inode_flags::LOCKING,
                 );
             }
         }

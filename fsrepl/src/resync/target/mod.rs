@@ -23,11 +23,12 @@ use crate::apply::remote::{
 use crate::apply::{Exclude, META_DIR, read_directory};
 use crate::faults::inject_fault_at;
 use crate::id::ObjectId;
-use crate::objects::flags::retry_with_immutable_and_append_cleared;
+use crate::inode_flags;
+use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{
     find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree,
 };
-use crate::objects::{Entry, Kind, Objects, OpenObject, flags, mtime, set_mtime};
+use crate::objects::{Entry, Kind, Objects, OpenObject, mtime, set_mtime};
 use crate::op::{self, Create, Name, SyncNames, kind};
 use crate::sys::{self, Sys};
 use parking_lot::Mutex;
@@ -411,7 +412,7 @@ impl ResyncTarget {
         id: ObjectId,
         dir: &OpenObject,
     ) -> Result<(), ApplyError> {
-        if flags::get_flags(dir).unwrap_or(0) & flags::LOCKING != 0 {
+        if inode_flags::get_flags(dir).unwrap_or(0) & inode_flags::LOCKING != 0 {
             self.clear_immutable_and_append_flags(objects, id)?;
         }
         let present = with_context("listing a directory", read_directory(dir))?;

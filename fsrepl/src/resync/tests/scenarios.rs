@@ -393,7 +393,7 @@ fn mostly_changed_file_needs_few_queries() {
 
 #[test]
 fn file_immutable_only_on_secondary_is_resynced() {
-    use crate::objects::flags;
+    use crate::inode_flags;
     let mut pair = create_disconnected_pair(|pair| {
         mkdir(&pair.primary, "dir").unwrap();
         create_file_with_content(&pair.primary, "dir/file", &[1; 10_000]).unwrap();
@@ -403,7 +403,7 @@ fn file_immutable_only_on_secondary_is_resynced() {
         let id = lookup_path(&pair.secondary, name).unwrap();
         let live = pair.secondary.objects.get_or_open(id).unwrap();
         let mut data = vec![0; 8];
-        data[..4].copy_from_slice(&flags::LOCKING.to_ne_bytes());
+        data[..4].copy_from_slice(&inode_flags::LOCKING.to_ne_bytes());
         pair.secondary.get_or_set_inode_flags(
             super::workload::ROOT,
             id,
@@ -422,7 +422,7 @@ fn file_immutable_only_on_secondary_is_resynced() {
 /// still be removed. Otherwise its replacement and everything below it would be missing.
 #[test]
 fn unlink_during_resync_removes_entry_immutable_on_secondary() {
-    use crate::objects::flags;
+    use crate::inode_flags;
     let mut pair = create_disconnected_pair(|pair| {
         ["dir", "dir/inner"]
             .iter()
@@ -438,7 +438,7 @@ fn unlink_during_resync_removes_entry_immutable_on_secondary() {
                 .objects
                 .get_or_open(lookup_path(&pair.secondary, name).unwrap())
                 .unwrap();
-            assert!(flags::set_flags(&live, flags::LOCKING));
+            assert!(inode_flags::set_flags(&live, inode_flags::LOCKING));
             pair.secondary.objects.close_cached_descriptor(live.id);
         }
         write(&pair.primary, "other", 0, b"OTHER").unwrap();
@@ -524,7 +524,7 @@ fn resync_lists_unchanged_directory_if_secondary_lacks_a_file_id() {
 /// over another file. A second rename must not move the secondary's old file in its place.
 #[test]
 fn rename_during_resync_does_not_move_secondarys_outdated_file() {
-    use crate::objects::flags::LOCKING;
+    use crate::inode_flags::LOCKING;
     let mut pair = create_disconnected_pair(|pair| {
         create_file_with_content(&pair.primary, "other", b"other").unwrap();
         ["from", "to"]

@@ -1,6 +1,5 @@
 //! Inode flags as set by chattr(1), and operations on immutable or append-only objects.
 
-use super::OpenObject;
 use crate::sys::{self, Sys};
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 use rustix::fd::{AsFd, BorrowedFd};
@@ -44,27 +43,18 @@ fn decode_flags(data: [u8; 8]) -> u32 {
 }
 
 /// Returns the replicated flags of an object, or `None` if its file system does not support flags.
-pub fn get_flags(object: &OpenObject) -> Option<u32> {
-    get_flags_by_fd(object.as_fd())
-}
-
-/// Like [`get_flags`], for any descriptor that was not opened with `O_PATH`.
-pub fn get_flags_by_fd(fd: BorrowedFd<'_>) -> Option<u32> {
+pub fn get_flags(fd: impl AsFd) -> Option<u32> {
     let _guard = lock_inode_flag_changes();
-    read_raw_flags(fd).map(|data| decode_flags(data) & REPLICATED_FLAGS)
+    read_raw_flags(fd.as_fd()).map(|data| decode_flags(data) & REPLICATED_FLAGS)
 }
 
 /// Sets the replicated flags if they differ. Returns true if they were changed.
-pub fn set_flags(object: &OpenObject, desired: u32) -> bool {
-    set_flags_by_fd(object.as_fd(), desired)
+/// `fd` must not have been opened with `O_PATH`.
+pub fn set_flags(fd: impl AsFd, desired: u32) -> bool {
+    try_set_flags(fd.as_fd(), desired) == Ok(true)
 }
 
-/// Like [`set_flags`], for any descriptor that was not opened with `O_PATH`.
-pub fn set_flags_by_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
-    try_set_flags(fd, desired) == Ok(true)
-}
-
-/// Like [`set_flags_by_fd`], and reports a failure.
+/// Like [`set_flags`], and reports a failure.
 pub fn try_set_flags(fd: BorrowedFd<'_>, desired: u32) -> Sys<bool> {
     let _guard = lock_inode_flag_changes();
     let mut data = read_raw_flags(fd).unwrap_or_default();
@@ -135,7 +125,7 @@ pub fn inherit_project_id(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> 
 }
 
 /// Runs `action` with the object's immutable and append-only flags cleared, and then restores them.
-pub fn with_immutable_and_append_cleared<T>(object: &OpenObject, action: impl FnOnce() -> T) -> T {
+pub fn with_immutable_and_append_cleared<T>(object: &impl AsFd, action: impl FnOnce() -> T) -> T {
     let _guard = lock_inode_flag_changes();
     let flags = get_flags(object).unwrap_or(0);
     set_flags(object, flags & !LOCKING);
