@@ -6,6 +6,7 @@ use crate::LIMIT;
 use rustix::process::Signal;
 use std::fs;
 use std::sync::Arc;
+use tests::cluster::node::fill_file_system;
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
@@ -192,7 +193,7 @@ pub fn check_sync_fails_on_full_disk(lab: &Arc<Lab>) {
     let mut pair = Pair::create_on_hosts(lab, a, b, disk.join("data"), dir_b);
     pair.start();
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
-    fs::write(&filler, vec![1; 64 << 20]).expect_err("the disk becomes full");
+    fill_file_system(&pair.a.path_from_test_process(&disk));
     writer.fill_mapped_records_with_byte(1);
     let sync = understudy_command(&pair.a).args(["sync", "pair"]).output();
     let sync = sync.expect("run understudy sync");
