@@ -94,6 +94,8 @@ fn rebooted_secondary_takes_over_after_read_only_error() {
 fn forced_promotion_of_damaged_copy_saves_lost_files_as_conflict_copy() {
     run_scenario("c-cache-overruled", SCENARIO_TIMEOUT, |lab| {
         let mut rig = setup_pair_with_unflushed_files(lab);
+        // The next disk probe would otherwise cause a handover.
+        rig.site.nodes[0].run_cli(["failover", "off", MODULE]);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
         rig.run_operator_command(0, &["stop", MODULE, "--no-wait"]);
         rig.site.nodes[1].wait_state("STOP", REACTION_TIMEOUT);
@@ -108,6 +110,8 @@ fn forced_promotion_of_damaged_copy_saves_lost_files_as_conflict_copy() {
         primary.run_cli(["promote", MODULE, "--accept", "outdated"]);
         rig.boot(1);
         rig.run_operator_command(1, &["start", MODULE, "--no-wait"]);
+        rig.site.nodes[0].wait_phase("Prim", REACTION_TIMEOUT);
+        rig.site.nodes[0].run_cli(["failover", "on", MODULE]);
         rig.site.wait_in_sync_with_primary(0);
         let (code, text) = rig.site.nodes[1].try_run_cli(["status", "--check"]);
         assert!(
@@ -158,6 +162,8 @@ fn conflict_copy_after_a_power_cut_of_both_nodes_is_not_a_warning() {
 fn status_warns_after_a_failed_flush_on_the_primary() {
     run_scenario("c-cache-flush-failed", SCENARIO_TIMEOUT, |lab| {
         let mut rig = setup_pair_with_unflushed_files(lab);
+        // The next disk probe would otherwise cause a handover.
+        rig.site.nodes[0].run_cli(["failover", "off", MODULE]);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
         assert!(
             !rig.run_operator_command(0, &["sync", MODULE]),
@@ -168,6 +174,9 @@ fn status_warns_after_a_failed_flush_on_the_primary() {
             status["nodes"][0]["flush_failed"] == true
         });
         let (code, text) = secondary.try_run_cli(["status", "--check"]);
-        assert!(code != Some(0) && text.contains("flush"), "{text}");
+        assert_ne!(code, Some(0), "{text}");
+        let (_, text) = secondary.try_run_cli(["status"]);
+        let (_, warnings) = text.split_once("needs attention").unwrap_or_default();
+        assert!(warnings.contains("flushing the data"), "{text}");
     });
 }
