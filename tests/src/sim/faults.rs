@@ -117,6 +117,8 @@ impl World {
             Fault::Snapshot { node } => {
                 let disk = &mut self.hosts[node].disk;
                 disk.data.flush();
+                self.ledger.pending_in_snapshot[node] =
+                    disk.data.applied & !self.ledger.acknowledged;
                 self.hosts[node].snapshot = Some((disk.identity.clone(), disk.session, disk.data));
             }
             Fault::CrashAtRecord {

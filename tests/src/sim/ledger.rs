@@ -54,6 +54,9 @@ pub(super) struct Ledger {
     abandoned: [bool; 2],
     /// For each node, whether its copy is being overwritten by a resync.
     pub torn: [bool; 2],
+    /// For each node, the operations in its snapshot that were not acknowledged yet. The snapshot
+    /// is not a valid copy of them, because it predates the records on which that depends.
+    pub pending_in_snapshot: [Ops; 2],
 }
 
 impl Ledger {
@@ -190,7 +193,7 @@ impl Ledger {
 
     /// Records a rollback of the node's disk.
     pub fn record_disk_rollback(&mut self, node: usize, surviving: Ops) {
-        self.valid_copies[node] &= surviving;
+        self.valid_copies[node] &= surviving & !self.pending_in_snapshot[node];
         self.allow_loss_of_writes_with_no_copy_left();
     }
 

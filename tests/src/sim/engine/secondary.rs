@@ -167,6 +167,8 @@ impl World {
 
     fn complete_resync(&mut self, node: usize, sender: &Identity) {
         self.hosts[node].disk.data.flush();
+        // The copy is complete even if the power fails during the following record.
+        self.ledger.torn[node] = false;
         let boot = self.hosts[node].boot_id();
         let adopt = |identity: &mut Identity| {
             identity.adopt_history(sender);
