@@ -25,6 +25,15 @@ fn restored_disk_is_not_promoted_against_evidence() {
     }
 }
 
+/// Regression test: the image's pending request became the new generation, although the peer had it
+/// in its history. No command could resolve the resulting split brain.
+#[test]
+fn forced_promotion_of_an_image_starts_an_unused_generation() {
+    let plan = Plan::with_restored_disks(20_265_031);
+    let outcome = Simulator::new(Defects::default()).run_fault_plan(&plan, Verbosity::Off);
+    assert_eq!(outcome.failure, None);
+}
+
 #[test]
 fn simulator_detects_ignored_evidence() {
     let variants = [

@@ -742,7 +742,9 @@ impl Controller {
         // peer's. On any other node, it also permits the promotion.
         if !matches!(step.to, Phase::Alone | Phase::Prim) {
             self.accepted = true;
-            self.granted = Some((local.intent, superseded));
+            // The recorded intent is not reused. On a restored disk, it may name a generation that
+            // has already run, so that each node would appear to be the other's successor.
+            self.granted = Some((None, superseded));
             return;
         }
         self.effects
