@@ -70,15 +70,26 @@ pub fn measure_tree(
     Ok(total)
 }
 
-/// Returns the capacity of the file system of `root` for a tree that replaces `reclaimable`.
-pub fn measure_capacity(root: BorrowedFd<'_>, reclaimable: Space) -> io::Result<Space> {
-    let usage = fstatvfs(root)?;
+/// Returns the capacity of the file system of `root` for a tree of size `needed` that replaces
+/// `reclaimable`.
+pub fn measure_capacity(
+    root: BorrowedFd<'_>,
+    needed: Space,
+    mut reclaimable: Space,
+) -> io::Result<Space> {
+    const BTRFS_MAX_EXTENT_BYTES: u64 = 128 << 20;
+    let (usage, fs_type) = (fstatvfs(root)?, fstatfs(root)?.f_type);
+    if fs_type == libc::BTRFS_SUPER_MAGIC {
+        // Btrfs frees an extent only when all of it has been overwritten.
+        let retained = needed.bytes.min(BTRFS_MAX_EXTENT_BYTES);
+        reclaimable.bytes = reclaimable.bytes.saturating_sub(retained);
+    }
     // Files that are compressed or share blocks can add up to more than the file system holds.
     let used_bytes = (usage.f_blocks.saturating_sub(usage.f_bfree)).saturating_mul(usage.f_frsize);
     Ok(Space {
         bytes: count_free_bytes(&usage).saturating_add(reclaimable.bytes.min(used_bytes)),
         // XFS and Btrfs allocate inodes from the free blocks.
-        inodes: if fstatfs(root)?.f_type == libc::EXT4_SUPER_MAGIC {
+        inodes: if fs_type == libc::EXT4_SUPER_MAGIC {
             usage.f_favail.saturating_add(reclaimable.inodes)
         } else {
             u64::MAX

@@ -241,7 +241,18 @@ fn check_rollback_of_oversized_resync(name: &str, fs_type: &'static str, megabyt
 
         write("rewritten", 4, 24);
         let log = fs::File::options().write(true).open(root.join("log"));
-        log.expect("open").set_len(30 << 20).expect("truncate");
+        let log = log.expect("open");
+        log.set_len(30 << 20).expect("truncate");
+        if fs_type == "btrfs" {
+            // The old and the new content of the rewritten file do not fit beside this log. The
+            // restart ensures that the next decision is based on the new size.
+            pair.secondary.take().expect("a secondary").kill();
+            pair.secondary = Some(pair.secondary_engine_command().spawn());
+            pair.secondary()
+                .wait_for_event_since(0, "a waiting resync", LIMIT, is_held);
+            log.set_len(0).expect("truncate");
+        }
+        drop(log);
         pair.wait_in_sync();
         pair.stop_and_compare();
     });

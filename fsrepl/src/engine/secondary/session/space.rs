@@ -144,7 +144,7 @@ impl Secondary {
             None => ResyncStep::Start,
         };
         for (directory, needed, reusable) in file_systems.into_values() {
-            let capacity = measure_capacity(directory.root.as_fd(), reusable)?;
+            let capacity = measure_capacity(directory.root.as_fd(), needed, reusable)?;
             check_fit(needed, capacity, step).map_err(|shortfall| SpaceError::TooSmall {
                 path: directory.path.clone(),
                 shortfall,
