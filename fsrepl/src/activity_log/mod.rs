@@ -21,6 +21,7 @@ mod active;
 mod block_map;
 mod key;
 mod open_ops;
+mod position;
 mod record;
 mod resync_epoch;
 mod ring;
@@ -29,6 +30,7 @@ mod set;
 mod tests;
 
 pub use key::{Aspect, Level, RegionKey};
+pub use position::{LogPosition, LogPositions, PeerPosition};
 pub use record::LogLoadError;
 pub use resync_epoch::ResyncEpoch;
 pub use set::DirtySet;
@@ -42,13 +44,13 @@ use open_ops::OpenOps;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use record::MAX_CHANGES;
 use ring::{RingLog, WriteKind};
-use set::{Epoch, MarkedRegion, SlotTable, Ticket};
+use set::{Epoch, MarkedRegion, SlotChange, SlotTable, Ticket};
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 /// The size limits of an activity log.
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +89,7 @@ pub struct Recovered {
     pub dirty: DirtySet,
     /// The ID high-water mark. Objects with a higher ID are entirely dirty.
     pub id_high_water: ObjectId,
+    pub position: LogPosition,
     /// The opaque replica metadata stored with [`ActivityLog::set_superblock_note`]. Empty if the
     /// log could not be recovered.
     pub note: Vec<u8>,
@@ -125,6 +128,8 @@ struct Core {
     /// the cause of the most recent one.
     failures: u64,
     last_error: io::ErrorKind,
+    /// See [`ActivityLog::set_connected`].
+    is_connected: bool,
     in_sync: bool,
     /// Set when a resync has repaired all dirty regions. They can all be cleared as soon as both
     /// disks have flushed.
@@ -158,6 +163,8 @@ pub struct ActivityLog {
     /// Set by every finished operation. It is cleared only while the peer is out of sync, so
     /// operations merely read it while the peer is in sync.
     has_changes: CachePadded<AtomicBool>,
+    /// The position that is on disk.
+    position: AtomicU32,
     flushes: AtomicU64,
     active_misses: AtomicU64,
 }
@@ -184,7 +191,7 @@ impl ActivityLog {
         while core.flushing {
             self.flushed.wait(&mut core);
         }
-        let written = self.log.lock().append(&[], high_water, WriteKind::Reset);
+        let written = self.append(&[], high_water, WriteKind::Reset);
         self.flushes.fetch_add(1, SeqCst);
         self.index.clear();
         core.set.reset();
@@ -224,11 +231,12 @@ impl ActivityLog {
         limits: Limits,
     ) -> io::Result<(ActivityLog, Recovered)> {
         let recovered = Recovered::from_loaded(ring::load_log(dir));
-        let (activity_log, log) = ActivityLog::build_in_memory(
+        let (activity_log, mut log) = ActivityLog::build_in_memory(
             limits.slot_count(),
             &recovered.dirty,
             recovered.note.clone(),
         );
+        log.position = recovered.position;
         Ok((activity_log.install_log_file(dir, log)?, recovered))
     }
 
@@ -252,6 +260,7 @@ impl ActivityLog {
             flushing: false,
             failures: 0,
             last_error: io::ErrorKind::Other,
+            is_connected: false,
             in_sync: false,
             resynced: false,
             closed: false,
@@ -270,6 +279,7 @@ impl ActivityLog {
             log: Mutex::new(RingLog::new(Vec::new(), ObjectId(0), Vec::new())),
             published_high_water: AtomicU64::new(dirty.id_high_water.0),
             has_changes: CachePadded::default(),
+            position: AtomicU32::default(),
             flushes: AtomicU64::new(0),
             active_misses: AtomicU64::new(0),
         };
@@ -282,6 +292,7 @@ impl ActivityLog {
         mut log: RingLog,
     ) -> io::Result<ActivityLog> {
         ring::replace_log_file(dir, &mut log)?;
+        self.position.store(log.position.0, SeqCst);
         *self.log.lock() = log;
         Ok(self)
     }
@@ -319,6 +330,25 @@ impl ActivityLog {
                 .append_dirty_ranges(object, *range, &mut narrowed);
         }
         narrowed
+    }
+
+    /// Records whether this node is a primary with a session. The position advances only then, so
+    /// that a restored image cannot catch up with the peer's record by running alone.
+    pub fn set_connected(&self, is_connected: bool) {
+        self.core.lock().is_connected = is_connected;
+    }
+
+    /// Returns the durable position, which covers every mark that an operation has relied on.
+    pub fn position(&self) -> LogPosition {
+        LogPosition(self.position.load(SeqCst))
+    }
+
+    /// Returns the position of this log, and that of the peer's log at the end of `session`.
+    pub fn read_positions(&self, meta_dir: &OwnedFd, session: u64) -> LogPositions {
+        LogPositions {
+            own: self.position(),
+            received: PeerPosition::load(meta_dir, session),
+        }
     }
 
     /// Begins an operation. Call this before marking any region for it.
@@ -484,7 +514,7 @@ impl ActivityLog {
         } else {
             (core.high_water, WriteKind::CloseDirty)
         };
-        self.log.lock().append(&[], high_water, ending)?;
+        self.append(&[], high_water, ending)?;
         if is_identical {
             core.set.reset();
             core.high_water = high_water;
@@ -616,6 +646,18 @@ impl ActivityLog {
         Ok(())
     }
 
+    fn append(
+        &self,
+        changes: &[SlotChange],
+        high_water: ObjectId,
+        kind: WriteKind,
+    ) -> io::Result<()> {
+        let mut log = self.log.lock();
+        log.append(changes, high_water, kind)?;
+        self.position.store(log.position.0, SeqCst);
+        Ok(())
+    }
+
     /// Writes one batch of queued changes. The lock is released during the write.
     fn flush_batch(&self, core: &mut MutexGuard<'_, Core>) -> io::Result<()> {
         let (changes, high_water) = (
@@ -624,11 +666,13 @@ impl ActivityLog {
             core.high_water,
         );
         core.flushing = true;
-        let result = MutexGuard::unlocked(core, || {
-            self.log
-                .lock()
-                .append(&changes, high_water, WriteKind::Append)
-        });
+        let has_marks = changes.iter().any(|change| !change.key.is_empty_slot());
+        let kind = if core.is_connected && has_marks {
+            WriteKind::Advance
+        } else {
+            WriteKind::Append
+        };
+        let result = MutexGuard::unlocked(core, || self.append(&changes, high_water, kind));
         core.flushing = false;
         self.flushed.notify_all();
         if let Err(error) = result {
@@ -662,6 +706,7 @@ impl Recovered {
                 full_compare_reason: None,
                 dirty: DirtySet::new(state.slots, state.high_water),
                 id_high_water: state.high_water,
+                position: state.position,
                 note: superblock.note,
             },
             Err(err) => Recovered {
@@ -669,6 +714,7 @@ impl Recovered {
                 full_compare_reason: Some(err),
                 dirty: DirtySet::everything(),
                 id_high_water: ObjectId(0),
+                position: LogPosition::NEW,
                 note: Vec::new(),
             },
         }

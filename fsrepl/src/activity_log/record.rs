@@ -7,6 +7,7 @@
 //! reported durable.
 
 use super::key::RegionKey;
+use super::position::LogPosition;
 use super::set::SlotChange;
 use crate::id::ObjectId;
 use crate::limits;
@@ -138,6 +139,7 @@ pub struct RingRecord {
     /// The object ID high-water mark. Objects with higher IDs are dirty without being listed in the
     /// log.
     pub high_water: ObjectId,
+    pub position: LogPosition,
     /// True if the activity log was closed after this record.
     pub clean: bool,
     /// True if all slots are freed before `changes` is applied.
@@ -172,6 +174,7 @@ impl RingRecord {
             offset,
             &(self.context.len() as u32).to_le_bytes(),
         );
+        write_and_advance(&mut data, offset, &self.position.0.to_le_bytes());
         *offset = HEADER;
         for change in &self.changes {
             write_and_advance(&mut data, offset, &change.slot.to_le_bytes());
@@ -216,6 +219,7 @@ impl RingRecord {
             attempt: (stamp >> NUMBER_BITS) as u16,
             first: u64_at(data, 8),
             high_water: ObjectId::try_from_raw(u64_at(data, 16))?,
+            position: LogPosition(u32_at(data, 40)),
             clean: flags & FLAG_CLEAN != 0,
             reset: flags & FLAG_RESET != 0,
             changes: (0..changes as usize).map(change).collect::<Option<_>>()?,
@@ -332,6 +336,7 @@ pub struct RebuiltState {
     /// The object ID high-water mark. Objects with higher IDs are dirty without being listed in the
     /// log.
     pub high_water: ObjectId,
+    pub position: LogPosition,
     /// True if the activity log was closed cleanly.
     pub clean: bool,
 }
@@ -416,6 +421,7 @@ fn replay_records(records: &[&RingRecord], slots: usize, is_complete: bool) -> R
     let mut state = RebuiltState {
         slots: vec![RegionKey::FREE; slots],
         high_water: ObjectId(0),
+        position: LogPosition::NEW,
         clean: false,
     };
     for record in records {
@@ -429,6 +435,7 @@ fn replay_records(records: &[&RingRecord], slots: usize, is_complete: bool) -> R
         state.slots[context_start..context_start + record.context.len()]
             .copy_from_slice(&record.context);
         state.high_water = record.high_water;
+        state.position = record.position;
         state.clean = record.clean && is_complete;
     }
     state

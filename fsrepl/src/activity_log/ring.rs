@@ -5,6 +5,7 @@
 //! ordinary `fsync` would also flush other writers' data on the same file system.
 
 use super::key::RegionKey;
+use super::position::LogPosition;
 use super::record::{
     BLOCK, Block, DigestKey, LogLoadError, MAX_CHANGES, MAX_CONTEXT_SLOTS, RebuiltState,
     RingRecord, Superblock,
@@ -280,6 +281,7 @@ pub struct RingLog {
     /// a range of slots, which is taken from here so that it never includes unwritten changes.
     image: Vec<RegionKey>,
     high_water: ObjectId,
+    pub position: LogPosition,
     next_number: u64,
     /// The number of failed writes; see [`RingRecord::attempt`].
     attempt: u16,
@@ -304,6 +306,7 @@ impl RingLog {
             superblock,
             image,
             high_water,
+            position: LogPosition::NEW,
             next_number: 1,
             attempt: 0,
             cursor: 0,
@@ -341,7 +344,12 @@ impl RingLog {
         high_water: ObjectId,
         kind: WriteKind,
     ) -> io::Result<()> {
-        let before = (self.next_number, self.cursor, self.high_water);
+        let before = (
+            self.next_number,
+            self.cursor,
+            self.high_water,
+            self.position,
+        );
         let undo: Vec<_> = changes
             .iter()
             .rev()
@@ -352,7 +360,12 @@ impl RingLog {
             .collect();
         let result = self.append_records(changes, high_water, kind);
         if result.is_err() {
-            (self.next_number, self.cursor, self.high_water) = before;
+            (
+                self.next_number,
+                self.cursor,
+                self.high_water,
+                self.position,
+            ) = before;
             self.attempt = self.attempt.wrapping_add(1);
             // If a slot changed several times, all its undo entries hold the original content, so
             // their order does not matter.
@@ -383,7 +396,14 @@ impl RingLog {
         } else {
             changes.chunks(MAX_CHANGES).collect()
         };
-        for part in parts {
+        // A log with a high-water mark no longer covers everything, so it needs a position.
+        let advances =
+            kind == WriteKind::Advance || self.position == LogPosition::NEW && high_water.0 > 0;
+        for part in &parts {
+            // The surviving part of a torn write must not claim the new position.
+            if advances && blocks.len() + 1 == parts.len() {
+                self.position = self.position.next();
+            }
             blocks.push(
                 self.build_next_record(first, part, kind)
                     .encode(&self.digest_key, ring),
@@ -422,6 +442,7 @@ impl RingLog {
             attempt: self.attempt,
             first,
             high_water: self.high_water,
+            position: self.position,
             clean: kind.is_close(),
             reset,
             changes: changes.to_vec(),
@@ -468,6 +489,8 @@ impl RingLog {
 pub enum WriteKind {
     /// The log stays open and keeps its regions.
     Append,
+    /// Like `Append`, and the log moves to its next position.
+    Advance,
     /// The log is closed and keeps its regions.
     CloseDirty,
     /// The log is closed and all regions are cleared.

@@ -2,6 +2,7 @@
 //! decision is a table over the generations of both nodes and never depends on clocks. See
 //! `docs/generations.md`.
 
+use crate::activity_log::LogPositions;
 use crate::replica::Compare;
 use fsrepl_types::identity::{ConflictScope, Identity, Origin, Role};
 use fsrepl_types::report::{DataState, EngineReason};
@@ -13,6 +14,7 @@ pub struct Sender<'a> {
     pub identity: &'a Identity,
     /// True if the sender's machine crashed while the pair was in sync.
     pub lost_power: bool,
+    pub log_positions: LogPositions,
 }
 
 /// The state of the receiver.
@@ -24,6 +26,7 @@ pub struct Local {
     pub has_data: bool,
     /// True if the receiver's machine crashed while the pair was in sync.
     pub lost_power: bool,
+    pub log_positions: LogPositions,
 }
 
 /// A session whose number the receiver has recorded, but in which the sender cannot have sent any
@@ -162,15 +165,12 @@ fn classify_generations(sender: &Identity, local: &Local) -> Relation {
 /// `discard_local` is the operator's permission to overwrite local data. It does not cover data
 /// that is *newer* than the sender's, because the option may stay in a service file for years.
 pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admission {
-    let full = match &local.identity {
-        Some(local_identity) => find_full_compare_reason(sender.identity, local_identity),
-        None => Some(FullCompareReason::NoBase),
-    };
+    let full = find_full_compare_reason(sender, local);
     let compare_mode = full.map_or(Compare::Changed, |_| Compare::Content);
     let relation = classify_generations(sender.identity, local);
     let preserving = |admission| {
         let scope = required_conflict_copy_scope(
-            sender.identity,
+            sender,
             local,
             relation == Relation::Diverged,
             compare_mode,
@@ -292,6 +292,7 @@ fn append_resync_scope_to_reason(reason: &str, full: Option<FullCompareReason>) 
 enum FullCompareReason {
     SessionMismatch,
     CheckpointMismatch,
+    LostProgress,
     NoBase,
     DifferentBases,
 }
@@ -306,6 +307,9 @@ impl FullCompareReason {
             FullCompareReason::CheckpointMismatch => {
                 "the checkpoint counts differ (a disk was restored from an image)"
             }
+            FullCompareReason::LostProgress => {
+                "a node lacks changes that it had recorded (a disk was restored from an image)"
+            }
             FullCompareReason::NoBase => {
                 "a node has no record of the last common state (an initial sync or a full \
                  comparison was interrupted, or data was replaced or rolled back)"
@@ -317,13 +321,45 @@ impl FullCompareReason {
     }
 }
 
-/// Returns true if the receiver has completed a session or checkpoints that the sender has no
-/// record of. The sender's disk is then an older image, regardless of its generation.
-fn is_sender_restored_from_image(sender: &Identity, receiver: &Identity) -> bool {
-    // The receiver records the session and checkpoint numbers before the sender does, so a crash
-    // can leave it one checkpoint ahead. It can also have a higher session number from sessions
-    // that never got in sync, but its data is then inconsistent, which the caller has ruled out.
-    receiver.session > sender.session || receiver.checkpoint.saturating_sub(sender.checkpoint) > 1
+/// How far a node got in its latest session.
+#[derive(Clone, Copy)]
+struct Progress {
+    session: u64,
+    checkpoint: u64,
+    log_positions: LogPositions,
+}
+
+impl Progress {
+    fn new(identity: &Identity, log_positions: LogPositions) -> Progress {
+        Progress {
+            session: identity.session,
+            checkpoint: identity.checkpoint,
+            log_positions,
+        }
+    }
+
+    /// Returns true if this node lacks something that it had recorded durably before `peer` learned
+    /// of it in the same session: a log position as the primary, or a checkpoint as the secondary.
+    /// No crash has that effect.
+    fn is_rolled_back(self, peer: Progress) -> bool {
+        self.session == peer.session
+            && match (self.log_positions.received, peer.log_positions.received) {
+                (None, Some(received)) => self.log_positions.own.is_behind(received),
+                (Some(_), None) => self.checkpoint < peer.checkpoint,
+                _ => false,
+            }
+    }
+
+    /// Returns true if this sender's disk is an older image, regardless of its generation.
+    fn is_older_image_than(self, receiver: Progress) -> bool {
+        // The receiver records the session and checkpoint numbers before the sender does, so a
+        // crash can leave it one checkpoint ahead. It can also have a higher session number from
+        // sessions that never got in sync, but its data is then inconsistent, which the caller has
+        // ruled out.
+        receiver.session > self.session
+            || receiver.checkpoint.saturating_sub(self.checkpoint) > 1
+            || self.is_rolled_back(receiver)
+    }
 }
 
 /// Returns true if the receiver is known to have every write acknowledged in its generation.
@@ -339,26 +375,29 @@ fn has_all_acked_writes(local: &Local) -> bool {
 /// `has_diverged` is true if neither history continues the other. A receiver that is merely behind
 /// needs no copy, because the sender's history contains all of its writes.
 fn required_conflict_copy_scope(
-    sender: &Identity,
+    sender: &Sender<'_>,
     local: &Local,
     has_diverged: bool,
     compare: Compare,
 ) -> Option<ConflictScope> {
     let local_identity = local.identity.as_ref()?;
     // An inconsistent replica already made any required conflict copy before its resync began.
-    if local_identity.set != sender.set || local_identity.data_state() == DataState::Inconsistent {
+    if local_identity.set != sender.identity.set
+        || local_identity.data_state() == DataState::Inconsistent
+    {
         return None;
     }
     let has_all_writes =
         local_identity.state.has_all_writes_acked_while_in_sync() && !local.lost_power;
-    let origin = sender.state.origin();
+    let origin = sender.identity.state.origin();
     // A forced promotion needs a conflict copy if the receiver has all mirrored writes, and also if
     // the activity logs do not cover the differences: the operator may have promoted a disk that
     // was restored from an old image.
     let is_overruled = origin == Origin::Forced && (has_all_writes || compare != Compare::Changed);
     let may_differ_anywhere = has_diverged
         || is_overruled
-        || is_sender_restored_from_image(sender, local_identity)
+        || Progress::new(sender.identity, sender.log_positions)
+            .is_older_image_than(Progress::new(local_identity, local.log_positions))
         || local_identity.state.has_unreplicated_writes();
     // A sender that has lost its page cache may lack acknowledged writes, which requires a conflict
     // copy. The receiver's own page cache does not matter: even if it was lost as well, the two
@@ -383,21 +422,28 @@ fn required_conflict_copy_scope(
 /// since the last point at which the replicas were equal, or since an earlier one. The secondary
 /// records that point first; a primary that crashed before doing the same is still recording since
 /// the previous one.
-fn find_full_compare_reason(
-    sender: &Identity,
-    local_identity: &Identity,
-) -> Option<FullCompareReason> {
+fn find_full_compare_reason(sender: &Sender<'_>, local: &Local) -> Option<FullCompareReason> {
+    let Some(local_identity) = &local.identity else {
+        return Some(FullCompareReason::NoBase);
+    };
+    let sender_progress = Progress::new(sender.identity, sender.log_positions);
+    let local_progress = Progress::new(local_identity, local.log_positions);
+    let sender = sender.identity;
     let both_have_base = !sender.base.is_nil() && !local_identity.base.is_nil();
     let has_common_base = local_identity.base == sender.base
         || local_identity.base == sender.current
         || sender.base == local_identity.current;
     // A disk that was restored from an old image lacks the last session or some of its checkpoints.
-    // The secondary records a checkpoint first, so a difference of one only means a crash between
-    // the two writes.
+    // The secondary records a checkpoint first, so a difference of one can also mean a crash
+    // between the two writes.
     if local_identity.session != sender.session {
         Some(FullCompareReason::SessionMismatch)
     } else if local_identity.checkpoint.abs_diff(sender.checkpoint) > 1 {
         Some(FullCompareReason::CheckpointMismatch)
+    } else if sender_progress.is_rolled_back(local_progress)
+        || local_progress.is_rolled_back(sender_progress)
+    {
+        Some(FullCompareReason::LostProgress)
     } else if !both_have_base {
         Some(FullCompareReason::NoBase)
     } else if !has_common_base {
@@ -454,6 +500,7 @@ mod tests {
             identity: Some(identity.clone()),
             has_data: true,
             lost_power,
+            ..Local::default()
         }
     }
 
@@ -477,6 +524,7 @@ mod tests {
             &Sender {
                 identity: sender,
                 lost_power: sender.has_lost_page_cache(BOOT),
+                log_positions: LogPositions::default(),
             },
             local,
             discard,
@@ -822,6 +870,47 @@ mod tests {
             EngineReason::LocalOutdated,
             Compare::Content,
         );
+    }
+
+    #[test]
+    fn image_within_a_checkpoint_is_distinguished_from_a_crash() {
+        use crate::activity_log::LogPosition;
+        // The secondary has received position 5, and the primary has checkpoint 1.
+        for (position, secondary_checkpoint, image) in [
+            (5, 1, None),
+            (6, 2, None),
+            (0, 1, None),
+            (4, 1, Some(0)),
+            (5, 0, Some(1)),
+        ] {
+            for source in [0, 1] {
+                let mut nodes: [Identity; 2] = create_in_sync_pair().into();
+                (nodes[0].checkpoint, nodes[1].checkpoint) = (1, secondary_checkpoint);
+                let positions =
+                    [(position, None), (9, Some(5))].map(|(own, received)| LogPositions {
+                        own: LogPosition(own),
+                        received: received.map(LogPosition),
+                    });
+                continue_degraded(&mut nodes[source]);
+                let sender = Sender {
+                    identity: &nodes[source],
+                    lost_power: false,
+                    log_positions: positions[source],
+                };
+                let local = Local {
+                    log_positions: positions[1 - source],
+                    ..build_receiver_state(&nodes[1 - source])
+                };
+                let Admission::Accept {
+                    compare, preserve, ..
+                } = decide_admission(&sender, &local, false)
+                else {
+                    panic!("an outdated replica should accept the sender");
+                };
+                assert_eq!(compare == Compare::Content, image.is_some());
+                assert_eq!(preserve != Preserve::Nothing, image == Some(source));
+            }
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub mod stall;
 
 pub use mode::Ack;
 
+use crate::activity_log::LogPositions;
 use crate::fs_limits::FsLimits;
 use crate::id::ObjectId;
 use crate::objects::image::VolumeLayout;
@@ -63,10 +64,12 @@ pub struct DirectoryHello {
     /// The limits of the sender's file system, or `None` if it could not determine them.
     #[serde(default)]
     pub limits: Option<FsLimits>,
-    /// Set if the directory is a block volume. Only the last field can be omitted, because fields
-    /// are encoded by position.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Set if the directory is a block volume.
+    #[serde(default)]
     pub volume: Option<VolumeLayout>,
+    /// The evidence by which a disk that was restored from an image is recognised.
+    #[serde(default)]
+    pub log_positions: LogPositions,
 }
 
 /// The accepting node's response when it admits the primary.

@@ -28,6 +28,7 @@ use super::mode::{self, Ack, Action, Event, Reason, StoreFailure};
 pub use super::mode::{Lost, Mode};
 use fsrepl_types::report::EngineReason;
 
+use crate::activity_log::ActivityLog;
 use crate::apply::Completion;
 use crate::id::{ObjectId, Seq};
 use crate::limits::{DRAIN_POLL_INTERVAL, FRAME_PAYLOAD, MAX_DIRECTORIES, STREAM_BATCH};
@@ -65,6 +66,8 @@ struct Stream {
     /// For each directory, whether its resync has ended in this session. Its changes are then
     /// replicated in full, even while another directory is still being resynchronised.
     is_resynced: [bool; MAX_DIRECTORIES],
+    /// The activity log of each directory, whose position every operation carries.
+    activity_logs: [Option<Arc<ActivityLog>>; MAX_DIRECTORIES],
 }
 
 impl Stream {
@@ -174,6 +177,7 @@ impl Primary {
                 offset: 0,
                 suspension: Suspension::default(),
                 is_resynced: Default::default(),
+                activity_logs: Default::default(),
             }),
             ack_thread: Mutex::new(None),
             acks: AckTracker::default(),
@@ -187,6 +191,11 @@ impl Primary {
             store_failure: Mutex::new(None),
             counters: Counters::default(),
         }
+    }
+
+    /// Makes the operations of `directory` carry the position of `activity_log`.
+    pub fn set_activity_log(&self, directory: usize, activity_log: Arc<ActivityLog>) {
+        self.stream.lock().activity_logs[directory] = Some(activity_log);
     }
 
     /// Takes the failure with which the secondary ended the latest session, if it reported one.
@@ -681,6 +690,8 @@ impl Primary {
         op: &Op<'_>,
     ) -> Result<(), WireError> {
         let after = self.acks.acked();
+        let activity_log = stream.activity_logs[usize::from(directory)].as_ref();
+        let log_position = activity_log.map_or(0, |log| log.position().0);
         let mut rest = op.payload;
         let mut offset = op.offset;
         let mut body: &[u8] = &op.body;
@@ -693,7 +704,7 @@ impl Primary {
                 .with_object_id_and_offset(op.object.0, offset)
                 .with_mtime(op.mtime.sec, op.mtime.nsec)
                 .with_flags(flags | more)
-                .with_kind_specific_fields(op.aux, 0);
+                .with_kind_specific_fields(op.aux, log_position);
             self.append_frame(stream, &mut header, body, chunk)?;
             if remaining.is_empty() {
                 return Ok(());

@@ -9,7 +9,7 @@
 //! that it has applied, so `after` is never ahead of this node. That is also checked at run time.
 
 use super::flush_monitor::{FlushCounters, FlushMonitor};
-use crate::activity_log::{ActivityLog, Aspect, RegionKey};
+use crate::activity_log::{ActivityLog, Aspect, LogPosition, PeerPosition, RegionKey};
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
 use crate::apply::{Exclude, flush_object};
 use crate::event_flag::EventFlag;
@@ -48,9 +48,13 @@ pub trait SessionObserver: Send + Sync {
     /// Records checkpoint `number`: this disk has all earlier operations, with all objects up to
     /// `high_water`.
     fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), RecordError>;
-    /// Records that the primary shut down cleanly. This disk has everything, with all objects up to
-    /// `high_water`.
-    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), RecordError>;
+    /// Records that the primary shut down cleanly at checkpoint `number`. This disk has everything,
+    /// with all objects up to `high_water`.
+    fn record_clean_shutdown(
+        &self,
+        high_water: &[ObjectId],
+        number: u32,
+    ) -> Result<(), RecordError>;
     /// A flush has failed, so acknowledged writes may be missing from this disk.
     fn record_flush_failure(&self);
 }
@@ -188,6 +192,8 @@ enum FlushScope {
     StartWriteback(Arc<OpenObject>, u64),
     /// Writes and flushes the probe file of every directory. No request waits for it.
     Probe,
+    /// Flushes the record of the primary's log position. No request waits for it.
+    Position(Arc<PeerPosition>),
     Objects(FlushSet),
     /// Flushes all directories. The list holds the ID high-water mark of each.
     All(Barrier, Vec<ObjectId>),
@@ -199,7 +205,8 @@ enum Barrier {
     /// A checkpoint with this number. The number is 0 for a flush requested by `understudy sync`.
     Checkpoint(u32),
     InSync,
-    CleanShutdown,
+    /// A clean shutdown, which is the checkpoint with this number.
+    CleanShutdown(u32),
 }
 
 /// The queues of the flush threads.
@@ -221,9 +228,27 @@ pub struct SessionDirectory {
     pub exclude: Exclude,
     /// Records the regions in which this node may have diverged from the primary.
     pub activity_log: Option<Arc<ActivityLog>>,
+    /// The record of the primary's log position, or `None` if it could not be created.
+    pub peer_position: Option<Arc<PeerPosition>>,
 }
 
 impl SessionDirectory {
+    /// Flushes `objects`, and the log position that covers their changes. Another thread has
+    /// usually flushed the position in the meantime.
+    fn flush_objects(&self, objects: &[Arc<OpenObject>], data_only: bool) -> sys::Sys<()> {
+        let position = self
+            .peer_position
+            .as_ref()
+            .map(|record| (record, record.position()));
+        for object in objects.iter().filter(|object| object.is_flushable()) {
+            flush_object(object, data_only)?;
+        }
+        if let Some((record, position)) = position {
+            record.flush_through(position);
+        }
+        Ok(())
+    }
+
     fn begin_resync(&self) -> Result<ResyncTarget, ApplyError> {
         let target = self.objects.reset_staging_dir().and_then(|()| {
             let (exclude, activity_log) = (self.exclude.clone(), self.activity_log.clone());
@@ -690,6 +715,8 @@ impl Session {
                 let _ = sys::start_writeback(&**object, *end_flag);
             } else if matches!(job.scope, FlushScope::Probe) {
                 self.perform_probe();
+            } else if let FlushScope::Position(record) = &job.scope {
+                record.run_scheduled_flush();
             } else if self.flush_and_acknowledge(&job).is_err() {
                 break;
             }
@@ -740,6 +767,7 @@ impl Session {
         let (barrier, high_water) = match &job.scope {
             FlushScope::Objects(FlushSet::Nothing)
             | FlushScope::StartWriteback(..)
+            | FlushScope::Position(_)
             | FlushScope::Probe => {
                 return Ok(());
             }
@@ -747,9 +775,7 @@ impl Session {
                 return self.flush_counters[job.directory]
                     .count_as_pending_during(|| {
                         inject_fault_at("flush-objects");
-                        (objects.iter())
-                            .filter(|object| object.is_flushable())
-                            .try_for_each(|object| flush_object(object, job.data_only))
+                        self.directories[job.directory].flush_objects(objects, job.data_only)
                     })
                     .map_err(|err| self.record_flush_failure(job.directory, err));
             }
@@ -774,7 +800,9 @@ impl Session {
                 self.synced.store(true, SeqCst);
                 Ok(())
             }
-            Barrier::CleanShutdown => Ok(self.observer.record_clean_shutdown(high_water)?),
+            Barrier::CleanShutdown(number) => {
+                Ok(self.observer.record_clean_shutdown(high_water, number)?)
+            }
             Barrier::Checkpoint(0) => Ok(()),
             Barrier::Checkpoint(number) => {
                 Ok(self.observer.record_checkpoint(high_water, number)?)
@@ -964,6 +992,24 @@ impl Applier<'_> {
         }
     }
 
+    fn record_log_position(&self, position: LogPosition) {
+        let Some(record) = &self.session.directories[self.directory].peer_position else {
+            return;
+        };
+        record.record(position, || {
+            let flush = Flush {
+                seq: 0,
+                directory: self.directory,
+                data_only: true,
+                scope: FlushScope::Position(record.clone()),
+            };
+            // If the queue is full, the flushes in it include the position.
+            self.flushes.directories[self.directory]
+                .try_send(flush)
+                .is_ok()
+        });
+    }
+
     fn process_frame(&mut self, frame: &Frame<'_>) -> Result<(), SessionEnd> {
         let header = frame.header;
         if header.kind == kind::PING {
@@ -1001,6 +1047,7 @@ impl Applier<'_> {
             body: frame.body,
             payload: frame.payload,
         };
+        self.record_log_position(LogPosition(header.aux2.get()));
         let scope = self.apply_frame(&op).inspect_err(|ended| {
             // A failing resync is retried repeatedly, and the reason for the end of its session is
             // logged once elsewhere.
@@ -1050,7 +1097,7 @@ impl Applier<'_> {
         let barrier = match op.kind {
             kind::SYNC_DONE => Some(Barrier::InSync),
             kind::SYNC_ALL => Some(Barrier::Checkpoint(op.aux)),
-            kind::LEAVE => Some(Barrier::CleanShutdown),
+            kind::LEAVE => Some(Barrier::CleanShutdown(op.aux)),
             _ => None,
         };
         if let Some(barrier) = barrier {

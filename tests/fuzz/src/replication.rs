@@ -246,7 +246,7 @@ impl SessionObserver for NoRecords {
         Ok(())
     }
 
-    fn record_clean_shutdown(&self, _: &[ObjectId]) -> Result<(), RecordError> {
+    fn record_clean_shutdown(&self, _: &[ObjectId], _: u32) -> Result<(), RecordError> {
         Ok(())
     }
 }
@@ -296,6 +296,7 @@ fn fuzz_secondary_session(input: &[u8]) -> bool {
             meta_dir,
             exclude: Exclude::default(),
             activity_log: None,
+            peer_position: None,
         };
         let session = Session::new(
             vec![directory],

@@ -16,17 +16,26 @@ use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
 use tests::survivors::Versions;
 
-const MIB: u64 = 1 << 20;
+pub const MIB: u64 = 1 << 20;
 
 /// A pair with two equal disks.
-struct Site {
-    pair: Pair,
-    disks: [LoopDisk; 2],
+pub struct Site {
+    pub pair: Pair,
+    pub disks: [LoopDisk; 2],
 }
 
 impl Site {
     /// Starts a pair with the files that `populate` creates.
     fn start(lab: &Arc<Lab>, megabytes: u64, populate: impl Fn(&Path)) -> Site {
+        Site::start_with_ack(lab, megabytes, "memory", populate)
+    }
+
+    pub fn start_with_ack(
+        lab: &Arc<Lab>,
+        megabytes: u64,
+        ack: &str,
+        populate: impl Fn(&Path),
+    ) -> Site {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let disks = [&a, &b].map(|host| {
             let disk = LoopDisk::create(host.dir.join("disk"), megabytes);
@@ -38,7 +47,7 @@ impl Site {
         populate(&pair.mount_path());
         pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
-        let mount = pair.primary_engine_command().args(["--ack", "memory"]);
+        let mount = pair.primary_engine_command().args(["--ack", ack]);
         pair.primary = Some(mount.env("UNDERSTUDY_TEST_CHECKPOINT", "1h").spawn());
         pair.primary().wait_ready();
         pair.primary().wait_for_event_since(
@@ -51,9 +60,14 @@ impl Site {
         Site { pair, disks }
     }
 
-    /// Cuts the power just after the secondary's kernel has written everything back, and starts the
-    /// primary again.
+    /// Cuts the power, and starts the primary again.
     fn cut_power(&mut self) {
+        self.cycle_power();
+        self.start_primary();
+    }
+
+    /// Cuts the power just after the secondary's kernel has written everything back.
+    pub fn cycle_power(&mut self) {
         let pair = &mut self.pair;
         pair.primary.take().expect("the primary runs").kill();
         self.disks[0].force_fs_shutdown(&pair.a);
@@ -64,10 +78,9 @@ impl Site {
             disk.unmount(host);
             disk.mount(host);
         }
-        self.start_primary();
     }
 
-    fn start_primary(&mut self) {
+    pub fn start_primary(&mut self) {
         self.pair.primary = Some(self.pair.primary_engine_command().args(["--alone"]).spawn());
         self.pair.primary().wait_ready();
     }
@@ -81,7 +94,7 @@ impl Site {
             .wait_exit(DEFAULT_TIMEOUT);
     }
 
-    fn run_kept(&self, args: &[&str]) -> Value {
+    pub fn run_kept(&self, args: &[&str]) -> Value {
         let mut command = understudy_command(&self.pair.b);
         let output = command
             .args(["kept", "pair"])
@@ -119,7 +132,7 @@ impl Site {
     }
 }
 
-fn fill(path: &Path, offset: u64, length: u64, byte: u8) {
+pub fn fill(path: &Path, offset: u64, length: u64, byte: u8) {
     let file = File::options()
         .write(true)
         .create(true)

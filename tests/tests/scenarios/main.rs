@@ -50,6 +50,7 @@ mod prefix;
 mod primary_fails;
 mod promoted_with_unflushed_writes;
 mod receiver_read_only;
+mod recent_images;
 mod released;
 mod repair;
 mod restart_orders;

@@ -330,6 +330,7 @@ fn open_directory(
             "failed to record the next inode number: some numbers may be reused after a crash"
         );
     }
+    primary.set_activity_log(index, activity_log.clone());
     let stream = Arc::new(DirectoryStream::new(primary.clone(), index));
     let out_of_band = OutOfBand::open(
         &meta_dir,
@@ -749,9 +750,11 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     let (sender, reply) = bounded(1);
     let mirrored = shared.primary.mode() == Mode::Mirror;
     let highest_ids = shared.highest_ids();
+    // The stop counts as a checkpoint, because the cleared log covers no earlier image of the peer.
+    let checkpoint = shared.identity.lock().checkpoint + 1;
     shared
         .primary
-        .request_secondary_flush(kind::LEAVE, &highest_ids, 0, sender);
+        .request_secondary_flush(kind::LEAVE, &highest_ids, checkpoint as u32, sender);
     let peer_flush = reply.recv_timeout(LEAVE_TIMEOUT);
     let both_flushed =
         mirrored && shared.primary.mode() == Mode::Mirror && matches!(peer_flush, Ok(Ok(())));
@@ -782,9 +785,15 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     // this node. In that case, do not record a clean close, so that they are saved as a conflict
     // copy when this node next becomes secondary, as after a crash.
     let activity = shared.identity.lock().state.last_activity();
-    if drained || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
-        shared.store_identity(Identity::record_clean_close)?;
-    }
+    let is_clean = drained || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _)));
+    shared.store_identity(|identity| {
+        if both_flushed {
+            identity.checkpoint = identity.checkpoint.max(checkpoint);
+        }
+        if is_clean {
+            identity.record_clean_close();
+        }
+    })?;
     shared.advance_identity_revision();
     crate::faults::inject_fault_at("left-before-journal");
     for ((directory, highest_id), stable) in directories().zip(stable_seqs) {

@@ -157,7 +157,7 @@ impl PrimaryDirectory {
     }
 
     /// Describes the directory to the secondary, with at most `max_regions` dirty regions.
-    fn build_hello(&self, max_regions: usize) -> DirectoryHello {
+    fn build_hello(&self, session: u64, max_regions: usize) -> DirectoryHello {
         let dirty = self.activity_log.dirty_regions();
         DirectoryHello {
             id_high_water: dirty
@@ -167,6 +167,7 @@ impl PrimaryDirectory {
             dirty: dirty.coarsened(max_regions).to_wire(),
             limits: self.limits,
             volume: self.objects().describe_volume(),
+            log_positions: self.activity_log.read_positions(&self.meta_dir, session),
         }
     }
 
@@ -445,18 +446,27 @@ impl PrimaryShared {
             .disconnect_peer("this node is stopping", EngineReason::Stopping);
     }
 
+    fn set_activity_logs_connected(&self, is_connected: bool) {
+        for directory in &self.directories {
+            directory.activity_log.set_connected(is_connected);
+        }
+    }
+
     fn build_handshake_info(&self, sizes: Vec<Space>) -> RunInfo {
         let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
             HELLO_DIRTY_REGIONS_EXACT
         } else {
             HELLO_DIRTY_REGIONS
         };
+        let session = self.identity.lock().session;
         RunInfo {
             sizes,
             incarnation: self.incarnation,
             lost_power: self.lost_power.load(SeqCst),
             directories: (self.directories.iter())
-                .map(|directory| directory.build_hello(max_regions / self.directories.len()))
+                .map(|directory| {
+                    directory.build_hello(session, max_regions / self.directories.len())
+                })
                 .collect(),
         }
     }
@@ -567,6 +577,8 @@ impl Supervisor {
             }
             let identity = self.shared.identity.lock().clone();
             let record_session = |welcome: &Welcome| {
+                // Every mark that an image with the new session number lacks must be counted.
+                self.shared.set_activity_logs_connected(true);
                 self.shared
                     .store_identity(|identity| {
                         identity.session = welcome.session;
@@ -734,6 +746,7 @@ impl Supervisor {
         let Ok(lost) = self.losses.recv() else {
             return Ok(());
         };
+        shared.set_activity_logs_connected(false);
         self.handle_peer_loss(&shared, lost.clone(), resync_activity)?;
         // This resolves a path and may block on the disk, so suspended requests are completed
         // first.

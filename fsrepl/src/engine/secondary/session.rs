@@ -19,7 +19,7 @@ use crate::identity::{IdentityStore, boot_id};
 use crate::objects::image::VolumeLayout;
 use fsrepl_types::identity::{Cache, Identity, IdentityChange, Role, Side};
 
-use crate::activity_log::DirtySet;
+use crate::activity_log::{DirtySet, PeerPosition};
 use crate::apply::Exclude;
 use crate::engine::admission::UnusedSession;
 use crate::engine::options::ReceiveOptions;
@@ -429,6 +429,7 @@ impl Secondary {
             .map(|directory| directory.get_or_open_objects()))
         .collect::<io::Result<Vec<_>>>()?;
         let needs_conflict_copy = (self.identity()).is_some_and(|it| it.needs_conflict_copy());
+        let session_number = self.identity().map_or(0, |identity| identity.session);
         let (timeout, from, admitted) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
@@ -458,6 +459,8 @@ impl Secondary {
                 meta_dir: directory.meta_dir.try_clone()?,
                 exclude: admitted.exclude.clone(),
                 activity_log: Some(directory.activity_log.clone()),
+                peer_position: PeerPosition::create(&directory.meta_dir, session_number)
+                    .map(Arc::new),
             });
         }
         let session = Session::new(directories, link, established.sealer, self.clone());
@@ -900,10 +903,17 @@ impl SessionObserver for Secondary {
         Ok(())
     }
 
-    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), RecordError> {
+    fn record_clean_shutdown(
+        &self,
+        high_water: &[ObjectId],
+        number: u32,
+    ) -> Result<(), RecordError> {
         self.primary_stopped_cleanly.store(true, SeqCst);
         self.raise_id_high_water(high_water)?;
-        self.update_identity(Identity::record_clean_close)?;
+        self.update_identity(|identity| {
+            identity.checkpoint = identity.checkpoint.max(number.into());
+            identity.record_clean_close();
+        })?;
         self.advance_identity_revision();
         Ok(())
     }

@@ -201,9 +201,12 @@ impl ReplicaState {
         match self.last_activity() {
             Some(Activity::Alone(origin) | Activity::SyncSource(origin)) => origin,
             Some(
-                Activity::Mirrored(Side::DiskPrimary, _) | Activity::Flushed | Activity::Clean(_),
+                Activity::Mirrored(Side::DiskPrimary, Cache::Intact)
+                | Activity::Flushed
+                | Activity::Clean(_),
             ) => Origin::Complete,
             Some(Activity::Mirrored(_, Cache::Intact)) => Origin::Unflushed,
+            // This includes `ack = "disk"`, because a restored image looks like a lost cache.
             Some(Activity::Mirrored(_, Cache::Lost)) => Origin::LostCache,
             None => Origin::Forced,
         }

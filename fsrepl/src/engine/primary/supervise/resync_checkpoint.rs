@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::SeqCst;
 pub(super) struct ResyncCheckpoint {
     /// The ended epoch of each directory.
     epochs: Vec<ResyncEpoch>,
-    /// The number of the first checkpoint after the resync.
+    /// The checkpoint number that the secondary records at the end of the resync.
     number: u64,
 }
 
@@ -32,8 +32,7 @@ impl ResyncCheckpoint {
         wait_for_pre_checkpoint_operations(&shared.directories);
         let is_drained = (shared.directories.iter())
             .all(|directory| directory.activity_log.are_previous_epoch_ops_finished());
-        // The end of the resync itself counts as a checkpoint.
-        let number = shared.identity.lock().checkpoint + 2;
+        let number = shared.identity.lock().checkpoint + 1;
         is_drained.then_some(ResyncCheckpoint { epochs, number })
     }
 
@@ -57,7 +56,7 @@ impl ResyncCheckpoint {
             directory.objects().table.commit(epoch.highest_id)?;
         }
         // The log no longer covers an image of the secondary from before the end of the resync. The
-        // count of such an image is now too low by two, which causes a full comparison.
+        // count of such an image is now too low, which causes a full comparison.
         shared
             .store_identity(|identity| identity.checkpoint = identity.checkpoint.max(self.number))
             .map_err(io::Error::other)?;

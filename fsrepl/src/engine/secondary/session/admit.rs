@@ -3,7 +3,7 @@
 
 use super::error::ResyncBlocked;
 use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
-use crate::activity_log::DirtySet;
+use crate::activity_log::{DirtySet, LogPositions};
 use crate::apply::Exclude;
 use crate::engine::admission::{
     Admission, Local, Preserve, Sender, UnusedSession, decide_admission,
@@ -78,7 +78,7 @@ impl Secondary {
                             "correct the exclude patterns on the primary",
                         )
                     })?;
-                let welcome = self.admit_primary(&sender, incarnation, lost_power)?;
+                let welcome = self.admit_primary(&sender, incarnation, lost_power, &directories)?;
                 // After a failover, this node must enforce the limits without the other node.
                 for (directory, hello) in self.directories.iter().zip(&directories) {
                     if let Some(limits) = hello.limits {
@@ -256,10 +256,13 @@ impl Secondary {
                     "",
                 )
             })?;
+        let session = identity.map_or(0, |identity| identity.session);
         let local = Local {
             has_data: directory.has_data(),
             lost_power: identity.is_some_and(|identity| identity.has_lost_page_cache(boot)),
-
+            log_positions: directory
+                .activity_log
+                .read_positions(&directory.meta_dir, session),
             identity: identity.and_then(|identity| identity.for_directory(directory.index)),
         };
         let sender = Sender {
@@ -309,6 +312,7 @@ impl Secondary {
         sender: &Identity,
         incarnation: Uuid,
         lost_power: bool,
+        hellos: &[DirectoryHello],
     ) -> Result<Welcome, Refusal> {
         let mut identity = self.identity.lock();
         let reported = sender.session;
@@ -329,6 +333,11 @@ impl Secondary {
                 Sender {
                     identity: sender,
                     lost_power,
+                    // The positions of a retry belong to the previous session, and were judged then.
+                    log_positions: match retried {
+                        None => hellos[directory.index].log_positions,
+                        Some(_) => LogPositions::default(),
+                    },
                 },
                 identity.as_ref(),
                 &boot,
@@ -552,6 +561,8 @@ fn update_identity_for_accepted_primary(
             identity.require_full_resync();
         }
     }
+    // Both nodes count from the same number, so that only an image of this one can fall behind.
+    identity.checkpoint = sender.checkpoint;
     identity.peer = sender.node;
 }
 

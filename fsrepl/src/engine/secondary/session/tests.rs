@@ -126,6 +126,7 @@ fn encode_hello(secondary: &Secondary, session: Uuid) -> Vec<u8> {
         dirty: Vec::new(),
         limits: None,
         volume: None,
+        log_positions: Default::default(),
     };
     op::encode(&Hello::Ordered {
         session,
