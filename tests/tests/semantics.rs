@@ -202,6 +202,28 @@ fn reserved_blocks_are_left_to_root() {
     });
 }
 
+/// Regression test: the pages were written back with root's credentials.
+#[test]
+fn shared_mapping_of_a_user_leaves_the_reserved_blocks_to_root() {
+    run_scenario("reserved-mapping", LIMIT, |lab| {
+        let mut pair = create_pair(lab);
+        pair.primary = Some(pair.primary_engine_command().args(["--alone"]).spawn());
+        pair.primary().wait_ready();
+        for (owner, mode) in [(0, "666"), (1234, "600"), (1234, "4700")] {
+            let setup = format!(
+                "ftruncate(f, 96 << 20); fchown(f, {owner}, {owner}); fchmod(f, 0o{mode}); \
+                 become_user(); m = mmap.mmap(f, 0); m.write(b'y' * len(m))\n\
+                 try: m.flush(); exit(1)\n\
+                 except OSError as error: assert error.errno == errno.ENOSPC"
+            );
+            assert_eq!(evaluate(&pair.a, &pair.dir_a, &setup, "mode()"), mode);
+            fs::write(pair.mount_path().join("root"), vec![0; 3 << 20])
+                .expect("use reserved blocks");
+            run_script(&pair.a, &pair.dir_a, "truncate -s 0 root */f");
+        }
+    });
+}
+
 #[test]
 fn mount_inherits_the_options_of_the_backing_mount() {
     run_scenario("mount-options", LIMIT, |lab| {

@@ -19,6 +19,8 @@ use std::sync::Arc;
 pub struct WriteOptions {
     /// True if the kernel requests that the set-ID bits be cleared.
     pub kill_suidgid: bool,
+    /// True for the pages of a shared mapping, which have no caller.
+    pub is_writeback: bool,
     /// The flush that must precede the acknowledgement.
     pub flush: Option<FlushKind>,
 }
@@ -87,7 +89,8 @@ impl ReplicatedDir {
             image.plan_write(offset, data.len() as u64)
         });
         let mut local_flush = None;
-        match self.write_local(caller, id, offset, data, plan, &tracked) {
+        let writer = (!options.is_writeback).then_some(caller);
+        match self.write_local(writer, id, offset, data, plan, &tracked) {
             Err(err) => self.replicate_attrs_after_failure(
                 id,
                 tracked,
@@ -169,7 +172,7 @@ impl ReplicatedDir {
 
     fn write_local(
         &self,
-        caller: Caller,
+        caller: Option<Caller>,
         id: ObjectId,
         offset: u64,
         data: &[u8],
@@ -181,25 +184,20 @@ impl ReplicatedDir {
         if file.is_append_only() && rustix::fs::fstat(fd)?.st_size as u64 != offset {
             return Err(Errno::PERM);
         }
-        let had_set_id = caller.uid != 0 && file.has_set_id_bits();
+        let had_set_id = caller.is_some_and(|caller| caller.uid != 0) && file.has_set_id_bits();
         let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
         tracked.mark_extent_dirty(id, offset, data.len() as u64 + plan.mark_ahead)?;
-        let written = credentials::with_caller_credentials(
-            caller.uid,
-            caller.gid,
-            caller.pid,
-            &file,
-            || {
-                self.objects.retry_on_no_space(|| {
-                    loop {
-                        match rustix::io::pwrite(fd, data, offset) {
-                            Err(Errno::INTR) => {}
-                            other => break other,
-                        }
-                    }
-                })
-            },
-        )?;
+        let write = || {
+            self.objects.retry_on_no_space(|| {
+                rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, data, offset))
+            })
+        };
+        let written = match caller {
+            Some(caller) => credentials::with_caller_credentials(
+                caller.uid, caller.gid, caller.pid, &file, write,
+            ),
+            None => credentials::with_writeback_credentials(&file, write),
+        }?;
         Ok((file, written, had_set_id))
     }
 

@@ -33,7 +33,7 @@ impl Caller {
     /// mounts are allowed, whichever mount the request came through (`FUSE_INVALID_UIDGID`).
     pub const INVALID_ID: u32 = u32::MAX;
     /// The kernel's overflow UID and GID (user `nobody`).
-    pub const UNPRIVILEGED: (u32, u32) = (65534, 65534);
+    pub const UNPRIVILEGED: (u32, u32) = crate::objects::credentials::UNPRIVILEGED;
 
     /// Fills in the IDs from the calling process if the request carries none.
     ///

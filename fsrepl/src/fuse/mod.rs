@@ -231,7 +231,8 @@ impl Bridge {
                 (0, 0)
             };
         }
-        if flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
+        let is_writeback = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        if is_writeback {
             // The writeback of a mapping is issued by the kernel, not on behalf of a user.
             (caller.uid, caller.gid) = (0, 0);
         } else if self.is_misaligned(transfer, data.len()) {
@@ -247,6 +248,7 @@ impl Bridge {
             data,
             WriteOptions {
                 kill_suidgid,
+                is_writeback,
                 flush,
             },
             done,

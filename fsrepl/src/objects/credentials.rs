@@ -6,7 +6,8 @@
 //! different ones. Only root can open file handles.
 
 use super::OpenObject;
-use crate::sys;
+use crate::sys::{self, Sys};
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use std::cell::Cell;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -16,6 +17,8 @@ struct FsIds {
 }
 
 const ROOT: FsIds = FsIds { uid: 0, gid: 0 };
+/// The UID and GID of a user without privileges.
+pub const UNPRIVILEGED: (u32, u32) = (65534, 65534);
 /// The UID of a request that has no caller, such as writeback and other requests from the kernel.
 const NO_CALLER: u32 = u32::MAX;
 
@@ -106,6 +109,30 @@ pub fn with_caller_credentials<T>(
     }
     switch_to_caller(uid, gid);
     action()
+}
+
+/// Runs `action`, which writes back pages of a shared mapping of `file`.
+///
+/// The kernel does not report who modified the pages, so root's reserved blocks are available only
+/// if no other user may write to the file. As on a local file system, set-ID bits are not cleared.
+pub fn with_writeback_credentials<T>(file: &OpenObject, action: impl FnOnce() -> Sys<T>) -> Sys<T> {
+    let stat = rustix::fs::fstat(file)?;
+    // The group bits are also the upper bound for the entries of an ACL.
+    let (uid, gid) = match stat.st_uid {
+        0 if stat.st_mode & 0o022 != 0 => UNPRIVILEGED,
+        owner => (owner, stat.st_gid),
+    };
+    switch_to_caller(uid, gid);
+    if stat.st_mode & 0o6000 == 0 {
+        return action();
+    }
+    let mut sets = capabilities(None)?;
+    sets.effective |= sets.permitted & CapabilitySet::FSETID;
+    set_capabilities(None, sets)?;
+    let result = action();
+    // The next switch to a user drops the capability again.
+    switch_to_root();
+    result
 }
 
 /// Returns the file system UID and GID of a thread. Returns `None` if they cannot be read, and for
