@@ -382,6 +382,8 @@ pub const LOOP_DETACH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub const TOOL_OUTPUT_CHARS: usize = 500;
 /// Maximum paths listed by a scan for out-of-band modifications.
 pub const OUT_OF_BAND_PATHS: usize = 20;
+/// The length from which the directory of such a path is abbreviated.
+pub const OUT_OF_BAND_PATH_BYTES: usize = 1024;
 /// Maximum ID ranges of unmodified objects in a request for a conflict copy after out-of-band
 /// modifications. At up to 19 bytes each, they stay below [`FRAME_BODY`].
 pub const OUT_OF_BAND_RANGES: usize = 48 * 1024;

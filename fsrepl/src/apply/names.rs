@@ -417,7 +417,7 @@ impl ReplicatedDir {
         };
         if !directory && stat.st_nlink <= 1 {
             self.objects
-                .pin_inode_with_hard_link_if_low_on_fds(id, &pin);
+                .pin_inode_with_hard_link_if_low_on_fds(id, &pin)?;
         }
         rustix::fs::unlinkat(&*dir, &*path, flags)
             .inspect_err(|_| self.objects.unpin_inode_after_failed_unlink(id))?;
@@ -617,7 +617,7 @@ impl ReplicatedDir {
             && Kind::from_mode(stat.st_mode) != Kind::Directory
         {
             self.objects
-                .pin_inode_with_hard_link_if_low_on_fds(*id, pin);
+                .pin_inode_with_hard_link_if_low_on_fds(*id, pin)?;
         }
         let renamed = rustix::fs::renameat_with(
             &*from_dir,

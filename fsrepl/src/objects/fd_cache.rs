@@ -373,6 +373,11 @@ impl DescriptorCache {
         self.pinned.load(Ordering::Relaxed) >= self.limit / 2
     }
 
+    /// Returns true if orphans hold all descriptors of this cache.
+    pub(super) fn is_full_of_orphans(&self) -> bool {
+        self.pinned.load(Ordering::Relaxed) >= self.limit
+    }
+
     /// Returns true if an orphan is being closed or is likely to be closed soon, which frees its
     /// space. The kernel sends FORGET shortly after an unlink if no process has the file open.
     pub(super) fn is_unlinked_file_about_to_close(&self) -> bool {

@@ -494,10 +494,16 @@ impl Objects {
 
     /// If descriptors are scarce, links a file into the metadata directory, which keeps it alive
     /// without an open descriptor. Call it before the file's last name is removed.
-    pub fn pin_inode_with_hard_link_if_low_on_fds(&self, id: ObjectId, pin: impl AsFd) {
+    ///
+    /// # Errors
+    /// `ENFILE` if there is neither space for a link nor a descriptor to spare.
+    pub fn pin_inode_with_hard_link_if_low_on_fds(&self, id: ObjectId, pin: impl AsFd) -> Sys<()> {
         if self.descriptors.has_many_unlinked_open_files()
             && let Err(err) = self.unnamed.add_link(id, pin)
         {
+            if self.descriptors.is_full_of_orphans() {
+                return Err(Errno::NFILE);
+            }
             // A full disk must not prevent an unlink. An open descriptor pins the file instead.
             tracing::debug!(
                 %id,
@@ -506,6 +512,7 @@ impl Objects {
                  keeps it open instead"
             );
         }
+        Ok(())
     }
 
     /// Undoes [`Self::pin_inode_with_hard_link_if_low_on_fds`] after the unlink has failed.
@@ -517,12 +524,12 @@ impl Objects {
     /// [`Objects::release_if_unlinked`].
     pub fn mark_orphan(&self, id: ObjectId, inode: u64, pin: OwnedFd) {
         self.table.record_last_unlink(inode, id);
-        if !self.unnamed.contains(id) {
-            self.descriptors.keep_unlinked_file_open(
-                id,
-                pin,
-                self.table.get(id).map_or(Kind::File, |entry| entry.kind),
-            );
+        let kind = self.table.get(id).map_or(Kind::File, |entry| entry.kind);
+        if kind == Kind::Directory && self.descriptors.has_many_unlinked_open_files() {
+            // A directory cannot be linked. It is empty, so its users lose only its attributes.
+            self.unnamed.register(id);
+        } else if !self.unnamed.contains(id) {
+            self.descriptors.keep_unlinked_file_open(id, pin, kind);
         }
         self.times.take_pending_mtime(id);
     }
@@ -536,7 +543,8 @@ impl Objects {
             ..Entry::new(sys::name_to_handle(file.as_fd(), c"")?, &stat, parent)
         })?;
         credentials::switch_to_root();
-        self.pin_inode_with_hard_link_if_low_on_fds(id, &file);
+        self.pin_inode_with_hard_link_if_low_on_fds(id, &file)
+            .inspect_err(|_| self.record_removal(id, stat.st_ino))?;
         self.mark_orphan(id, stat.st_ino, file);
         Ok((id, stat))
     }

@@ -98,12 +98,18 @@ impl Unnamed {
             return Ok(false);
         };
         linkat(pin, c"", dir, link_name(id), AtFlags::EMPTY_PATH)?;
-        self.has_links.store(true, Ordering::Release);
-        self.linked.write().insert(id.0);
+        self.register(id);
         Ok(true)
     }
 
-    /// Returns true if the object has a link in the directory of unnamed files.
+    /// Records that `id` has no name. Without a link, its inode is not kept alive.
+    pub fn register(&self, id: ObjectId) {
+        let mut linked = self.linked.write();
+        linked.insert(id.0);
+        self.has_links.store(true, Ordering::Release);
+    }
+
+    /// Returns true if the object was linked or registered.
     pub fn contains(&self, id: ObjectId) -> bool {
         self.has_links.load(Ordering::Acquire) && self.linked.read().contains(&id.0)
     }
@@ -121,6 +127,7 @@ impl Unnamed {
         drop(linked);
         if let Some(dir) = self.dir.get()
             && let Err(err) = unlinkat(dir, link_name(id), AtFlags::empty())
+            && err != Errno::NOENT
         {
             tracing::warn!(
                 object_id = %id,

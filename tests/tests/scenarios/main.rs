@@ -75,6 +75,7 @@ mod unauthenticated_clients;
 mod unmounted_by_hand;
 mod unmounted_disk;
 mod unrelated_data;
+mod user_limits;
 mod verify;
 mod version_skew;
 mod volume_image;

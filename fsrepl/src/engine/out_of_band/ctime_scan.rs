@@ -14,15 +14,15 @@ use super::markers::Marker;
 pub use super::markers::Span;
 use crate::apply::META_DIR;
 use crate::id::{ObjectId, Timestamp};
-use crate::limits::{OUT_OF_BAND_PATHS, UNGUARDED_SCAN_WINDOW};
+use crate::limits::{OUT_OF_BAND_PATH_BYTES, OUT_OF_BAND_PATHS, UNGUARDED_SCAN_WINDOW};
 use crate::objects::trees::{list_names, open_directory};
 use crate::objects::{Kind, Objects, credentials};
 use crate::reserve::retry_with_reserve;
-use crate::sys::Sys;
+use crate::sys::{self, Sys};
 use crossbeam::channel::{Sender, bounded};
 use parking_lot::Mutex;
 use rustc_hash::FxHashSet;
-use rustix::fd::{AsFd, OwnedFd};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat, fstat, openat, statat};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
@@ -210,11 +210,14 @@ pub(crate) struct Scan<'a> {
 }
 
 /// A directory on the stack of a scan.
-struct OpenDirectory {
-    fd: OwnedFd,
+struct ListedDirectory {
+    /// Only the innermost directory is open, because a user controls the depth. A handle finds the
+    /// others even after they were moved.
+    handle: sys::Handle,
     /// The ID of the directory, or of its nearest ancestor that has one.
     id: ObjectId,
-    path: Vec<CString>,
+    /// The path for messages, which is empty for the root.
+    path: String,
     remaining: Vec<CString>,
 }
 
@@ -253,7 +256,7 @@ impl Scan<'_> {
         if is_ctime_in_periods(self.spans, &stat) {
             // The engine's own start and stop marker files cannot have changed the root's `ctime`:
             // they are inside the metadata directory.
-            record_change(&mut result, &[], None);
+            record_change(&mut result, "/".to_owned());
             report(Finding {
                 inode: stat.st_ino,
                 kind: Kind::Directory,
@@ -263,44 +266,62 @@ impl Scan<'_> {
         let mut listed = FxHashSet::default();
         let mut stack = Vec::from_iter(list_directory_if_unvisited(
             &mut listed,
-            root,
+            &root,
             ObjectId::ROOT,
-            Vec::new(),
+            String::new(),
         )?);
+        let mut innermost = Some(root);
         crate::faults::hold("UNDERSTUDY_TEST_SCAN_HOLD", || self.stop.load(SeqCst));
         while !self.stop.load(SeqCst) {
             let entered = match stack.last_mut() {
-                Some(dir) => match dir.remaining.pop() {
-                    Some(name) => self.examine_entry(dir, name, &mut result, &mut report)?,
-                    None => {
+                Some(dir) => {
+                    if innermost.is_none() && !dir.remaining.is_empty() {
+                        innermost = self.reopen(dir)?;
+                    }
+                    if let (Some(fd), Some(name)) = (&innermost, dir.remaining.pop()) {
+                        self.examine_entry(fd.as_fd(), dir, name, &mut result, &mut report)?
+                    } else {
                         stack.pop();
+                        innermost = None;
                         None
                     }
-                },
+                }
                 None => match self.take_moved_directory()? {
                     None => break,
                     moved => moved,
                 },
             };
-            if let Some((fd, id, path)) = entered {
-                stack.extend(list_directory_if_unvisited(&mut listed, fd, id, path)?);
+            if let Some((fd, id, path)) = entered
+                && let Some(dir) = list_directory_if_unvisited(&mut listed, &fd, id, path)?
+            {
+                stack.push(dir);
+                innermost = Some(fd);
             }
         }
         Ok(result)
     }
 
+    /// Opens `dir` again. Returns `None` if it has been removed.
+    fn reopen(&self, dir: &ListedDirectory) -> Sys<Option<OwnedFd>> {
+        match sys::open_by_handle(self.objects.root(), &dir.handle, libc::O_DIRECTORY) {
+            Err(Errno::STALE | Errno::NOENT) => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
     /// Reports an entry if it was modified. If it is a directory, returns it with its ID and path.
     fn examine_entry(
         &self,
-        dir: &OpenDirectory,
+        fd: BorrowedFd<'_>,
+        dir: &ListedDirectory,
         name: CString,
         result: &mut ScanResult,
         report: &mut impl FnMut(Finding),
-    ) -> Sys<Option<(OwnedFd, ObjectId, Vec<CString>)>> {
+    ) -> Sys<Option<(OwnedFd, ObjectId, String)>> {
         if dir.path.is_empty() && name.as_bytes() == META_DIR.as_bytes() {
             return Ok(None);
         }
-        let stat = match statat(&dir.fd, &*name, AtFlags::SYMLINK_NOFOLLOW) {
+        let stat = match statat(fd, &*name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => return Ok(None),
             other => other?,
         };
@@ -310,7 +331,7 @@ impl Scan<'_> {
         if !is_modified && kind != Kind::Directory {
             return Ok(None);
         }
-        let (objects, fd) = (self.objects, dir.fd.as_fd());
+        let objects = self.objects;
         let id = if self.assigns_ids {
             objects
                 .find_or_assign_id(fd, dir.id, &name, &stat)
@@ -324,7 +345,7 @@ impl Scan<'_> {
             other => other?.map_or((dir.id, Kind::Directory), |id| (id, kind)),
         };
         if is_modified {
-            record_change(result, &dir.path, Some(&name));
+            record_change(result, join_for_display(&dir.path, &name));
             let inode = stat.st_ino;
             report(Finding { inode, kind, dirty });
         }
@@ -335,12 +356,12 @@ impl Scan<'_> {
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
             other => other?,
         };
-        Ok(Some((inner, dirty.0, [&dir.path[..], &[name]].concat())))
+        Ok(Some((inner, dirty.0, join_for_display(&dir.path, &name))))
     }
 
     /// Returns a directory that the walk may have missed because it was moved. The directory itself
     /// was checked before the move.
-    fn take_moved_directory(&self) -> Sys<Option<(OwnedFd, ObjectId, Vec<CString>)>> {
+    fn take_moved_directory(&self) -> Sys<Option<(OwnedFd, ObjectId, String)>> {
         if !self.is_startup {
             return Ok(None);
         }
@@ -348,7 +369,7 @@ impl Scan<'_> {
             return Ok(None);
         };
         let id = self.objects.table.find_by_inode(fstat(&dir)?.st_ino);
-        let unknown_path = vec![c"...".to_owned()];
+        let unknown_path = "/...".to_owned();
         Ok(Some((dir, id.unwrap_or(ObjectId::ROOT), unknown_path)))
     }
 }
@@ -356,34 +377,39 @@ impl Scan<'_> {
 /// Lists a directory, unless it has been removed or its inode number is in `listed` already.
 fn list_directory_if_unvisited(
     listed: &mut FxHashSet<u64>,
-    fd: OwnedFd,
+    fd: &OwnedFd,
     id: ObjectId,
-    path: Vec<CString>,
-) -> Sys<Option<OpenDirectory>> {
-    if !listed.insert(fstat(&fd)?.st_ino) {
+    path: String,
+) -> Sys<Option<ListedDirectory>> {
+    if !listed.insert(fstat(fd)?.st_ino) {
         return Ok(None);
     }
-    let remaining = match list_names(&fd) {
+    let remaining = match list_names(fd) {
         Err(Errno::NOENT) => return Ok(None),
         other => other?,
     };
-    Ok(Some(OpenDirectory {
-        fd,
+    Ok(Some(ListedDirectory {
+        handle: sys::name_to_handle(fd.as_fd(), c"")?,
         id,
         path,
         remaining,
     }))
 }
 
-fn record_change(result: &mut ScanResult, path: &[CString], name: Option<&CString>) {
+/// Appends `name` to the path of its directory, which is omitted if it is very long.
+fn join_for_display(dir: &str, name: &CStr) -> String {
+    let dir = if dir.len() < OUT_OF_BAND_PATH_BYTES {
+        dir
+    } else {
+        "/..."
+    };
+    format!("{dir}/{}", name.to_string_lossy())
+}
+
+fn record_change(result: &mut ScanResult, path: String) {
     result.changed += 1;
     if result.paths.len() < OUT_OF_BAND_PATHS {
-        let components: Vec<_> = path
-            .iter()
-            .chain(name)
-            .map(|name| name.to_string_lossy())
-            .collect();
-        result.paths.push(format!("/{}", components.join("/")));
+        result.paths.push(path);
     }
 }
 
