@@ -143,7 +143,7 @@ fn run_in_guest(
             )
         });
         let host = lab.start_host("guest");
-        let mut qemu = host.command("qemu-system-x86_64");
+        let mut qemu = host.command(super::QEMU);
         let disk = match guest.scratch_disk {
             ScratchDisk::Memory => format!(
                 "$b rmmod brd; $b insmod /modules/*-brd.ko rd_nr=1 rd_size={}\n\
@@ -178,7 +178,7 @@ fn run_in_guest(
         let [socket, console, test_output] = ["files.sock", "console.log", "output.log"]
             .map(|name| lab.dir.join(name).display().to_string());
         host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
-        let mut virtiofsd = host.command("/usr/lib/qemu/virtiofsd");
+        let mut virtiofsd = host.command(super::VIRTIOFSD);
         virtiofsd.args([
             &format!("--socket-path={socket}"),
             "-o",

@@ -161,7 +161,7 @@ impl Machine {
         let sockets =
             ["disk", "talk"].map(|name| self.host.dir.join(format!("{name}{}.sock", self.boots)));
         let [disk, serial] = sockets.each_ref().map(|path| bind_listener(path));
-        let mut command = self.host.command("qemu-system-x86_64");
+        let mut command = self.host.command(super::QEMU);
         command
             .args(self.build_qemu_args(&sockets))
             .stdin(Stdio::null())

@@ -37,11 +37,21 @@ pub use volume::{Filesystem, VOLUME_MOUNT, Volume};
 pub const GUESTS: testbed::SlowSuite = testbed::SlowSuite {
     name: "emulated guests",
     files: &[
-        "/usr/bin/qemu-system-x86_64",
         "/usr/bin/virsh",
         "/usr/sbin/libvirtd",
         "/usr/sbin/rpc.nfsd",
         "target/tools/bin/qemu-ga",
         "target/tools/guests/ready",
+        "target/tools/qemu",
     ],
 };
+
+/// The QEMU that `tests/setup --full` has unpacked.
+pub const QEMU: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../target/tools/qemu/bin/qemu-system-x86_64"
+);
+const VIRTIOFSD: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../target/tools/qemu/lib/qemu/virtiofsd"
+);

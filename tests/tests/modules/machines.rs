@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
-use tests::machines::GUESTS;
+use tests::machines::{GUESTS, QEMU};
 
 /// A boot sector that increments the first byte of the disk's second sector through the BIOS. It
 /// then waits for the power button (bit 8 of the ACPI event register at 0x600) and powers off
@@ -72,6 +72,7 @@ fn guest_starts_is_checked_and_stops() {
         fs::write(&file, render_qemu_arguments(&image, "")).unwrap();
         let mut rig = Rig::new(&host, "kvm");
         rig.set_variable("KVM_GUEST", "tiny");
+        rig.set_variable("KVM_QEMU", QEMU);
         rig.set_variable("KVM_ARGUMENTS", path_as_str(&file));
         rig.set_variable("CHECK_SECONDS", "20");
         rig.set_replicated_directories(&[&images]);
@@ -136,6 +137,7 @@ fn guest_definition_writable_by_others_is_refused() {
         fs::write(&file, render_qemu_arguments(&image, "")).unwrap();
         let mut rig = Rig::new(&host, "kvm");
         rig.set_variable("KVM_GUEST", "tiny");
+        rig.set_variable("KVM_QEMU", QEMU);
         rig.set_replicated_directories(&[&images]);
         rig.install_stub("virsh", "exit 1\n");
         let mut attacker = Attacker::set_up(rig.host, "nobody", "qemu-system-x86_64");

@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use tests::machines::QEMU;
 use tests::machines::initrd::{self, Content, Kernel};
 
 /// The script that the guest runs once its devices are ready. Any input event counts as the power
@@ -124,7 +125,7 @@ pub fn render_domain_xml(guest: &Guest<'_>) -> String {
   <cpu mode='custom' match='exact'><model>qemu64</model></cpu>
   <clock><timer name='hpet' present='no'/></clock>
   <devices>
-    <emulator>/usr/bin/qemu-system-x86_64</emulator>
+    <emulator>{QEMU}</emulator>
     <disk type='file' device='disk'>
       <driver name='qemu' type='raw' cache='none'/><source file='{image}'/><target dev='vda' bus='virtio'/>
     </disk>

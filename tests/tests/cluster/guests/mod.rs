@@ -22,7 +22,7 @@ use std::time::Duration;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::hosts::Host;
 use tests::lab::run_scenario;
-use tests::machines::GUESTS;
+use tests::machines::{GUESTS, QEMU};
 use tests::tree::Ignore;
 
 /// Allows for three guest boots and the module's own timeouts.
@@ -152,7 +152,7 @@ fn start_guest(site: &mut Site, dir: &Path, launcher: Launcher) -> SerialMonitor
         "agent=yes".into(),
         "strict=yes".into(),
     ];
-    site.create_module_from_template("kvm", &settings);
+    site.create_module_from_edited_template("kvm", &settings, &[("qemu-system-x86_64", QEMU)]);
     monitor.wait_for_boot(1, "a");
     monitor
 }
