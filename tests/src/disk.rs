@@ -7,6 +7,7 @@
 
 use crate::hosts::Host;
 use std::ffi::OsStr;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 /// The size of the image store in megabytes. Memory is allocated only as it is written.
@@ -108,7 +109,9 @@ impl Disk {
     pub fn take_power_cut_image(&mut self, host: &Host) -> Image {
         let copy = self.image_store.join(format!("{}.img", self.image_count));
         self.image_count += 1;
-        run_on_host(host, args!["cp", "--reflink=always", &self.current, &copy]);
+        let from = File::open(host.path_from_test_process(&self.current)).expect("open the disk");
+        let to = File::create(host.path_from_test_process(&copy)).expect("create the image");
+        rustix::fs::ioctl_ficlone(to, from).expect("clone the disk");
         Image(copy)
     }
 

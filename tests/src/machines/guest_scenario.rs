@@ -37,8 +37,10 @@ echo b > /proc/sysrq-trigger'
 const QEMU_ARGS: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off,memory-backend=memory -accel \
      tcg -icount shift=0 -cpu max,-cx16,-erms,-fsrm,-la57,-smap -nodefaults -no-user-config \
      -display none -no-reboot -device vhost-user-fs-pci,chardev=outside,tag=outside";
+/// QEMU caches translated code by virtual address. Without `norandmaps`, it would translate a
+/// program and its libraries again at every execution.
 const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 reboot=t no_timer_check \
-     mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
+     mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0 norandmaps";
 
 /// The size of the disk that holds the scratch directory, in bytes.
 const SCRATCH_DISK_SIZE: u64 = 8 << 30;

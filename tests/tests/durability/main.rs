@@ -2,6 +2,7 @@
 //! promises.
 
 mod flushes;
+mod image_mount;
 mod matrix;
 mod promises;
 mod rig;

@@ -1,5 +1,6 @@
 //! A pair whose disks can be inspected without their page caches.
 
+use crate::image_mount::ImageMount;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -116,7 +117,12 @@ impl Rig {
 
     /// Waits until the lag has reached its limit, after which nothing is acknowledged early.
     pub fn wait_for_lag_limit(&self) {
-        let has_reached = || (self.read_counter("on_way_milliseconds") > 1000).then_some(());
+        self.wait_for_lag(1000);
+    }
+
+    pub fn wait_for_lag(&self, milliseconds: u64) {
+        let has_reached =
+            || (self.read_counter("on_way_milliseconds") > milliseconds).then_some(());
         poll_until_some(DEFAULT_TIMEOUT, has_reached).expect("the lag grows");
     }
 
@@ -139,36 +145,21 @@ impl Rig {
     pub fn inspect_disks<T>(&mut self, inspect: impl Fn(&Path) -> T) -> [T; 2] {
         let hosts = [&self.pair.a, &self.pair.b];
         let images = [0, 1].map(|node| {
-            (
-                hosts[node],
-                self.disks[node].take_power_cut_image(hosts[node]),
-            )
+            let image = self.disks[node].take_power_cut_image(hosts[node]);
+            hosts[node].path_from_test_process(image.path())
         });
-        images.map(|(host, image)| {
-            let root = host.dir.join("recovered");
-            let dir = root.join("data");
-            let mount = |options: &str, image: &Path, target: &Path| {
-                host.run([
-                    Path::new("mount"),
-                    "--mkdir".as_ref(),
-                    options.as_ref(),
-                    image,
-                    target,
-                ]);
-            };
-            let is_xfs = configured_fs_type() == "xfs";
-            mount(
-                if is_xfs { "-oloop,nouuid" } else { "-oloop" },
-                image.path(),
-                &root,
-            );
-            if self.storage == Storage::Volume {
-                mount("-oloop", &dir.join("image"), &dir);
+        images.map(|image| {
+            let disk = ImageMount::new(&image, &configured_fs_type()).expect("mount the disk");
+            fs::remove_file(image).expect("remove the image");
+            let dir = disk.root().join("data");
+            match self.storage {
+                Storage::Directory => inspect(&dir),
+                Storage::Volume => {
+                    let volume =
+                        ImageMount::new(&dir.join("image"), "ext4").expect("mount the volume");
+                    inspect(&volume.root())
+                }
             }
-            let result = inspect(&host.path_from_test_process(&dir));
-            host.run([Path::new("umount"), "--lazy".as_ref(), &root]);
-            fs::remove_file(host.path_from_test_process(image.path())).expect("remove the image");
-            result
         })
     }
 }
