@@ -122,7 +122,7 @@ impl Rig {
     }
 
     /// Like [`Rig::start`], but takes the remaining settings from `base`.
-    fn start_with_setup(
+    pub fn start_with_setup(
         lab: &Arc<Lab>,
         ack: AckMode,
         directories: usize,

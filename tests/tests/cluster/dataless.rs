@@ -1,5 +1,5 @@
 //! A mirror without data, imported from keepalived, does not wait for a newer replica. With a
-//! witness, it still has at most one primary.
+//! witness or etcd, it still has at most one primary.
 
 use crate::SCENARIO_TIMEOUT;
 use serde_json::json;
@@ -10,14 +10,8 @@ use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::{Lab, run_scenario};
 
-fn start_imported_pair(lab: &Arc<Lab>, witness: bool) -> Site {
-    let mut site = Site::create_without_starting(
-        lab,
-        Setup {
-            witness,
-            ..Setup::default()
-        },
-    );
+fn start_imported_pair(lab: &Arc<Lab>, setup: Setup) -> Site {
+    let mut site = Site::create_without_starting(lab, setup);
     site.keep_config_at_boot();
     let file = lab.dir.join("keepalived.conf").display().to_string();
     let address = site.virtual_address();
@@ -67,7 +61,7 @@ fn cut_power(site: &mut Site) {
 #[test]
 fn without_a_quorum_either_node_starts_alone() {
     run_scenario("c-dataless", SCENARIO_TIMEOUT, |lab| {
-        let mut site = start_imported_pair(lab, false);
+        let mut site = start_imported_pair(lab, Setup::DEFAULT);
         cut_power(&mut site);
         site.power_on(1);
         wait_serving_alone(&site, 1);
@@ -88,8 +82,37 @@ fn without_a_quorum_either_node_starts_alone() {
 
 #[test]
 fn with_a_witness_only_one_node_starts() {
-    run_scenario("c-dataless-witness", SCENARIO_TIMEOUT, |lab| {
-        let mut site = start_imported_pair(lab, true);
+    assert_only_one_node_starts(
+        "c-dataless-witness",
+        Setup {
+            witness: true,
+            ..Setup::DEFAULT
+        },
+    );
+}
+
+#[test]
+fn with_etcd_only_one_node_starts() {
+    const SLOW: testbed::SlowSuite = testbed::SlowSuite {
+        name: "a module without data, with etcd",
+        files: &[],
+    };
+    if !SLOW.should_run() {
+        return;
+    }
+    assert_only_one_node_starts(
+        "c-dataless-etcd",
+        Setup {
+            witness: true,
+            etcd: true,
+            ..Setup::DEFAULT
+        },
+    );
+}
+
+fn assert_only_one_node_starts(name: &'static str, setup: Setup) {
+    run_scenario(name, SCENARIO_TIMEOUT, |lab| {
+        let mut site = start_imported_pair(lab, setup);
         cut_power(&mut site);
         site.power_on(1);
         wait_serving_alone(&site, 1);
@@ -115,7 +138,7 @@ fn with_a_witness_only_one_node_starts() {
 #[test]
 fn data_is_added_and_removed_only_while_the_module_is_stopped() {
     run_scenario("c-dataless-apply", SCENARIO_TIMEOUT, |lab| {
-        let site = start_imported_pair(lab, false);
+        let site = start_imported_pair(lab, Setup::DEFAULT);
         let node = &site.nodes[0];
         for command in [
             ["backup", MODULE, "--timeout", "1m"],

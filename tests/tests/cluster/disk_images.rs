@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::vip_monitor::has_address;
-use tests::cluster::{MODULE, Node};
+use tests::cluster::{MODULE, Node, Setup};
 use tests::engine::poll_until_some;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::loop_disk::LoopDisk;
@@ -17,10 +17,23 @@ use tests::fault_injection::record::list_entries_with_prefix;
 use tests::fault_injection::rig::Rig;
 use tests::lab::{Lab, run_scenario};
 
+const SITE_POWER_CUTS: testbed::SlowSuite = testbed::SlowSuite {
+    name: "site power cuts with each quorum and mode",
+    files: &[],
+};
+const WITH_ETCD: Setup = Setup {
+    etcd: true,
+    ..Setup::DEFAULT
+};
+
 /// Returns an in-sync pair with a witness. Node 0 is the primary, takes frequent checkpoints, and
 /// has committed the value `old`.
 fn start_pair(lab: &Arc<Lab>, ack: AckMode) -> Rig {
-    let mut rig = Rig::start(lab, ack, 1, true);
+    start_pair_with_setup(lab, ack, Setup::DEFAULT)
+}
+
+fn start_pair_with_setup(lab: &Arc<Lab>, ack: AckMode, setup: Setup) -> Rig {
+    let mut rig = Rig::start_with_setup(lab, ack, 1, true, setup);
     rig.site.wait_in_sync_with_primary(0);
     rig.site.stop_module_on_both_nodes();
     let primary = &mut rig.site.nodes[0];
@@ -58,21 +71,32 @@ fn commit_until_checkpoint(rig: &Rig) -> u64 {
     poll_until_some(REACTION_TIMEOUT, find_later).expect("a checkpoint")
 }
 
-/// Waits until the witness's file (see `docs/formats.md`) holds checkpoint `number`.
-fn wait_until_published(rig: &Rig, number: u64) {
-    let read_number = |path: &Path| {
+/// Returns the number of the checkpoint that the quorum has stored (see `docs/formats.md`).
+fn read_published_checkpoint(rig: &Rig) -> Option<u64> {
+    let hub = &rig.site.hub;
+    if let Some(etcd) = &rig.site.etcd {
+        let values = etcd.run_etcdctl(
+            hub,
+            &["get", "--print-value-only", "--prefix", "understudy/"],
+        );
+        return values.lines().find_map(|line| {
+            let content: Value = serde_json::from_str(line).ok()?;
+            content["record"]["checkpoint"]["number"].as_u64()
+        });
+    }
+    let files = list_entries_with_prefix(&hub.dir.join("state/witness"), "");
+    let numbers = files.iter().filter_map(|path| {
         let text = fs::read_to_string(path).ok()?;
         let content: Value = serde_json::from_str(text.lines().next()?).ok()?;
         let record = content["memory"]["modules"].as_object()?.values().next()?;
         record["checkpoint"]["number"].as_u64()
-    };
-    let find_record = || {
-        let files = list_entries_with_prefix(&rig.site.hub.dir.join("state/witness"), "");
-        files
-            .into_iter()
-            .find(|path| read_number(path) >= Some(number))
-    };
-    poll_until_some(REACTION_TIMEOUT, find_record).expect("a published checkpoint");
+    });
+    numbers.max()
+}
+
+fn wait_until_published(rig: &Rig, number: u64) {
+    let find_number = || read_published_checkpoint(rig).filter(|found| *found >= number);
+    poll_until_some(REACTION_TIMEOUT, find_number).expect("a published checkpoint");
 }
 
 /// Images a node's disk. The host's I/O is frozen meanwhile.
@@ -205,14 +229,18 @@ fn peer_does_not_consent_to_both_the_primary_and_its_clone() {
     });
 }
 
-fn assert_starts_alone_after_site_power_cut(name: &'static str, survivor: usize) {
+fn assert_starts_alone_after_site_power_cut(name: &'static str, survivor: usize, setup: Setup) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
-        let mut rig = start_pair(lab, AckMode::Fsync);
+        let mut rig = start_pair_with_setup(lab, AckMode::Fsync, setup);
         let image = take_image(&rig, 1 - survivor);
         wait_until_published(&rig, commit_until_checkpoint(&rig));
         commit(&rig.site.nodes[0], "newest");
         rig.cut_power(&[0, 1]);
         rig.kill_witness();
+        if let Some(etcd) = &mut rig.site.etcd {
+            // `kill_witness` spares this member.
+            etcd.kill_member(0);
+        }
         rig.start_witness();
 
         rig.data_disk(1 - survivor, 0).restore_image(&image);
@@ -231,12 +259,66 @@ fn assert_starts_alone_after_site_power_cut(name: &'static str, survivor: usize)
 
 #[test]
 fn primary_starts_alone_after_a_power_cut_but_an_image_does_not() {
-    assert_starts_alone_after_site_power_cut("c-site-primary", 0);
+    assert_starts_alone_after_site_power_cut("c-site-primary", 0, Setup::DEFAULT);
 }
 
 #[test]
 fn secondary_starts_alone_after_a_power_cut_but_an_image_does_not() {
-    assert_starts_alone_after_site_power_cut("c-site-secondary", 1);
+    assert_starts_alone_after_site_power_cut("c-site-secondary", 1, Setup::DEFAULT);
+}
+
+#[test]
+fn primary_starts_alone_with_etcd_but_an_image_does_not() {
+    if SITE_POWER_CUTS.should_run() {
+        assert_starts_alone_after_site_power_cut("c-site-etcd-a", 0, WITH_ETCD);
+    }
+}
+
+#[test]
+fn secondary_starts_alone_with_etcd_but_an_image_does_not() {
+    if SITE_POWER_CUTS.should_run() {
+        assert_starts_alone_after_site_power_cut("c-site-etcd-b", 1, WITH_ETCD);
+    }
+}
+
+#[test]
+fn either_node_starts_alone_with_unflushed_writes_with_ack_disk() {
+    if !SITE_POWER_CUTS.should_run() {
+        return;
+    }
+    for survivor in 0..2 {
+        run_scenario("c-site-disk", SCENARIO_TIMEOUT, move |lab| {
+            let mut rig = Rig::start(lab, AckMode::Disk, 1, true);
+            rig.site.wait_in_sync_with_primary(0);
+            fs::write(rig.site.nodes[0].mounted_dir().join("value"), "new").expect("write");
+            rig.cut_power(&[0, 1]);
+            rig.boot(survivor);
+            assert_serves(&rig.site.nodes[survivor], "new");
+        });
+    }
+}
+
+#[test]
+fn commit_that_only_the_primary_has_survives_a_power_cut_with_ack_async() {
+    if !SITE_POWER_CUTS.should_run() {
+        return;
+    }
+    run_scenario("c-site-async", SCENARIO_TIMEOUT, |lab| {
+        // The primary must not give the frozen secondary up before the power cut.
+        let setup = Setup {
+            profile: "wan",
+            ..Setup::DEFAULT
+        };
+        let mut rig = Rig::start_with_setup(lab, AckMode::Async, 1, true, setup);
+        rig.site.wait_in_sync_with_primary(0);
+        rig.site.nodes[1].freeze();
+        commit(&rig.site.nodes[0], "new");
+        rig.cut_power(&[0, 1]);
+        rig.boot(1);
+        assert_needs_confirmation(&rig, &rig.site.nodes[1], "power_cut");
+        rig.boot(0);
+        assert_serves(&rig.site.nodes[rig.site.wait_for_primary()], "new");
+    });
 }
 
 /// The mode in which the writes were acknowledged counts, not the one that is configured now.
