@@ -1,6 +1,7 @@
 //! `ack = "async"`: the primary's host is lost with flushed writes that it has not sent. An
 //! operator decides on the failover and is shown the possible loss.
 
+use crate::common::throttle_incoming_data;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -187,9 +188,7 @@ fn slow_link_is_reported_as_congestion() {
         site.nodes.iter_mut().for_each(|node| node.start_daemon());
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         wait_in_sync(&site, 0);
-        let slow = "table ip slow { chain in { type filter hook input priority 0; meta length > \
-             1400 limit rate over 500 kbytes/second drop; }; }";
-        site.nodes[1].host.run(["nft", slow]);
+        throttle_incoming_data(&site.nodes[1]);
         site.nodes[0].wait_for_status("congested", WORK_TIMEOUT, |status| {
             let congested = status["verdict"]["code"] == "congested";
             congested
@@ -232,5 +231,34 @@ fn flushed_writes_of_isolated_primary_are_saved_as_conflict_copy() {
         site.set_links_up(0, true);
         site.wait_in_sync_with_primary(1);
         assert_unreplicated_file_in_conflict_copy(&site);
+    });
+}
+
+#[test]
+fn switchover_waits_for_a_lagging_secondary() {
+    const SLOW: testbed::SlowSuite = testbed::SlowSuite {
+        name: "switchover over a slow link",
+        files: &[],
+    };
+    if !SLOW.should_run() {
+        return;
+    }
+    run_scenario("c-async-swap", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            ack: "async",
+            profile: "virtual",
+            ..Setup::default()
+        };
+        let mut site = Site::create_without_starting(lab, setup);
+        site.nodes.iter_mut().for_each(|node| node.start_daemon());
+        let [a, b] = &site.nodes;
+        a.run_cli(["promote", MODULE, "--accept", "first"]);
+        wait_in_sync(&site, 0);
+        throttle_incoming_data(b);
+        let content = tests::files::patterned_bytes(3 << 19);
+        fs::write(a.mounted_dir().join("late"), &content).expect("write");
+        a.run_cli(["swap", MODULE]);
+        wait_in_sync(&site, 1);
+        assert!(fs::read(b.mounted_dir().join("late")).expect("read") == content);
     });
 }

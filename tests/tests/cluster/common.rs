@@ -2,7 +2,7 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::sync::Arc;
-use tests::cluster::{Clients, Setup, Site, VipMonitor};
+use tests::cluster::{Clients, Node, Setup, Site, VipMonitor};
 use tests::lab::{Lab, run_scenario};
 
 /// Injects a fault on `a` under load, without killing its host, and checks that `b` takes over.
@@ -51,4 +51,11 @@ pub fn power_cycle_primary_to_force_failover<T>(
     vip_monitor.include_host(0, site.nodes[0].host.init_pid());
     site.nodes[0].start_daemon();
     result
+}
+
+/// Limits the large packets that `node` receives to 500 kB/s. Heartbeats are not affected.
+pub fn throttle_incoming_data(node: &Node) {
+    let table = "table ip slow { chain in { type filter hook input priority 0; meta length > \
+         1400 limit rate over 500 kbytes/second drop; }; }";
+    node.host.run(["nft", table]);
 }

@@ -7,6 +7,7 @@ use tests::lab::run_scenario;
 
 use serde_json::Value;
 use std::fs;
+use std::io::Write;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tests::cluster::client::send_request_once;
@@ -27,6 +28,35 @@ fn paused_primary_acknowledges_no_writes_after_failover() {
         |_| (),
         |_| (),
     );
+}
+
+#[test]
+fn paused_primary_completes_no_flush_after_failover_with_ack_fsync() {
+    run_scenario("c-paused-fsync", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
+            lab,
+            Setup {
+                witness: true,
+                ack: "fsync",
+                ..Setup::default()
+            },
+        );
+        let [a, b] = &site.nodes;
+        // The first `close` on a mount waits for the engine. It must not be that of a child process
+        // which inherits the file during the pause.
+        fs::write(a.mounted_dir().join("late"), "").expect("create");
+        // Unlike the application, this process is not killed when the node finds itself replaced.
+        let mut file = fs::File::create(a.mounted_dir().join("late")).expect("create");
+        let mut commit = move || file.write_all(b"commit").and_then(|()| file.sync_data());
+        commit().expect("commit before the pause");
+        a.freeze();
+        b.wait_phase("Alone", WORK_TIMEOUT);
+        site.set_network_cut(0, true);
+        let late = std::thread::spawn(commit);
+        a.thaw();
+        let result = late.join().expect("no panic");
+        result.expect_err("flushed after the other node took over");
+    });
 }
 
 /// The etcd that granted the failover is restored to a snapshot from when both nodes were in sync,

@@ -2,7 +2,9 @@
 //! one depends on writes acknowledged in the other. The checker of the test application (the
 //! ledger) treats both as one tree and detects a write whose predecessor is missing.
 
-use crate::common::{assert_fails_over, power_cycle_primary_and_wait_until_in_sync};
+use crate::common::{
+    assert_fails_over, power_cycle_primary_and_wait_until_in_sync, throttle_incoming_data,
+};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -346,13 +348,22 @@ fn write_behind_preserves_write_order_and_flushed_writes() {
 #[test]
 fn flush_also_makes_earlier_writes_in_other_directories_durable() {
     run_scenario("c-two-flush", LONG_DEADLINE, |lab| {
-        let site = Site::start_in_sync(lab, WRITE_BEHIND);
+        let site = Site::start_in_sync(
+            lab,
+            Setup {
+                profile: "virtual",
+                ..WRITE_BEHIND
+            },
+        );
         let mounted: Vec<_> = site.nodes[0]
             .data
             .iter()
             .map(|path| site.nodes[0].host.path_from_test_process(path))
             .collect();
         let replicas = site.nodes[1].backing_dirs();
+        // Without a backlog, the write would arrive in time even if the flush did not wait.
+        throttle_incoming_data(&site.nodes[1]);
+        fs::write(mounted[1].join("backlog"), vec![7; 1 << 20]).expect("write");
         fs::write(mounted[1].join("covered"), "by a flush elsewhere").expect("write");
         File::open(&mounted[0])
             .and_then(|directory| directory.sync_all())

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use tests::durability::{Cell, Placement, Request, Writer};
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::lab::run_scenario;
+use tests::machines::{Kernel, run_volume_scenario_in_guest};
 use tests::pair::Pair;
 
 fn run_script(dir: &Path, script: &str) -> String {
@@ -96,6 +97,40 @@ fn sync_command_makes_unflushed_writes_durable() {
     });
 }
 
+/// On the host, `sync(2)` would also flush the controls of other tests.
+#[test]
+fn sync_call_flushes_the_primary_without_waiting_for_the_secondary() {
+    run_volume_scenario_in_guest("sync-call", Kernel::Linux6_1, 1536, 2 * LIMIT, |lab| {
+        let mut rig = Rig::create(lab, Ack::Fsync, Storage::Directory).start();
+        rig.cut_link();
+        let has_file = |dir: &Path| fs::read(dir.join("f")).is_ok_and(|data| data == b"1\n");
+        run_script(&rig.pair.mount_path(), "echo 1 > f; sync --file-system f");
+        assert_eq!(rig.inspect_disks(has_file), [false, false]);
+        rustix::fs::sync();
+        assert_eq!(rig.inspect_disks(has_file), [true, false]);
+    });
+}
+
+#[test]
+fn stop_makes_the_backlog_durable_on_both_nodes() {
+    for ack in [Ack::Fsync, Ack::Async] {
+        run_scenario("stop-backlog", LIMIT, move |lab| {
+            let mut rig = Rig::create(lab, ack, Storage::Directory).start();
+            let mut file = File::create(rig.pair.mount_path().join("f")).expect("create");
+            rig.cut_link();
+            file.write_all(b"late").expect("write");
+            drop(file);
+            let mut primary = rig.pair.primary.take().expect("it runs");
+            tests::hosts::send_signal(primary.pid(), rustix::process::Signal::TERM);
+            rig.wait_for_lag_limit();
+            rig.pair.b.unblock_incoming(rig.pair.link.second.0);
+            assert!(primary.wait_exit(DEFAULT_TIMEOUT).success());
+            let has_write = |dir: &Path| fs::read(dir.join("f")).is_ok_and(|data| data == b"late");
+            assert_eq!(rig.inspect_disks(has_write), [true; 2], "{ack:?}");
+        });
+    }
+}
+
 #[test]
 fn flush_of_an_excluded_or_unnamed_file_does_not_involve_the_secondary() {
     run_scenario("local-flush", LIMIT, |lab| {
@@ -121,6 +156,23 @@ fn flush_of_an_excluded_or_unnamed_file_does_not_involve_the_secondary() {
         pair.secondary().thaw();
         assert!(!events.iter().any(|event| event.is_state("ALONE")));
     });
+}
+
+#[test]
+fn no_write_completes_once_the_lag_exceeds_one_second() {
+    for ack in [Ack::Fsync, Ack::Async] {
+        run_scenario("lag-second", LIMIT, move |lab| {
+            let mut rig = Rig::create(lab, ack, Storage::Directory).start();
+            let mut file = File::create(rig.pair.mount_path().join("f")).expect("create");
+            rig.cut_link();
+            file.write_all(b"early").expect("write");
+            rig.wait_for_lag_limit();
+            let late = std::thread::spawn(move || file.write_all(b"late"));
+            rig.wait_for_lag(1500);
+            rig.pair.a.power_off();
+            assert!(late.join().expect("no panic").is_err(), "{ack:?}");
+        });
+    }
 }
 
 /// On a slow machine, the limit of one second applies first.
