@@ -2,10 +2,12 @@
 //! the documented differences, and the state of the secondary.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
-use tests::engine::{EngineBuilder, understudy_command};
+use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, poll_until_some, understudy_command};
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
@@ -182,6 +184,50 @@ fn documented_results_and_differences_hold() {
             "for f in */f; do dd if=$f iflag=nocache count=0; done",
         );
         pair.stop_and_compare();
+    });
+}
+
+#[test]
+fn capabilities_and_groups_of_invisible_callers_do_not_preserve_setgid() {
+    const MEMBER: &str = "setpriv --reuid 1234 --regid 1234 --groups 77";
+    const CAPABLE: &str = "setpriv --reuid 1234 --regid 1234 --clear-groups \
+         --inh-caps +fsetid --ambient-caps +fsetid";
+    const CREATE: &str = "perl -MFcntl -e 'umask 0; sysopen F, q(f), O_CREAT, 02755 or die'; \
+         stat -c %a f; rm f";
+    run_scenario("callers", LIMIT, |lab| {
+        let mut pair = create_pair(lab);
+        pair.start();
+        for (dir, expected) in [(&pair.a.dir.join("disk"), "2755\n"), (&pair.dir_a, "755\n")] {
+            let create = |caller: &str| run_script(&pair.a, dir, &format!("{caller} {CREATE}"));
+            run_script(&pair.a, dir, "chgrp 77 .; chmod 2777 .");
+            assert_eq!(create(CAPABLE), expected);
+            assert_eq!(create(&format!("unshare --pid --fork {MEMBER}")), "2755\n");
+            // This process is outside the engine's PID namespace.
+            let outside = Command::new("sh")
+                .args(["-ec", &format!("{MEMBER} {CREATE}")])
+                .current_dir(pair.a.path_from_test_process(dir))
+                .output()
+                .expect("run sh");
+            assert_eq!(outside.stdout, expected.as_bytes(), "{outside:?}");
+        }
+    });
+}
+
+#[test]
+fn data_of_a_failed_write_leaves_the_page_cache() {
+    run_scenario("failed-write", LIMIT, |lab| {
+        let mut pair = create_pair(lab);
+        pair.start();
+        let (path, content) = (pair.mount_path().join("f"), [1; 8192]);
+        fs::write(&path, content).expect("write");
+        let file = fs::File::options().write(true).open(&path).expect("open");
+        run_script(&pair.a, &pair.dir_a, "chattr +i f; cat f");
+        for length in [1, content.len()] {
+            file.write_at(&vec![2; length], 0)
+                .expect_err("the file is immutable");
+            let is_intact = || (fs::read(&path).expect("read") == content).then_some(());
+            poll_until_some(DEFAULT_TIMEOUT, is_intact).expect("the rejected data disappears");
+        }
     });
 }
 

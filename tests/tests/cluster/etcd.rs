@@ -264,12 +264,15 @@ fn tls_and_user_authentication_are_enforced() {
         params
             .distinguished_name
             .push(rcgen::DnType::OrganizationName, "pair");
-        let private = rcgen::KeyPair::generate().expect("make a key");
-        let issued = params.self_signed(&private).expect("make a certificate");
-        let (certificate, key) = (
-            write("cert.pem", &issued.pem()),
-            write("key.pem", &private.serialize_pem()),
-        );
+        let issue_certificate = || {
+            let private = rcgen::KeyPair::generate().expect("make a key");
+            let issued = params.self_signed(&private).expect("make a certificate");
+            (
+                write("cert.pem", &issued.pem()),
+                write("key.pem", &private.serialize_pem()),
+            )
+        };
+        let (certificate, key) = issue_certificate();
         let tls_args = |names: [&str; 3]| {
             let files = [&certificate, &key, &certificate].map(|file| file.display().to_string());
             names
@@ -280,7 +283,7 @@ fn tls_and_user_authentication_are_enforced() {
         };
         let mut member = tls_args(["--cert-file", "--key-file", "--trusted-ca-file"]);
         member.push("--client-cert-auth".to_owned());
-        let etcd = Etcd::start(
+        let mut etcd = Etcd::start(
             &host,
             ADDRESS,
             1,
@@ -340,6 +343,11 @@ fn tls_and_user_authentication_are_enforced() {
             etcd.run_etcdctl(&host, &command.split(' ').collect::<Vec<_>>());
         }
         write("password", "renewed");
+        request_with_retry(&node, &WitnessRequest::Query);
+        // It also loads a renewed certificate, key and authority.
+        etcd.kill_member(0);
+        issue_certificate();
+        etcd.start_members(&host);
         request_with_retry(&node, &WitnessRequest::Query);
         write("password", "wrong");
         assert!(matches!(

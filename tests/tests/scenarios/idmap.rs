@@ -2,7 +2,9 @@
 //! UID 100000 outside, and 0 on both disks.
 
 use crate::LIMIT;
+use std::process::Output;
 use tests::lab::run_scenario;
+use tests::machines::{Kernel, run_scenario_on_kernel};
 use tests::pair::Pair;
 
 /// A Perl script that creates an idmapped mount of `$ARGV[0]` at `/mnt`. Debian 12's mount(8)
@@ -35,6 +37,15 @@ const ON_DISK: &str = "open 33:0 777\n\
      grown 0:0 777\n\
      by-root 0:0 6777";
 
+fn create_idmapped_mount(pair: &Pair) -> Output {
+    pair.a.try_run([
+        "perl".as_ref(),
+        "-e".as_ref(),
+        MOUNT_SCRIPT.as_ref(),
+        pair.dir_a.as_os_str(),
+    ])
+}
+
 /// With idmapped mounts, the kernel sends no caller IDs. If the caller were assumed to be root, any
 /// user could write to a set-UID program and keep the bit.
 #[test]
@@ -42,12 +53,7 @@ fn owners_are_mapped_without_privilege_escalation() {
     run_scenario("idmap", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         pair.start_with_mount_options(&["--idmap"]);
-        let mounted = pair.a.try_run([
-            "perl".as_ref(),
-            "-e".as_ref(),
-            MOUNT_SCRIPT.as_ref(),
-            pair.dir_a.as_os_str(),
-        ]);
+        let mounted = create_idmapped_mount(&pair);
         if !mounted.status.success() {
             assert!(
                 pair.primary().stderr().contains("require Linux 6.12"),
@@ -73,6 +79,20 @@ fn owners_are_mapped_without_privilege_escalation() {
                 .trim_end(),
             ON_DISK
         );
+        pair.stop_and_compare();
+    });
+}
+
+#[test]
+fn linux_6_1_refuses_idmapped_mounts_but_replicates() {
+    run_scenario_on_kernel("idmap-guest", Kernel::Linux6_1, 4 * LIMIT, |lab| {
+        let mut pair = Pair::create_without_starting(lab);
+        pair.start_with_mount_options(&["--idmap"]);
+        let refused = create_idmapped_mount(&pair);
+        let error = String::from_utf8_lossy(&refused.stderr);
+        assert!(error.contains("mount: Invalid argument"), "{refused:?}");
+        assert!(pair.primary().stderr().contains("require Linux 6.12"));
+        std::fs::write(pair.mount_path().join("file"), "content").expect("write");
         pair.stop_and_compare();
     });
 }

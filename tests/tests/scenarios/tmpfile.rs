@@ -2,10 +2,11 @@
 //! the pair. Modes, owners and errors are also compared with a plain directory in `model.rs`.
 
 use crate::{LIMIT, WORK};
-use rustix::fs::{AtFlags, CWD, IFlags, Mode, OFlags, XattrFlags};
+use rustix::fs::{AtFlags, CWD, IFlags, Mode, OFlags, XattrFlags, inotify};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::Write;
+use std::mem::MaybeUninit;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -137,6 +138,48 @@ fn linking_large_tmpfile_does_not_disconnect_secondary() {
         assert_replica_has(&pair, "large", &content);
         assert_never_degraded(&pair, mark);
         drop(file);
+        pair.stop_and_compare();
+    });
+}
+
+/// A file is in the secondary's staging directory for the duration of its transfer.
+#[test]
+fn at_most_two_large_tmpfiles_are_sent_at_a_time() {
+    run_scenario("tmpfile-concurrent", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let content = patterned_bytes(MIB).repeat(16);
+        // The kernel would serialise links into one directory.
+        let files = ["1", "2", "3", "4", "5"].map(|name| {
+            let dir = pair.mount_path().join(name);
+            fs::create_dir(&dir).expect("mkdir");
+            (
+                create_tmpfile_with_content(&dir, &content),
+                dir.join("file"),
+            )
+        });
+        let watcher = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)
+            .expect("inotify_init");
+        let staging = pair.replica_path().join(".understudy/unnamed");
+        let changes = inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_FROM;
+        inotify::add_watch(&watcher, staging, changes).expect("watch the staging directory");
+        std::thread::scope(|threads| {
+            for (file, path) in &files {
+                threads.spawn(|| link_by_descriptor(file, path).expect("link"));
+            }
+        });
+
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut events = inotify::Reader::new(watcher, &mut buffer);
+        let (mut staged, mut counts) = (0, Vec::new());
+        while let Ok(event) = events.next() {
+            let is_start = event.events().contains(inotify::ReadFlags::CREATE);
+            staged += if is_start { 1 } else { -1 };
+            counts.push(staged);
+        }
+        eprintln!("concurrent transfers: {counts:?}");
+        assert_eq!(counts.len(), 2 * files.len());
+        assert!(counts.iter().all(|count| *count <= 2));
+        drop(files);
         pair.stop_and_compare();
     });
 }

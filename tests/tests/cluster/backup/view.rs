@@ -132,6 +132,65 @@ fn backup_gives_its_space_back_instead_of_filling_the_disk() {
     });
 }
 
+/// Covers the defaults of `max_size` and of `keep_budget`.
+#[test]
+fn directories_on_one_file_system_share_half_of_its_free_space() {
+    run_scenario("c-backup-shares", SCENARIO_TIMEOUT, |lab| {
+        let setup = Setup {
+            directories: 2,
+            resync_max_rate: Some("64KiB/s"),
+            ..Setup::DEFAULT
+        };
+        let mut site = Site::create_without_starting(lab, setup);
+        site.nodes[1].host.create_small_disk("disk", "ext4", 128);
+        run(
+            &site.nodes[1],
+            "cd b/disk; mkdir 1 2; mount --bind 1 $DATA; mount --bind 2 $SECOND",
+        );
+        site.perform_first_start();
+        let [a, b] = &site.nodes;
+        let overwrite = |bytes: u64| {
+            run(
+                a,
+                &format!(
+                    "head -c {bytes} /dev/urandom | dd of=$DATA/large bs=1M iflag=fullblock conv=notrunc,fsync"
+                ),
+            );
+        };
+        overwrite(32 << 20);
+        let space = rustix::fs::statvfs(b.mounted_dir()).expect("statvfs");
+        let share = space.f_bavail * space.f_frsize / 4;
+        let (below, above) = (share * 85 / 100, share * 115 / 100);
+
+        for (bytes, expectation) in [(below, ""), (above, "fails 1 'size limit'")] {
+            let backup = spawn(
+                b,
+                &format!("{expectation} understudy backup ledger -- sh -c '{PAUSE}'"),
+            );
+            wait_until(b, "rm opened");
+            overwrite(bytes);
+            run(b, "touch resume");
+            assert_succeeds(backup);
+            wait_until(b, "[ -z \"$(ls $DATA/.understudy/views)\" ] && rm resume");
+        }
+
+        run(b, "understudy stop ledger --node b");
+        overwrite(below);
+        b.send_local_module_request("start");
+        let status = b.wait_for_status("a pre-resync snapshot", REACTION_TIMEOUT, |status| {
+            status["consistent"]["bytes"].as_u64() > Some(0)
+        });
+        // The status has the sum of both shares.
+        let total = status["consistent"]["budget_bytes"]
+            .as_u64()
+            .expect("a size");
+        assert!(
+            (below..above).contains(&(total / 2)),
+            "{total}, with shares of {share}"
+        );
+    });
+}
+
 #[test]
 fn killed_backup_or_engine_leaves_nothing_behind() {
     run_scenario("c-backup-killed", SCENARIO_TIMEOUT, |lab| {
