@@ -11,6 +11,7 @@ use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
+use std::collections::BTreeMap;
 use std::ffi::{CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
@@ -494,6 +495,48 @@ pub fn read_xattrs(fd: BorrowedFd<'_>) -> Sys<Vec<(Bytes, Bytes)>> {
         ));
     }
     Ok(xattrs)
+}
+
+/// Sets an extended attribute that the primary has accepted.
+///
+/// Btrfs enlarges a value only within its current tree node, whose free space differs between the
+/// nodes. The attribute is then removed and created again.
+pub(super) fn replace_xattr(fd: BorrowedFd<'_>, name: &CString, value: &[u8]) -> Sys<()> {
+    let set = |value: &[u8]| sys::set_xattr(fd, name, value, 0);
+    match set(value) {
+        Err(Errno::NOSPC) => {}
+        other => return other,
+    }
+    let mut old = vec![0; crate::fs_limits::XATTR_VALUE_MAX];
+    let length = sys::get_xattr(fd, name, &mut old).map_err(|_| Errno::NOSPC)?;
+    sys::remove_xattr(fd, name)?;
+    // If the disk is really full, the outdated replica should keep its old value.
+    set(value).or_else(|err| set(&old[..length]).and(Err(err)))
+}
+
+/// Makes the extended attributes equal to `expected`. Returns true if any changed.
+pub(crate) fn update_xattrs(fd: BorrowedFd<'_>, expected: &[(Bytes, Bytes)]) -> Sys<bool> {
+    let to_name = |name: &[u8]| to_cstring(OsStr::from_bytes(name));
+    let mut actual = BTreeMap::from_iter(read_xattrs(fd)?);
+    let mut changes = Vec::new();
+    for (name, value) in expected {
+        let old = actual.remove(name);
+        if old.as_ref() != Some(value) {
+            // A new attribute needs space for its name, even if its value is empty.
+            let grows = old.is_none_or(|old| value.len() > old.len());
+            changes.push((grows, to_name(name)?, value));
+        }
+    }
+    for name in actual.keys() {
+        sys::remove_xattr(fd, &to_name(name)?)?;
+    }
+    // Values that shrink come first. On ext4, all attributes share one block, so a value that has
+    // grown may fit only after another has released its space.
+    changes.sort_by_key(|(grows, ..)| *grows);
+    for (_, name, value) in &changes {
+        replace_xattr(fd, name, value)?;
+    }
+    Ok(!actual.is_empty() || !changes.is_empty())
 }
 
 pub(crate) fn chown(fd: impl AsFd, uid: u32, gid: u32) -> Sys<()> {

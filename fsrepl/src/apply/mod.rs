@@ -26,7 +26,7 @@ pub use flush::LocalFlush;
 pub(crate) use flush::flush_object;
 pub use image::ImageWrites;
 pub use meta::{ObjectStat, SetAttrRequest, list_xattr_names, read_xattrs};
-pub(crate) use meta::{build_create_message, update_owner_and_mode};
+pub(crate) use meta::{build_create_message, update_owner_and_mode, update_xattrs};
 pub use names::NewObject;
 pub use peer_limits::PeerLimits;
 pub use scope::{Cursors, FileCursor, Plan, ResyncState, Scope};

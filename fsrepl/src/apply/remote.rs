@@ -4,7 +4,7 @@
 //! an error, and the replica is then no longer in sync.
 
 use super::META_DIR;
-use super::meta::update_owner_and_mode;
+use super::meta::{replace_xattr, update_owner_and_mode};
 use super::names::{NewObject, create_inode, open_path_fd, remove_acl_of_whiteout};
 use crate::id::{ObjectId, Timestamp};
 use crate::inode_flags;
@@ -553,7 +553,7 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
         objects.snapshot_before_attribute_change(&*object),
     )?;
     if op.kind == kind::SETXATTR {
-        with_context("setxattr", replace_xattr(&object, &name, op.payload))?;
+        with_context("setxattr", replace_xattr(object.as_fd(), &name, op.payload))?;
     } else {
         match sys::remove_xattr(object.as_fd(), &name) {
             // An ACL that is equivalent to the mode is not stored as an attribute, so there is
@@ -573,23 +573,6 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
         )?;
     }
     objects_to_flush_for_attr_change(objects, op)
-}
-
-/// Sets an extended attribute that the primary has accepted.
-///
-/// Btrfs enlarges a value only within its current tree node, whose free space differs between the
-/// nodes. The attribute is then removed and created again.
-pub(crate) fn replace_xattr(object: &OpenObject, name: &CString, value: &[u8]) -> Sys<()> {
-    let set = |value: &[u8]| sys::set_xattr(object.as_fd(), name, value, 0);
-    match set(value) {
-        Err(Errno::NOSPC) => {}
-        other => return other,
-    }
-    let mut old = vec![0; crate::fs_limits::XATTR_VALUE_MAX];
-    let length = sys::get_xattr(object.as_fd(), name, &mut old).map_err(|_| Errno::NOSPC)?;
-    sys::remove_xattr(object.as_fd(), name)?;
-    // If the disk is really full, the outdated replica should keep its old value.
-    set(value).or_else(|err| set(&old[..length]).and(Err(err)))
 }
 
 fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {

@@ -3,7 +3,8 @@
 //! The log describes the target state, regardless of how the tree reached its current state. A
 //! rollback can therefore be interrupted at any point and restarted.
 //!
-//! 1. Restore names. Conflicting entries are moved aside, directories that must move are detached
+//! 1. Restore names. That can need space, so new files are deleted and grown files are shortened
+//!    first. Other conflicting entries are moved aside, directories that must move are detached
 //!    from the tree, and then all objects are linked under their saved names. Objects are found by
 //!    file handle, wherever they are.
 //! 2. Restore content and sizes. The space that the resync has filled is released first, because
@@ -17,7 +18,7 @@ use super::{
     CLONES_DIR, Consistency, DISPLACED_DIR, REMOVED_DIR, Stage, create_or_open_dir,
     open_snapshot_dir,
 };
-use crate::apply::{read_xattrs, update_owner_and_mode};
+use crate::apply::{update_owner_and_mode, update_xattrs};
 use crate::faults::inject_disk_fault_at;
 use crate::id::Timestamp;
 use crate::identity::boot_id;
@@ -27,12 +28,11 @@ use crate::objects::trees::{
     find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree, walk_tree,
 };
 use crate::objects::{Kind, credentials, set_mtime};
-use crate::op::Bytes;
 use crate::resync::target::PARKED;
 use crate::sys::{self, Sys};
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, Mode, OFlags, openat, statat};
+use rustix::fs::{AtFlags, Mode, OFlags, Stat, openat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
@@ -82,6 +82,8 @@ enum SavedChunk {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ContentPass {
+    /// Shortens the files that have grown.
+    Shorten,
     /// Restores sizes, holes and reflinks.
     ReleaseSpace,
     WriteData,
@@ -168,6 +170,8 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
         rollback.report.source_generation,
     ) = (log.header().generation, log.header().source_generation);
     rollback.clear_immutable_and_append_flags(&saved.attributes)?;
+    rollback.restore_content(&saved, &log, ContentPass::Shorten)?;
+    rollback.delete_new_entries(&saved.names)?;
     rollback.restore_directory_entries(&saved.names)?;
     let emptied = rollback.empty_leftover_files(meta_dir)?;
     (saved.attributes).retain(|attributes| !emptied.contains(&attributes.object.inode));
@@ -229,6 +233,45 @@ impl Rollback<'_> {
             {
                 inode_flags::set_flags(fd.as_fd(), actual & !inode_flags::LOCKING);
             }
+        }
+        Ok(())
+    }
+
+    /// Deletes the names that the resync has added, also within new directories, unless they keep an
+    /// object of the snapshot alive. Moving them all aside would need space for each.
+    fn delete_new_entries(&mut self, names: &[SavedEntry]) -> io::Result<()> {
+        let saved_inode = |entry: &SavedEntry| entry.was.as_ref().map(|(object, _)| object.inode);
+        // An object of the snapshot either has all its original names or is in this set.
+        let moved: FxHashSet<u64> = names.iter().filter_map(saved_inode).collect();
+        let is_directory = |stat: &Stat| Kind::from_mode(stat.st_mode) == Kind::Directory;
+        let is_needed = |stat: &Stat| {
+            moved.contains(&stat.st_ino) && (is_directory(stat) || stat.st_nlink <= 1)
+        };
+        for entry in names {
+            let Some(dir) = self.open_object(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?
+            else {
+                continue;
+            };
+            let stat = match statat(&dir, &*entry.name, AtFlags::SYMLINK_NOFOLLOW) {
+                Err(Errno::NOENT) => continue,
+                other => other?,
+            };
+            if saved_inode(entry) == Some(stat.st_ino) || is_needed(&stat) {
+                continue;
+            }
+            inject_disk_fault_at("rollback-unlink")?;
+            if is_directory(&stat) {
+                walk_tree(
+                    open_directory(&dir, &entry.name)?.as_fd(),
+                    |dir, name, _| {
+                        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+                        Ok(!is_needed(&stat)
+                            && !try_delete(dir, name, &stat)
+                            && is_directory(&stat))
+                    },
+                )?;
+            }
+            self.report.names += u64::from(try_delete(dir.as_fd(), &entry.name, &stat));
         }
         Ok(())
     }
@@ -395,7 +438,12 @@ impl Rollback<'_> {
                 .map(|fd| rustix::fs::fstat(&fd))
                 .transpose()?;
             let Some(actual) = actual else { continue };
-            if chunks.is_empty() && actual.st_size as u64 == attributes.size {
+            let size = actual.st_size as u64;
+            let is_restored = match pass {
+                ContentPass::Shorten => size <= attributes.size,
+                _ => chunks.is_empty() && size == attributes.size,
+            };
+            if is_restored {
                 continue;
             }
             let Some(file) =
@@ -419,8 +467,9 @@ impl Rollback<'_> {
                 rustix::fs::ioctl_ficlone(&file, &clone)?;
             }
             rustix::fs::ftruncate(&file, attributes.size)?;
-            let is_due = |chunk: &&SavedChunk| {
-                matches!(chunk, SavedChunk::Data { .. }) == (pass == ContentPass::WriteData)
+            let is_due = |chunk: &&SavedChunk| match chunk {
+                SavedChunk::Data { .. } => pass == ContentPass::WriteData,
+                SavedChunk::Hole { .. } | SavedChunk::Clone => pass == ContentPass::ReleaseSpace,
             };
             for chunk in chunks.iter().filter(is_due) {
                 inject_disk_fault_at("rollback-content")?;
@@ -492,6 +541,27 @@ impl Rollback<'_> {
     }
 }
 
+/// Removes an entry. Returns false if it remains, for example because it is immutable or not empty.
+fn try_delete(dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> bool {
+    let (file, flags) = match Kind::from_mode(stat.st_mode) {
+        Kind::Directory => (None, AtFlags::REMOVEDIR),
+        Kind::File if stat.st_nlink == 1 => {
+            let access = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            (
+                openat(dir, name, access, Mode::empty()).ok(),
+                AtFlags::empty(),
+            )
+        }
+        _ => (None, AtFlags::empty()),
+    };
+    let is_deleted = rustix::fs::unlinkat(dir, name, flags).is_ok();
+    if is_deleted && let Some(file) = file {
+        // A cached descriptor would keep the blocks allocated.
+        let _ = rustix::fs::ftruncate(file, 0);
+    }
+    is_deleted
+}
+
 /// Returns the temporary name of a directory that is being moved.
 fn temporary_name(object: &ObjectRef) -> CString {
     CString::new(format!("d{}", object.inode)).expect("the name should contain no NUL")
@@ -500,16 +570,7 @@ fn temporary_name(object: &ObjectRef) -> CString {
 fn apply_attributes(fd: BorrowedFd<'_>, saved: &Attributes) -> Sys<()> {
     let stat = || statat(fd, c"", AtFlags::EMPTY_PATH);
     update_owner_and_mode(fd, &stat()?, saved.uid, saved.gid, saved.mode)?;
-    let actual = read_xattrs(fd)?;
-    for (name, _) in actual
-        .iter()
-        .filter(|(name, _)| !saved.xattrs.iter().any(|(saved, _)| saved == name))
-    {
-        sys::remove_xattr(fd, &to_c_string(name)?)?;
-    }
-    for xattr in saved.xattrs.iter().filter(|xattr| !actual.contains(xattr)) {
-        sys::set_xattr(fd, &to_c_string(&xattr.0)?, &xattr.1, 0)?;
-    }
+    update_xattrs(fd, &saved.xattrs)?;
     // Setting an ACL changes the mode, and changing the owner may have cleared a set-ID bit.
     update_owner_and_mode(fd, &stat()?, saved.uid, saved.gid, saved.mode)?;
     set_mtime(
@@ -523,8 +584,4 @@ fn apply_attributes(fd: BorrowedFd<'_>, saved: &Attributes) -> Sys<()> {
         inode_flags::set_flags(fd, saved);
     }
     Ok(())
-}
-
-fn to_c_string(name: &Bytes) -> Sys<CString> {
-    CString::new(name.to_vec()).map_err(|_| Errno::INVAL)
 }

@@ -243,7 +243,14 @@ impl Snapshot {
         {
             // A reflink uses no space at first, so count only the blocks that the change will
             // unshare against the snapshot's size limit.
-            return inner.consume_space_budget(missing.iter().map(|(from, to)| to - from).sum());
+            let mut bytes = 0;
+            for range in missing {
+                sys::for_each_data_range(file, range, |(from, to)| {
+                    bytes += to - from;
+                    Ok(())
+                })?;
+            }
+            return inner.consume_space_budget(bytes);
         }
         let (mut unflushed, began) = (0, Instant::now());
         for (from, to) in missing {

@@ -1,7 +1,8 @@
 //! Whatever the primary accepts from an unprivileged user, the secondary reproduces: live, in a
-//! resync, and in a copy to an empty disk.
+//! resync, and in a copy to an empty disk. A rollback undoes it.
 
 use crate::LIMIT;
+use crate::snapshot_restore::{interrupt_resync_at_end, restore_snapshot};
 use rustix::fs::{IFlags, XattrFlags, fsetxattr, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
 use std::fs::{self, File};
@@ -11,7 +12,7 @@ use tests::hostile::{HostileUser, open_for_user, read_ioctl_state, run_unprivile
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 use tests::rng::choose_and_print_seed;
-use tests::tree::Ignore;
+use tests::tree::{Ignore, list_tree_differences};
 
 const MIXED: SlowSuite = SlowSuite {
     name: "hostile user on mixed file systems",
@@ -60,13 +61,23 @@ fn run_hostile_user(fs_types: [&'static str; 2]) {
         }
         eprintln!("accepted and rejected: {:?}", user.outcomes);
         assert!(user.outcomes.values().all(|[accepted, _]| *accepted > 0));
-        drop(user);
 
         pair.kill_secondary_and_wait_degraded();
+        let first_replica = pair.replica_path();
         pair.dir_b.set_file_name("empty");
         fs::create_dir(pair.replica_path()).expect("mkdir");
         pair.restart_secondary();
         assert_reproduced(&pair);
+
+        pair.kill_secondary_and_wait_degraded();
+        user.act(2 * ACTIONS_PER_PHASE);
+        drop(user);
+        interrupt_resync_at_end(&mut pair);
+        restore_snapshot(&pair);
+        let differences = list_tree_differences(&first_replica, &pair.replica_path(), &IGNORE);
+        assert_eq!(differences, [""; 0]);
+        pair.primary = Some(pair.primary_engine_command().spawn());
+        pair.wait_in_sync();
         pair.stop_and_compare_ignoring(&IGNORE);
     });
 }

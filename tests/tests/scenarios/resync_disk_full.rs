@@ -17,7 +17,7 @@ fn reports_full_disk(reported: &OutputEvent) -> bool {
 }
 
 /// Fills the secondary's disk to the last block.
-fn fill_secondary_disk(pair: &Pair, disk: &Path) {
+pub fn fill_secondary_disk(pair: &Pair, disk: &Path) {
     // Fill twice, because the flush releases space that was only reserved.
     for _ in 0..2 {
         tests::cluster::node::fill_file_system(&pair.b.path_from_test_process(disk));

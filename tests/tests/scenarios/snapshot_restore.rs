@@ -2,6 +2,8 @@
 //! Restoring the pre-resync snapshot must reproduce the earlier state exactly, even if the
 //! secondary was killed or lost power in between. A later resync must end with equal copies.
 
+use crate::resync_disk_full::fill_secondary_disk;
+use rustix::fs::{XattrFlags, setxattr};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -120,6 +122,23 @@ fn run_snapshot_restore(pair: &Pair, arguments: &[&str]) -> std::process::Output
         .args(arguments)
         .output()
         .expect("run nsenter")
+}
+
+/// Starts the secondary, which crashes just before it completes its resync. Then stops the primary
+/// and starts the secondary again.
+pub fn interrupt_resync_at_end(pair: &mut Pair) {
+    pair.secondary_engine_command()
+        .env("UNDERSTUDY_TEST_FAIL", "done-before-record:1")
+        .spawn()
+        .wait_exit(LIMIT);
+    pair.primary.take().expect("the engine is running").stop();
+    pair.secondary = Some(pair.secondary_engine_command().spawn());
+    pair.secondary().wait_ready();
+}
+
+pub fn restore_snapshot(pair: &Pair) {
+    let restored = run_snapshot_restore(pair, &[]);
+    assert!(restored.status.success(), "{restored:?}");
 }
 
 fn check_snapshot_restore_after_primary_loss(
@@ -283,5 +302,85 @@ fn outdated_copy_can_be_served_without_a_cluster() {
         let content = fs::read_to_string(pair.mount_path().join("file")).expect("read the file");
         assert_eq!(content, "replicated");
         primary.stop();
+    });
+}
+
+/// Checks that a rollback undoes the resync of `change`. `obstruct` runs just before the rollback.
+fn check_rollback(
+    name: &str,
+    fs_type: &'static str,
+    [populate, change]: [fn(&Path); 2],
+    obstruct: fn(&Pair),
+) {
+    run_scenario(name, LIMIT, move |lab| {
+        let mut pair = Pair::create_on_small_disks(lab, [fs_type; 2], 320);
+        pair.start();
+        populate(&pair.mount_path());
+        pair.flush_both_nodes();
+        pair.kill_secondary_and_wait_degraded();
+        let expected = pair.replica_path().with_file_name("expected");
+        copy_tree(&pair.replica_path(), &expected);
+        change(&pair.mount_path());
+        interrupt_resync_at_end(&mut pair);
+        obstruct(&pair);
+        restore_snapshot(&pair);
+        let found = list_tree_differences(&expected, &pair.replica_path(), &Ignore::default());
+        assert_eq!(found, [""; 0]);
+    });
+}
+
+/// Regression test: a value was enlarged before another one had released its part of the block.
+#[test]
+fn rollback_shrinks_attributes_before_it_enlarges_others() {
+    fn set_attributes(root: &Path, files: [&str; 2]) {
+        for (file, names) in files
+            .iter()
+            .zip([["user.a", "user.b"], ["user.b", "user.a"]])
+        {
+            let path = root.join(file);
+            fs::write(&path, "").expect("write");
+            for (name, length) in names.into_iter().zip([150, 600]) {
+                setxattr(&path, name, &vec![1; length], XattrFlags::empty()).expect("setxattr");
+            }
+        }
+    }
+    // This small file system has blocks of 1 KiB.
+    let populate = |root: &Path| set_attributes(root, ["one", "two"]);
+    let change = |root: &Path| set_attributes(root, ["two", "one"]);
+    check_rollback("rollback-xattrs", "ext4", [populate, change], |_| ());
+}
+
+/// Regression test: the holes of a reflinked file exceeded the budget, which ended the snapshot.
+#[test]
+fn holes_do_not_count_against_the_budget() {
+    let populate = |root: &Path| {
+        let file = fs::File::create(root.join("sparse")).expect("create");
+        file.set_len(1 << 30).expect("truncate");
+    };
+    let change = |root: &Path| fs::write(root.join("sparse"), "short").expect("write");
+    check_rollback("rollback-holes", "xfs", [populate, change], |_| ());
+}
+
+/// Regression test: new files were moved to a directory that outgrew the snapshot's reserve.
+#[test]
+fn many_new_files_are_rolled_back_on_a_full_disk() {
+    let populate = |root: &Path| fs::write(root.join("old"), "content").expect("write");
+    let change = |root: &Path| {
+        for number in 0..1000 {
+            fs::write(root.join(number.to_string()), "new").expect("write");
+        }
+        fs::create_dir_all(root.join("new/below")).expect("mkdir");
+        fs::rename(root.join("old"), root.join("new/below/old")).expect("rename");
+    };
+    check_rollback("rollback-many", "ext4", [populate, change], |pair| {
+        // The full reserve would last for about 100,000 names.
+        let (disk, uncovered) = (pair.b.dir.join("disk"), pair.b.dir.join("uncovered"));
+        fs::create_dir(&uncovered).expect("mkdir");
+        pair.b
+            .run([Path::new("mount"), "--bind".as_ref(), &disk, &uncovered]);
+        let reserve = uncovered.join("data/.understudy/consistent/reserve");
+        pair.b
+            .run([Path::new("truncate"), "--size=4K".as_ref(), &reserve]);
+        fill_secondary_disk(pair, &disk);
     });
 }

@@ -1,21 +1,22 @@
 //! Applies the primary's attributes to an object during a resync.
 
 use super::{ResyncTarget, decode_body};
-use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, replace_xattr, with_context};
-use crate::apply::{list_xattr_names, update_owner_and_mode};
+use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, with_context};
+use crate::apply::{update_owner_and_mode, update_xattrs};
 use crate::id::ObjectId;
 use crate::inode_flags;
-use crate::objects::{Kind, Objects, OpenObject, mtime, set_mtime};
+use crate::objects::{Kind, Objects, mtime, set_mtime};
 use crate::op::SyncMeta;
-use crate::sys;
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
-use std::ffi::{CStr, CString};
 
 impl ResyncTarget {
     /// Handles SYNC_META: sets the attributes and extended attributes to the primary's values.
     pub fn apply_attributes(&self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
         let meta: SyncMeta = decode_body(op.body)?;
+        if meta.xattrs.iter().any(|(name, _)| name.contains(&0)) {
+            return Err(InvalidOperation::XattrName.into());
+        }
         let _guard = objects.locks.lock_one(op.object);
         self.clear_immutable_and_append_flags(objects, op.object)?;
         let object = with_context(
@@ -49,7 +50,11 @@ impl ResyncTarget {
             "setting the owner and mode",
             update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
         )?;
-        if sync_xattrs(&object, &meta)? || owner_changed {
+        let xattrs_changed = with_context(
+            "setting an extended attribute",
+            update_xattrs(object.as_fd(), &meta.xattrs),
+        )?;
+        if xattrs_changed || owner_changed {
             // Setting an ACL changes the mode, and changing the owner may clear a set-ID bit, so
             // the primary's mode is applied last.
             stat = with_context(
@@ -147,52 +152,4 @@ impl ResyncTarget {
         }
         Ok(())
     }
-}
-
-/// Makes the extended attributes equal to the primary's. Returns true if any changed.
-fn sync_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError> {
-    let mut changed = false;
-    for name in with_context(
-        "listing extended attributes",
-        list_xattr_names(object.as_fd()),
-    )? {
-        if !meta
-            .xattrs
-            .iter()
-            .any(|(expected, _)| expected[..] == *name.to_bytes())
-        {
-            with_context(
-                "removing an extended attribute",
-                sys::remove_xattr(object.as_fd(), &name),
-            )?;
-            changed = true;
-        }
-    }
-    // Values that shrink come first. On ext4, all attributes share one block, so a value that has
-    // grown may fit only after another has released its space.
-    let mut ordered = Vec::new();
-    for (name, value) in &meta.xattrs {
-        let name = CString::new(&name[..]).map_err(|_| InvalidOperation::XattrName)?;
-        // A new attribute needs space for its name, even if its value is empty.
-        let grows = Some(value.len()) > sys::get_xattr(object.as_fd(), &name, &mut []).ok();
-        ordered.push((grows, name, value));
-    }
-    ordered.sort_by_key(|(grows, ..)| *grows);
-    for (_, name, value) in ordered {
-        if !has_xattr_value(object, &name, value) {
-            with_context(
-                "setting an extended attribute",
-                replace_xattr(object, &name, value),
-            )?;
-            changed = true;
-        }
-    }
-    Ok(changed)
-}
-
-/// Returns true if the extended attribute already has this value.
-fn has_xattr_value(object: &OpenObject, name: &CStr, value: &[u8]) -> bool {
-    let mut current = vec![0; value.len() + 1];
-    sys::get_xattr(object.as_fd(), name, &mut current)
-        .is_ok_and(|length| current[..length] == *value)
 }
