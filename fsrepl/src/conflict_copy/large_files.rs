@@ -9,11 +9,12 @@ use super::{CopyBuilder, Manifest, copy, list_copies};
 use crate::activity_log::DirtySet;
 use crate::apply::remote::validate_path_component;
 use crate::durable;
-use crate::image_copy::{self, CopyUsage, LiveFile, SavedBlocks, Tracker};
+use crate::image_copy::{self, CopyUsage, LiveFile, SavedBlocks, SpaceDemand, Tracker};
 use crate::limits::{
     IMAGE_COPY_STATE_BYTES, LARGE_FILE_COUNT, LARGE_FILE_LINKS, LARGE_FILE_MIN_BYTES,
     LARGE_FILE_PRIORITY_BYTES, LARGE_FILE_SPACE_DIVISOR, LARGE_FILE_WHOLE_BYTES,
 };
+use crate::objects::image::stat_image;
 use crate::objects::trees::{find_parent_and_name, remove_tree};
 use crate::objects::{Kind, Objects, mtime, set_mtime};
 use crate::sys::{self, Handle, Sys, to_errno};
@@ -224,6 +225,27 @@ pub fn release_restored_files(meta_dir: &OwnedFd) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the space that the copies of large files, or of the volume in `root`, may still need.
+pub fn measure_space_demand(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<SpaceDemand> {
+    let mut demand = SpaceDemand::default();
+    for manifest in list_copies(meta_dir)? {
+        if manifest.image_size.is_some()
+            && let Some(image) = stat_image(root)?
+        {
+            demand.add(&open_copy_dir(meta_dir.as_fd(), &manifest.id)?, &image)?;
+        }
+        for dir in open_blocks_dirs(meta_dir.as_fd(), &manifest) {
+            let dir = dir?;
+            if image_copy::has_protected_ranges(&dir)
+                && let Some(file) = FileRecord::load(&dir)?.open_live_file(&dir)?
+            {
+                demand.add(&dir, &fstat(file)?)?;
+            }
+        }
+    }
+    Ok(demand)
 }
 
 /// Returns the bytes that the large files of a copy occupy, and the number that are still exact.

@@ -22,7 +22,7 @@ pub use diverged::{
     save_inodes_as_conflict_copy,
 };
 pub use image::{MIXED_IMAGE_FILE, open_saved_blocks};
-pub use large_files::{measure_large_files, release_restored_files};
+pub use large_files::{measure_large_files, measure_space_demand, release_restored_files};
 pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;

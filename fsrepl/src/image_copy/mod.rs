@@ -18,7 +18,7 @@ mod tests;
 mod tracker;
 
 pub use store::Range;
-pub use tracker::{CopyUsage, ImageChange, ImageTrackers, LiveFile, Subject, Tracker};
+pub use tracker::{CopyUsage, ImageChange, ImageTrackers, LiveFile, SpaceDemand, Subject, Tracker};
 
 use crate::durable;
 use crate::limits::IMAGE_COPY_STATE_BYTES;

@@ -75,6 +75,13 @@ impl BlockStore {
         })
     }
 
+    /// Creates an empty store for an image of `size` bytes.
+    pub fn create(dir: impl AsFd, name: &str, size: u64) -> Sys<()> {
+        let store = BlockStore::open(dir, name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
+        // XFS preallocates beyond the end of a growing file, which would fill the gaps.
+        rustix::fs::ftruncate(&store.data, size)
+    }
+
     /// Removes the store `name` from `dir`, if it exists.
     pub fn remove(dir: impl AsFd, name: &str) -> Sys<()> {
         for extension in ["map", "data"] {

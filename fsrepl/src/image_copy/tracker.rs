@@ -102,11 +102,7 @@ impl Tracker {
         rustix::fs::fdatasync(image)?;
         let stat = fstat(image)?;
         for name in [CHANGED_STORE, BASE_STORE] {
-            BlockStore::open(
-                &copy_dir,
-                name,
-                OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
-            )?;
+            BlockStore::create(&copy_dir, name, stat.st_size as u64)?;
         }
         store_json(&copy_dir, PROTECTED_FILE, &protected)?;
         let mut tracker = Tracker::open(id, copy_dir, stat.st_size as u64)?;
@@ -134,18 +130,7 @@ impl Tracker {
 
     fn open(id: String, copy_dir: OwnedFd, size: u64) -> Sys<Tracker> {
         let size = size.checked_next_multiple_of(BLOCK).ok_or(Errno::FBIG)?;
-        let is_valid =
-            |ranges: &[Range]| ranges.iter().flat_map(|(from, to)| [from, to]).is_sorted();
-        let loaded = crate::durable::read_json_at::<Vec<Range>>(
-            &copy_dir,
-            PROTECTED_FILE,
-            IMAGE_COPY_STATE_BYTES,
-        );
-        let protected = match loaded {
-            Ok(ranges) if is_valid(&ranges) => ranges,
-            Err(err) if err.kind() == ErrorKind::NotFound => Vec::new(),
-            _ => vec![(0, size)],
-        };
+        let protected = load_protected_ranges(&copy_dir, size);
         let changed = BlockStore::open(&copy_dir, CHANGED_STORE, OFlags::RDWR)?;
         // The engine may have been killed between setting a bit and flushing it.
         if !protected.is_empty() {
@@ -155,10 +140,7 @@ impl Tracker {
             id,
             copy_dir,
             size,
-            protected: protected
-                .into_iter()
-                .map(|range| align_range(range, size))
-                .collect(),
+            protected,
             changed,
             base: None,
             run: (0, 0),
@@ -396,6 +378,64 @@ enum BaseError {
     Limit,
     #[error("cannot save an overwritten block within half of the free space: {0}")]
     System(#[from] Errno),
+}
+
+/// Returns the aligned protected ranges of an image of `size` bytes, or all of it if they are unknown.
+fn load_protected_ranges(copy_dir: &OwnedFd, size: u64) -> Vec<Range> {
+    let is_valid = |ranges: &[Range]| ranges.iter().flat_map(|(from, to)| [from, to]).is_sorted();
+    let loaded = crate::durable::read_json_at::<Vec<Range>>(
+        copy_dir,
+        PROTECTED_FILE,
+        IMAGE_COPY_STATE_BYTES,
+    );
+    let protected = match loaded {
+        Ok(ranges) if is_valid(&ranges) => ranges,
+        Err(err) if err.kind() == ErrorKind::NotFound => Vec::new(),
+        _ => vec![(0, size)],
+    };
+    protected
+        .into_iter()
+        .map(|range| align_range(range, size))
+        .collect()
+}
+
+/// The space that conflict copies may withhold from a resync.
+#[derive(Default)]
+pub struct SpaceDemand {
+    /// The inode numbers of the files whose removal frees nothing, because a copy retains them.
+    pub pinned: FxHashSet<u64>,
+    saved_bytes: u64,
+    unsaved_bytes: u64,
+}
+
+impl SpaceDemand {
+    /// Adds the copy in `copy_dir` of the live `image`.
+    pub fn add(&mut self, copy_dir: &OwnedFd, image: &Stat) -> Sys<()> {
+        let size = (image.st_size as u64).next_multiple_of(BLOCK);
+        let protected = load_protected_ranges(copy_dir, size);
+        if stat_retained_file(copy_dir).is_some() {
+            self.pinned.insert(image.st_ino);
+        } else if !protected.is_empty() {
+            self.pinned.insert(image.st_ino);
+            let saved =
+                BlockStore::open(copy_dir, CHANGED_STORE, OFlags::RDONLY)?.measure_bytes()?;
+            let bytes: u64 = protected.iter().map(|(from, to)| to - from).sum();
+            self.saved_bytes += saved;
+            self.unsaved_bytes += bytes
+                .saturating_sub(saved)
+                .min(image.st_blocks as u64 * 512);
+        }
+        Ok(())
+    }
+
+    /// Returns the free bytes that are needed if every protected block differs. The copies must leave
+    /// as much free as they occupy.
+    pub fn max_bytes(&self) -> u64 {
+        match self.unsaved_bytes {
+            0 => 0,
+            unsaved => unsaved + (self.saved_bytes + unsaved).max(IMAGE_COPY_MIN_FREE),
+        }
+    }
 }
 
 /// Extends a range to whole blocks within `size`, which is a multiple of the block size.

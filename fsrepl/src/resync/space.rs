@@ -37,11 +37,12 @@ impl Space {
 }
 
 /// Returns the space that is allocated to the replicated files below `root`, and to the paths in
-/// the metadata directory that `includes_metadata` selects. Fails as soon as `stop` is set.
+/// the metadata directory that `includes_metadata` selects by path and inode number. Fails as soon
+/// as `stop` is set.
 pub fn measure_tree(
     root: BorrowedFd<'_>,
     exclude: &Exclude,
-    includes_metadata: impl Fn(&Path) -> bool,
+    includes_metadata: impl Fn(&Path, u64) -> bool,
     stop: &AtomicBool,
 ) -> io::Result<Space> {
     credentials::switch_to_root();
@@ -50,16 +51,18 @@ pub fn measure_tree(
         if stop.load(Relaxed) {
             return Err(Errno::CANCELED);
         }
-        match path.strip_prefix(META_DIR) {
-            Ok(inner) if inner.as_os_str().is_empty() => return Ok(true),
-            Ok(inner) if !includes_metadata(inner) => return Ok(false),
-            Err(_) if exclude.matches_path(path) => return Ok(false),
-            _ => {}
+        if !path.starts_with(META_DIR) && exclude.matches_path(path) {
+            return Ok(false);
         }
         let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => return Ok(false),
             other => other?,
         };
+        match path.strip_prefix(META_DIR) {
+            Ok(inner) if inner.as_os_str().is_empty() => return Ok(true),
+            Ok(inner) if !includes_metadata(inner, stat.st_ino) => return Ok(false),
+            _ => {}
+        }
         let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
         if is_directory || stat.st_nlink <= 1 || linked.insert(stat.st_ino) {
             let bytes = (stat.st_blocks as u64).saturating_mul(512);
@@ -175,7 +178,7 @@ mod tests {
         sparse.set_len(1 << 30).unwrap();
         let exclude = Exclude::new(&["/excluded".into()]).unwrap();
         let root = fs::File::open(temp.path()).unwrap();
-        let found = measure_tree(root.as_fd(), &exclude, |_| false, &false.into()).unwrap();
+        let found = measure_tree(root.as_fd(), &exclude, |_, _| false, &false.into()).unwrap();
         assert_eq!((found.bytes >> 20, found.inodes), (1, 2));
     }
 }

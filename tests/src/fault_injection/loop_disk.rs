@@ -82,6 +82,15 @@ impl LoopDisk {
         }
     }
 
+    /// Replaces the file system, which must not be mounted, with an empty XFS.
+    pub fn reformat_as_xfs(&self) {
+        run_command(
+            Command::new("mkfs.xfs")
+                .args(["-q", "-f"])
+                .arg(&self.device),
+        );
+    }
+
     /// Returns the mount point, as a path on the host.
     pub fn mount_point(&self) -> &Path {
         &self.mount_point

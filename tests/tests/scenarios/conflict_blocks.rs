@@ -27,18 +27,29 @@ pub struct Site {
 impl Site {
     /// Starts a pair with the files that `populate` creates.
     fn start(lab: &Arc<Lab>, megabytes: u64, populate: impl Fn(&Path)) -> Site {
-        Site::start_with_ack(lab, megabytes, "memory", populate)
+        Site::start_with_format(lab, megabytes, |_| (), populate)
+    }
+
+    fn start_with_format(
+        lab: &Arc<Lab>,
+        megabytes: u64,
+        format: fn(&LoopDisk),
+        populate: impl Fn(&Path),
+    ) -> Site {
+        Site::start_with_ack(lab, megabytes, "memory", format, populate)
     }
 
     pub fn start_with_ack(
         lab: &Arc<Lab>,
         megabytes: u64,
         ack: &str,
+        format: fn(&LoopDisk),
         populate: impl Fn(&Path),
     ) -> Site {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let disks = [&a, &b].map(|host| {
             let disk = LoopDisk::create(host.dir.join("disk"), megabytes);
+            format(&disk);
             disk.mount(host);
             disk
         });
@@ -104,6 +115,12 @@ impl Site {
             .expect("run kept");
         assert!(output.status.success(), "{output:?}");
         serde_json::from_slice(&output.stdout).expect("JSON")
+    }
+
+    #[track_caller]
+    fn assert_snapshot_is_kept(&self) {
+        let listed = self.run_kept(&[]);
+        assert_eq!(listed["consistent"][0]["state"], "kept", "{listed}");
     }
 
     /// Exports the oldest conflict copy, which must have `mixed` inexact names. Returns its entry in
@@ -298,9 +315,60 @@ fn resync_waits_for_space_for_the_differing_blocks() {
         site.pair.secondary().wait_for_event_since(0, "a blocked resync", LIMIT, |event| {
             matches!(event, OutputEvent::State { reason, .. } if reason.contains("free space"))
         });
+        site.assert_snapshot_is_kept();
         fs::remove_file(ballast).expect("remove");
         site.pair.wait_in_sync();
         assert!(read(&site.export(0).1.join("db")) == vec![2; 16 * MIB as usize]);
+        site.pair.stop_and_compare();
+    });
+}
+
+/// Regression test: the snapshot was abandoned to free a file that the conflict copy retained.
+#[test]
+fn snapshot_is_kept_while_a_retained_file_blocks_the_resync() {
+    run_scenario("blocks-retained", LIMIT, |lab| {
+        let mut site = Site::start(lab, 96, |dir| fill(&dir.join("db"), 0, 45 * MIB, 1));
+        let dir = site.pair.mount_path();
+        fill(&dir.join("db"), 0, 5000, 2);
+        site.cut_power();
+        fs::remove_file(dir.join("db")).expect("remove");
+        fill(&dir.join("new"), 0, 45 * MIB, 3);
+        site.pair.secondary = Some(site.pair.secondary_engine_command().spawn());
+        let is_blocked = |event: &OutputEvent| {
+            matches!(event, OutputEvent::State { reason, .. }
+                if reason.contains("export and remove"))
+        };
+        site.pair.secondary().wait_for_event_since(
+            0,
+            "a blocked resync",
+            DEFAULT_TIMEOUT,
+            is_blocked,
+        );
+        site.assert_snapshot_is_kept();
+        let (copy, export) = site.export(0);
+        assert!(read(&export.join("db"))[..5000] == [2; 5000]);
+        site.run_kept(&["remove", copy["id"].as_str().expect("an ID")]);
+        site.pair.wait_in_sync();
+        site.pair.stop_and_compare();
+    });
+}
+
+/// Regression test: XFS allocated the gaps between the saved blocks.
+#[test]
+fn scattered_blocks_occupy_only_their_size_on_xfs() {
+    run_scenario("blocks-xfs", LIMIT, |lab| {
+        let populate = |dir: &Path| fill(&dir.join("db"), 0, 70 * MIB, 1);
+        let mut site = Site::start_with_format(lab, 320, LoopDisk::reformat_as_xfs, populate);
+        let live = site.pair.mount_path().join("db");
+        let scatter = |byte| (0..200).for_each(|index| fill(&live, index << 16, 4096, byte));
+        scatter(2);
+        site.cut_power();
+        scatter(3);
+        let original = read(&site.pair.replica_path().join("db"));
+        site.pair.restart_secondary();
+        let (copy, export) = site.export(0);
+        assert!(read(&export.join("db")) == original);
+        assert!(copy["bytes"].as_u64().expect("a size") < 2 * MIB, "{copy}");
         site.pair.stop_and_compare();
     });
 }

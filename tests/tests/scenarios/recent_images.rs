@@ -37,9 +37,13 @@ const POWER_CUT: Case = Case {
 /// must survive in them or in a conflict copy.
 fn check(name: &str, case: Case, source: usize) {
     run_scenario(&format!("image-{name}-{source}"), LIMIT, move |lab| {
-        let mut site = Site::start_with_ack(lab, 128, case.ack, |dir| {
-            fill(&dir.join("db"), 0, 24 * MIB, 1)
-        });
+        let mut site = Site::start_with_ack(
+            lab,
+            128,
+            case.ack,
+            |_| (),
+            |dir| fill(&dir.join("db"), 0, 24 * MIB, 1),
+        );
         let live = site.pair.mount_path().join("db");
         fill(&live, DIRTY, 4096, 2);
         let host = [&site.pair.a, &site.pair.b][case.restored];

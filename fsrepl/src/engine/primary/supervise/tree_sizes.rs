@@ -37,7 +37,7 @@ impl TreeSizeMeter {
         let measure = |directory: &PrimaryDirectory| {
             let exclude = Exclude::new(&directory.options.exclude).map_err(io::Error::other)?;
             let root = directory.objects().root();
-            measure_tree(root, &exclude, |_| false, &shared.stopping)
+            measure_tree(root, &exclude, |_, _| false, &shared.stopping)
         };
         let sizes: io::Result<_> = shared.directories.iter().map(measure).collect();
         self.is_requested = false;

@@ -93,9 +93,15 @@ pub(super) enum SpaceError {
     Measure(#[from] io::Error),
     #[error(
         "the resync needs {shortfall} in {path} on the secondary; enlarge that file system, or \
-         delete files on the primary"
+         delete files on the primary{}",
+        if *has_copies { ", or export and remove the secondary's conflict copy" } else { "" }
     )]
-    TooSmall { path: PathBuf, shortfall: Shortfall },
+    TooSmall {
+        path: PathBuf,
+        shortfall: Shortfall,
+        /// True if a conflict copy needs part of the space.
+        has_copies: bool,
+    },
 }
 
 /// A failed attempt to make the conflict copy that a resync requires.

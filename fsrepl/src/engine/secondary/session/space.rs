@@ -7,6 +7,7 @@ use super::error::{ResyncBlocked, SpaceError};
 use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::engine::rollback;
 use crate::free_space::is_file_system_full;
+use crate::image_copy::SpaceDemand;
 use crate::limits::RESYNC_SPACE_MAX_AGE;
 use crate::replica::secondary::{Session, SessionEnd, SessionObserver};
 use crate::resync::space::{ResyncStep, Space, check_fit, measure_capacity, measure_tree};
@@ -27,8 +28,9 @@ pub(super) struct Shortage {
     /// The reason why the resync cannot proceed with a snapshot, or `None` if that is worth trying.
     snapshot_failure: Option<String>,
     /// The space that the resync can reuse in each directory, once it has been measured. The trees
-    /// do not change while the resync waits.
-    reclaimable: Option<Vec<Space>>,
+    /// do not change while the resync waits. The number of files that conflict copies pinned at that
+    /// time reveals the removal of a copy.
+    reclaimable: Option<(Vec<Space>, usize)>,
     /// The reason why the last session was declined.
     obstacle: Option<Arc<SpaceError>>,
     /// True if the last session found that the primary's data does not fit.
@@ -91,8 +93,16 @@ impl Secondary {
         };
         let is_waived = shortage.is_waived || self.options.snapshot_budget == Some(0);
         if !is_waived && self.has_consistent_copy() {
-            self.check_space(session, admitted, &shortage)
-                .map_err(|err| self.record_obstacle(err))?;
+            match self.check_space(session, admitted, &shortage) {
+                // The snapshot stays, and the conflict copy reports its own lack of space.
+                Err(SpaceError::TooSmall { .. })
+                    if self.is_interrupted_by_conflict_copy(session) =>
+                {
+                    *self.shortage.lock() = None;
+                    return Ok(());
+                }
+                other => other.map_err(|err| self.record_obstacle(err))?,
+            }
         }
         let waiver = shortage.is_waived.then_some("an operator waived it");
         if let Some(reason) = waiver.or(shortage.snapshot_failure.as_deref()) {
@@ -104,6 +114,12 @@ impl Secondary {
         }
         *self.shortage.lock() = None;
         Ok(())
+    }
+
+    fn is_interrupted_by_conflict_copy(&self, session: &Session) -> bool {
+        let mut directories = session.directories().iter();
+        self.data_state() == DataState::Inconsistent
+            && directories.any(|directory| directory.objects.image_trackers.has_failed())
     }
 
     fn has_consistent_copy(&self) -> bool {
@@ -120,13 +136,22 @@ impl Secondary {
     ) -> Result<(), SpaceError> {
         let sizes: Option<Vec<_>> = admitted.iter().map(|directory| directory.size).collect();
         let (sizes, started) = (sizes.ok_or(SpaceError::Unmeasured)?, Instant::now());
+        let demands = self
+            .directories
+            .iter()
+            .map(|dir| conflict_copy::measure_space_demand(dir.root.as_fd(), &dir.meta_dir))
+            .collect::<io::Result<Vec<_>>>()?;
+        let pinned_files = demands.iter().map(|demand| demand.pinned.len()).sum();
         let reclaimable = match &shortage.reclaimable {
-            Some(measured) => measured.clone(),
-            None => (self.directories.iter().zip(admitted))
-                .map(|(directory, admitted)| self.measure_reclaimable(directory, admitted))
+            Some((measured, pinned)) if *pinned == pinned_files => measured.clone(),
+            _ => (self.directories.iter().zip(admitted))
+                .map(|(directory, admitted)| {
+                    self.measure_reclaimable(directory, admitted, &demands[directory.index])
+                })
                 .collect::<io::Result<_>>()?,
         };
-        self.shortage.lock().get_or_insert_default().reclaimable = Some(reclaimable.clone());
+        self.shortage.lock().get_or_insert_default().reclaimable =
+            Some((reclaimable.clone(), pinned_files));
         // During a long walk, the primary may have grown or failed.
         if started.elapsed() > RESYNC_SPACE_MAX_AGE || session.end_cause().is_some() {
             return Err(SpaceError::Unmeasured);
@@ -137,6 +162,12 @@ impl Secondary {
             let empty = (directory, Space::default(), Space::default());
             let (_, needed, reusable) = file_systems.entry(device).or_insert(empty);
             *needed = needed.saturating_add(sizes[directory.index]);
+            // With a snapshot, the resync can safely find out how many blocks really differ.
+            if shortage.snapshot_failure.is_some() {
+                needed.bytes = needed
+                    .bytes
+                    .saturating_add(demands[directory.index].max_bytes());
+            }
             *reusable = reusable.saturating_add(reclaimable[directory.index]);
         }
         let step = match shortage.snapshot_failure {
@@ -148,6 +179,7 @@ impl Secondary {
             check_fit(needed, capacity, step).map_err(|shortfall| SpaceError::TooSmall {
                 path: directory.path.clone(),
                 shortfall,
+                has_copies: pinned_files > 0,
             })?;
         }
         Ok(())
@@ -157,13 +189,14 @@ impl Secondary {
         &self,
         directory: &SecondaryDirectory,
         admitted: &AdmittedDirectory,
+        demand: &SpaceDemand,
     ) -> io::Result<Space> {
         // Blocks are allocated and unshared only when they are written back.
         crate::sys::syncfs(&directory.root).inspect_err(|_| self.record_flush_failure())?;
         let tree = measure_tree(
             directory.root.as_fd(),
             &admitted.exclude,
-            snapshot::holds_old_data,
+            |path, inode| snapshot::holds_old_data(path) && !demand.pinned.contains(&inode),
             &self.stopping,
         )?;
         Ok(tree.saturating_add(snapshot::measure_clones(&directory.meta_dir)?))
