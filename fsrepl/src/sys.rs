@@ -510,9 +510,11 @@ pub fn read_btrfs_fsid(fd: BorrowedFd<'_>) -> Sys<[u8; 16]> {
     Ok(info[16..32].try_into().expect("sixteen bytes"))
 }
 
-/// Returns the bytes of `file` that share no blocks with another file.
-pub fn count_unshared_bytes(file: BorrowedFd<'_>) -> Sys<u64> {
+/// Returns the size of the allocated extents of `file` that end after offset `from` and share no
+/// blocks with another file.
+pub fn count_unshared_bytes(file: BorrowedFd<'_>, from: u64) -> Sys<u64> {
     const FS_IOC_FIEMAP: u32 = 0xc020_660b;
+    const FIEMAP_EXTENT_DELALLOC: u32 = 0x4;
     const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
     const BATCH: usize = 32;
     /// `struct fiemap_extent`.
@@ -538,7 +540,7 @@ pub fn count_unshared_bytes(file: BorrowedFd<'_>) -> Sys<u64> {
         reserved: u32,
         extents: [Extent; BATCH],
     }
-    let (mut offset, mut bytes) = (0, 0);
+    let (mut offset, mut bytes) = (from, 0);
     loop {
         let mut map = ExtentMap {
             start: offset,
@@ -550,7 +552,7 @@ pub fn count_unshared_bytes(file: BorrowedFd<'_>) -> Sys<u64> {
         // SAFETY: `map` has the layout that the request expects, with room for `capacity` extents.
         int_result_or_errno(unsafe { libc::ioctl(file.as_raw_fd(), request, &raw mut map) })?;
         for extent in map.extents.iter().take(map.mapped as usize) {
-            if extent.flags & FIEMAP_EXTENT_SHARED == 0 {
+            if extent.flags & (FIEMAP_EXTENT_SHARED | FIEMAP_EXTENT_DELALLOC) == 0 {
                 bytes += extent.length;
             }
             offset = extent.logical + extent.length;

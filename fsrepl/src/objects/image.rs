@@ -161,6 +161,14 @@ impl Objects {
         ftruncate(file, size)
     }
 
+    /// Returns true if a truncation to the current size would release preallocated blocks.
+    pub fn has_blocks_beyond_end(&self, file: BorrowedFd<'_>, stat: &Stat) -> bool {
+        let end = (stat.st_size as u64).next_multiple_of(stat.st_blksize.max(1) as u64);
+        stat.st_blocks > 0
+            && self.is_thick_image(file) == Ok(false)
+            && sys::count_unshared_bytes(file, end).is_ok_and(|bytes| bytes > 0)
+    }
+
     /// Performs fallocate(2). In a thick image, a hole punch zeroes its range and releases nothing.
     pub fn fallocate(&self, file: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys<()> {
         if !self.is_thick_image(file)? {

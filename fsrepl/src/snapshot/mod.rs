@@ -268,7 +268,7 @@ pub fn measure_clones(meta_dir: &OwnedFd) -> Sys<Space> {
     };
     for name in list_names(&clones_dir)? {
         if let Some(clone) = open_file_or_dir(clones_dir.as_fd(), &name)? {
-            let bytes = match sys::count_unshared_bytes(clone.as_fd()) {
+            let bytes = match sys::count_unshared_bytes(clone.as_fd(), 0) {
                 Err(Errno::OPNOTSUPP) => 0,
                 other => other?,
             };

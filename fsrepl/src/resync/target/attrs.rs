@@ -1,5 +1,6 @@
 //! Applies the primary's attributes to an object during a resync.
 
+use super::trim::release_gap;
 use super::{ResyncTarget, decode_body};
 use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, with_context};
 use crate::apply::{update_owner_and_mode, update_xattrs};
@@ -33,7 +34,10 @@ impl ResyncTarget {
         )?;
         // Truncating changes the modification time, which must then be set again.
         let mut was_truncated = false;
-        if let Some(size) = meta.size.filter(|size| *size != stat.st_size as u64) {
+        // The primary may have released the blocks beyond the end, and used the space otherwise.
+        if let Some(size) = meta.size
+            && (size != stat.st_size as u64 || objects.has_blocks_beyond_end(object.as_fd(), &stat))
+        {
             let fd = with_context("truncate", object.writable_fd())?;
             with_context(
                 "updating the pre-resync snapshot",
@@ -43,6 +47,11 @@ impl ResyncTarget {
                 "truncate",
                 crate::faults::inject_disk_fault_at("apply-truncate"),
             )?;
+            with_context("truncate", release_gap(objects, &object, size))?;
+            if size > stat.st_size as u64 && objects.has_blocks_beyond_end(fd, &stat) {
+                // Enlarging a file releases nothing.
+                with_context("truncate", objects.truncate(fd, stat.st_size as u64))?;
+            }
             with_context("truncate", objects.truncate(fd, size))?;
             was_truncated = true;
         }

@@ -6,6 +6,7 @@
 //! sync. Instead, its objects are durably marked as suspect and are sent again from the beginning.
 //! The primary closes the session if the same object is reported repeatedly.
 
+use super::trim::release_gap;
 use super::{ResyncTarget, decode_body, id_of_entry, stat_entry};
 use crate::apply::remote::{
     ApplyError, FlushSet, Incoming, apply_incoming_op, validate_name_in, with_context,
@@ -108,6 +109,11 @@ impl ResyncTarget {
             kind::WRITE | kind::FALLOCATE | kind::SETATTR => {
                 let at_end = |size: u64| op.offset == size;
                 let live = objects.get_or_open(op.object).ok();
+                if op.kind == kind::WRITE
+                    && let Some(file) = &live
+                {
+                    with_context("write", release_gap(objects, file, op.offset))?;
+                }
                 let appends = live.filter(|live| live.is_append_only());
                 // Writes to an append-only file go to its end, so clear the flag to write at any
                 // other offset.

@@ -3,7 +3,10 @@
 use super::{ResyncTarget, decode_body, is_tree_mismatch};
 use crate::apply::remote::{ApplyError, Incoming, with_context};
 use crate::id::Timestamp;
-use crate::objects::{Kind, Objects};
+use crate::objects::{Kind, Objects, OpenObject};
+use crate::sys::Sys;
+use rustix::fd::AsFd;
+use rustix::fs::{fstat, fstatfs};
 use rustix::io::Errno;
 
 impl ResyncTarget {
@@ -34,13 +37,13 @@ impl ResyncTarget {
         if objects.table.with_entry(op.object, |entry| entry.kind) != Some(Kind::File) {
             return Ok(());
         }
-        let stat = objects
-            .open_for_metadata(op.object)
-            .and_then(rustix::fs::fstat);
-        let old_size = with_context("reading file attributes", stat)?.st_size as u64;
+        let file = with_context("opening a file", objects.open_for_reading(op.object))?;
+        let stat = with_context("reading file attributes", fstat(&*file))?;
+        let old_size = stat.st_size as u64;
         let size = old_size.min(op.offset);
         holes.retain(|(from, to)| *from < size.min(*to));
-        if size == old_size && holes.is_empty() {
+        let must_truncate = size < old_size || objects.has_blocks_beyond_end(file.as_fd(), &stat);
+        if !must_truncate && holes.is_empty() {
             return Ok(());
         }
         self.clear_immutable_and_append_flags(objects, op.object)?;
@@ -55,7 +58,7 @@ impl ResyncTarget {
             nsec: 0,
         };
         objects.times.set_pending_mtime(op.object, outdated);
-        if size < old_size {
+        if must_truncate {
             snapshot(objects.snapshot_before_resize(&*file, old_size, size))?;
             with_context("truncate", objects.truncate(fd, size))?;
         }
@@ -67,4 +70,22 @@ impl ResyncTarget {
         }
         Ok(())
     }
+}
+
+/// Keeps the range between the end of `file` and `offset` unallocated, before the file grows over it.
+///
+/// A resync writes a sparse file from start to end. XFS preallocates beyond the end of a growing file,
+/// and would keep those blocks in what is a hole on the primary.
+pub(super) fn release_gap(objects: &Objects, file: &OpenObject, offset: u64) -> Sys<()> {
+    let size = fstat(file)?.st_size as u64;
+    if offset <= size || fstatfs(file)?.f_type != libc::XFS_SUPER_MAGIC {
+        return Ok(());
+    }
+    objects.snapshot_before_attribute_change(file)?;
+    let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    // A failure costs only space.
+    let _ = file
+        .writable_fd()
+        .and_then(|fd| objects.fallocate(fd, mode, size, offset - size));
+    Ok(())
 }
