@@ -110,12 +110,13 @@ pub enum SessionEnd {
 }
 
 impl SessionEnd {
-    /// Returns true if an operation failed for lack of space.
+    /// Returns true if an operation failed for lack of space. That includes the limit on hard
+    /// links, because outdated files and the snapshot also count against it.
     pub fn is_out_of_space(&self) -> bool {
         matches!(
             self,
             SessionEnd::Apply(ApplyError::System {
-                err: Errno::NOSPC | Errno::DQUOT,
+                err: Errno::NOSPC | Errno::DQUOT | Errno::MLINK,
                 ..
             })
         )

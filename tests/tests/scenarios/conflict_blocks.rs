@@ -345,8 +345,11 @@ fn snapshot_is_kept_while_a_retained_file_blocks_the_resync() {
             is_blocked,
         );
         site.assert_snapshot_is_kept();
-        let (copy, export) = site.export(0);
-        assert!(read(&export.join("db"))[..5000] == [2; 5000]);
+        // The file is labelled as mixed if the disk was too full to record that it is unchanged.
+        let is_exact = site.run_kept(&[])["kept"][0]["large_files"]["exact"] == 1;
+        let (copy, export) = site.export(usize::from(!is_exact));
+        let name = if is_exact { "db" } else { "db.mixed" };
+        assert!(read(&export.join(name))[..5000] == [2; 5000]);
         site.run_kept(&["remove", copy["id"].as_str().expect("an ID")]);
         site.pair.wait_in_sync();
         site.pair.stop_and_compare();

@@ -18,6 +18,10 @@ const MIXED: SlowSuite = SlowSuite {
     name: "hostile user on mixed file systems",
     files: &[],
 };
+const MANY_LINKS: SlowSuite = SlowSuite {
+    name: "maximum number of hard links",
+    files: &[],
+};
 const ACTIONS_PER_PHASE: u64 = 150;
 /// Whether allocated but unwritten space is a hole depends on the page cache.
 const IGNORE: Ignore = Ignore {
@@ -226,4 +230,42 @@ fn attributes_are_resized_regardless_of_their_layout_on_the_secondary() {
             pair.stop_and_compare();
         });
     }
+}
+
+/// Regression test: every resync failed to add the new name, and never removed the old one.
+#[test]
+fn file_with_the_maximum_number_of_links_is_renamed() {
+    if !MANY_LINKS.should_run() {
+        return;
+    }
+    run_scenario("hostile-links", 3 * LIMIT, |lab| {
+        let mut pair = Pair::create_on_small_disks(lab, ["ext4"; 2], 96);
+        let root = pair.mount_path();
+        File::create(root.join("old")).expect("create");
+        fs::create_dir(root.join("links")).expect("mkdir");
+        fs::create_dir(root.join("gone")).expect("mkdir");
+        fs::hard_link(root.join("old"), root.join("gone/link")).expect("link");
+        for number in 2..65_000 {
+            fs::hard_link(root.join("old"), root.join(format!("links/{number}"))).expect("link");
+        }
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
+        pair.primary()
+            .wait_for_event_since(0, "the first copy", 2 * LIMIT, |event| {
+                event.is_state("PRIM")
+            });
+        pair.flush_both_nodes();
+        pair.kill_secondary_and_wait_degraded();
+        fs::rename(root.join("old"), root.join("new")).expect("rename");
+        pair.restart_secondary();
+        let replica = pair.replica_path();
+        assert!(replica.join("new").exists() && !replica.join("old").exists());
+
+        // The old name is now inside a directory that the resync sets aside as a whole.
+        pair.kill_secondary_and_wait_degraded();
+        fs::rename(root.join("gone/link"), root.join("moved")).expect("rename");
+        fs::remove_dir(root.join("gone")).expect("rmdir");
+        pair.restart_secondary();
+        assert!(replica.join("moved").exists() && !replica.join("gone").exists());
+    });
 }

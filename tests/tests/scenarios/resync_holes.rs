@@ -54,12 +54,12 @@ fn resync_leaves_no_blocks_that_the_primary_lacks() {
             let create = |name| File::create(root.join(name)).expect("create");
             for name in ["same", "longer", "extended"] {
                 let file = create(name);
-                file.write_all_at(b"old", 0).expect("write");
+                file.write_all_at(&[1; 4096], 0).expect("write");
                 fallocate(file, FallocateFlags::KEEP_SIZE, 0, 16 << 20).expect("allocate");
             }
             pair.flush_both_nodes();
             pair.kill_secondary_and_wait_degraded();
-            fs::write(root.join("same"), "new").expect("write");
+            fs::write(root.join("same"), [2; 4096]).expect("write");
             fs::write(root.join("longer"), [1; 9000]).expect("write");
             create("extended").set_len(1 << 20).expect("truncate");
             let sparse = create("sparse");

@@ -1,6 +1,6 @@
 //! Applies the primary's attributes to an object during a resync.
 
-use super::trim::release_gap;
+use super::live::release_gap;
 use super::{ResyncTarget, decode_body};
 use crate::apply::remote::{ApplyError, Incoming, InvalidOperation, with_context};
 use crate::apply::{update_owner_and_mode, update_xattrs};

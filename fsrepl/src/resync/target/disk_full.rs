@@ -5,6 +5,8 @@
 //! error is therefore deferred until all directory listings have arrived. Until then, the secondary
 //! only sets aside (parks) the entries that the primary does not have, and trims files (`trim.rs`).
 //! The primary keeps its dirty regions, as after any interrupted resync.
+//!
+//! The same applies to `EMLINK`, because a file gets its new names before it loses the old ones.
 
 use super::{ResyncTarget, decode_body, id_of_entry, is_tree_mismatch};
 use crate::apply::remote::{ApplyError, Incoming, validate_name_in, with_context};
@@ -26,7 +28,7 @@ impl ResyncTarget {
             match apply_op(self) {
                 Err(ApplyError::System {
                     operation,
-                    err: err @ (Errno::NOSPC | Errno::DQUOT),
+                    err: err @ (Errno::NOSPC | Errno::DQUOT | Errno::MLINK),
                 }) => self.out_of_space = Some((operation, err)),
                 other => return other,
             }

@@ -6,7 +6,6 @@
 //! sync. Instead, its objects are durably marked as suspect and are sent again from the beginning.
 //! The primary closes the session if the same object is reported repeatedly.
 
-use super::trim::release_gap;
 use super::{ResyncTarget, decode_body, id_of_entry, stat_entry};
 use crate::apply::remote::{
     ApplyError, FlushSet, Incoming, apply_incoming_op, validate_name_in, with_context,
@@ -14,10 +13,11 @@ use crate::apply::remote::{
 use crate::id::ObjectId;
 use crate::inode_flags;
 use crate::objects::trees::open_file_or_dir;
-use crate::objects::{Kind, Objects};
+use crate::objects::{Kind, Objects, OpenObject};
 use crate::op::{Create, Name, Rename, kind};
+use crate::sys::Sys;
 use rustix::fd::AsFd;
-use rustix::fs::AtFlags;
+use rustix::fs::{AtFlags, fstat, fstatfs};
 use rustix::io::Errno;
 
 /// Returns true if `error` shows that the local tree differs from the one on which the operation
@@ -118,7 +118,7 @@ impl ResyncTarget {
                 // Writes to an append-only file go to its end, so clear the flag to write at any
                 // other offset.
                 if let Some(live) = appends
-                    && !rustix::fs::fstat(&*live).is_ok_and(|stat| at_end(stat.st_size as u64))
+                    && !fstat(&*live).is_ok_and(|stat| at_end(stat.st_size as u64))
                 {
                     self.clear_immutable_and_append_flags(objects, op.object)?;
                 }
@@ -306,4 +306,22 @@ fn is_not_empty_error(error: &ApplyError) -> bool {
             ..
         }
     )
+}
+
+/// Keeps the range between the end of `file` and `offset` unallocated, before the file grows over it.
+///
+/// A resync writes a sparse file from start to end. XFS preallocates beyond the end of a growing file,
+/// and would keep those blocks in what is a hole on the primary.
+pub(super) fn release_gap(objects: &Objects, file: &OpenObject, offset: u64) -> Sys<()> {
+    let size = fstat(file)?.st_size as u64;
+    if offset <= size || fstatfs(file)?.f_type != libc::XFS_SUPER_MAGIC {
+        return Ok(());
+    }
+    objects.snapshot_before_attribute_change(file)?;
+    let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+    // A failure costs only space.
+    let _ = file
+        .writable_fd()
+        .and_then(|fd| objects.fallocate(fd, mode, size, offset - size));
+    Ok(())
 }

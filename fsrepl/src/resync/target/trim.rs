@@ -3,10 +3,9 @@
 use super::{ResyncTarget, decode_body, is_tree_mismatch};
 use crate::apply::remote::{ApplyError, Incoming, with_context};
 use crate::id::Timestamp;
-use crate::objects::{Kind, Objects, OpenObject};
-use crate::sys::Sys;
+use crate::objects::{Kind, Objects};
 use rustix::fd::AsFd;
-use rustix::fs::{fstat, fstatfs};
+use rustix::fs::fstat;
 use rustix::io::Errno;
 
 impl ResyncTarget {
@@ -70,22 +69,4 @@ impl ResyncTarget {
         }
         Ok(())
     }
-}
-
-/// Keeps the range between the end of `file` and `offset` unallocated, before the file grows over it.
-///
-/// A resync writes a sparse file from start to end. XFS preallocates beyond the end of a growing file,
-/// and would keep those blocks in what is a hole on the primary.
-pub(super) fn release_gap(objects: &Objects, file: &OpenObject, offset: u64) -> Sys<()> {
-    let size = fstat(file)?.st_size as u64;
-    if offset <= size || fstatfs(file)?.f_type != libc::XFS_SUPER_MAGIC {
-        return Ok(());
-    }
-    objects.snapshot_before_attribute_change(file)?;
-    let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-    // A failure costs only space.
-    let _ = file
-        .writable_fd()
-        .and_then(|fd| objects.fallocate(fd, mode, size, offset - size));
-    Ok(())
 }

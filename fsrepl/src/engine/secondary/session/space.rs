@@ -8,7 +8,7 @@ use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::engine::rollback;
 use crate::free_space::is_file_system_full;
 use crate::image_copy::SpaceDemand;
-use crate::limits::RESYNC_SPACE_MAX_AGE;
+use crate::limits::{RESYNC_SPACE_MARGIN, RESYNC_SPACE_MAX_AGE};
 use crate::replica::secondary::{Session, SessionEnd, SessionObserver};
 use crate::resync::space::{ResyncStep, Space, check_fit, measure_capacity, measure_tree};
 use crate::{conflict_copy, snapshot};
@@ -164,9 +164,10 @@ impl Secondary {
             *needed = needed.saturating_add(sizes[directory.index]);
             // With a snapshot, the resync can safely find out how many blocks really differ.
             if shortage.snapshot_failure.is_some() {
-                needed.bytes = needed
-                    .bytes
-                    .saturating_add(demands[directory.index].max_bytes());
+                // The space that the copies must leave free also serves as the minimum margin.
+                let demand = demands[directory.index].max_bytes();
+                let extra = demand.saturating_sub(*RESYNC_SPACE_MARGIN.start());
+                needed.bytes = needed.bytes.saturating_add(extra);
             }
             *reusable = reusable.saturating_add(reclaimable[directory.index]);
         }
