@@ -406,6 +406,8 @@ pub const CONFLICT_COPY_MAX_PASSES: usize = 8;
 ///
 /// The other node has no redundancy during the copy, which takes a few minutes at 200 MB/s.
 pub const CONFLICT_COPY_MAX_FULL_BYTES: u64 = 32 << 30;
+/// The number of levels for which a walk keeps directories open. It reopens deeper ones.
+pub const WALK_OPEN_DIRECTORIES: usize = 32;
 /// Buffer size in bytes for copies that the kernel cannot perform itself.
 pub const CONFLICT_COPY_CHUNK: usize = 1 << 20;
 /// Maximum conflict copies of one volume that are kept exact. Each adds a write to a block's first

@@ -4,6 +4,7 @@
 mod copy_before_write;
 pub mod credentials;
 mod ctime_check;
+pub mod cursor;
 mod entry;
 mod excluded_names;
 mod fd_cache;

@@ -1,6 +1,7 @@
 //! Helpers for locating, listing and recursively removing directories.
 
 use super::Kind;
+use super::cursor::DirCursor;
 use crate::inode_flags::{self, retry_with_immutable_and_append_cleared};
 use crate::sys::Sys;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -10,7 +11,6 @@ use std::ffi::{CStr, CString, OsStr};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 const DIRECTORY: OFlags = OFlags::RDONLY
@@ -21,6 +21,17 @@ const DIRECTORY: OFlags = OFlags::RDONLY
 /// Opens the directory `name` in `dir` without following symlinks.
 pub fn open_directory(dir: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
     rustix::fs::openat(dir, name, DIRECTORY, Mode::empty())
+}
+
+/// Opens an entry of any type with `O_PATH`, which neither follows a link nor activates a device.
+pub fn open_entry(dir: impl AsFd, name: impl rustix::path::Arg) -> Sys<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let name = name.into_c_str()?;
+    // Without `O_DIRECTORY`, an automount point would appear as an empty directory.
+    match rustix::fs::openat(&dir, &*name, flags | OFlags::DIRECTORY, Mode::empty()) {
+        Err(Errno::NOTDIR) => rustix::fs::openat(&dir, &*name, flags, Mode::empty()),
+        other => other,
+    }
 }
 
 /// Returns the parent directory of `dir` and the name of `dir` in it. The path in `/proc/self/fd`
@@ -64,39 +75,98 @@ pub fn list_names(dir: impl AsFd) -> Sys<Vec<CString>> {
     Ok(names)
 }
 
+/// A step of a [`TreeWalk`].
+pub enum WalkStep {
+    /// The name of an entry in the current directory.
+    Entry(CString),
+    /// A subdirectory whose entries have all been visited.
+    Left(OwnedFd),
+}
+
+/// A depth-first walk without recursion. It holds a bounded number of descriptors, one path, and
+/// the unvisited names of the directories on that path.
+pub struct TreeWalk {
+    cursor: DirCursor,
+    unvisited: Vec<Vec<CString>>,
+    path: PathBuf,
+    /// True if `path` refers to an entry of the current directory, and not to that directory.
+    is_at_entry: bool,
+}
+
+impl TreeWalk {
+    pub fn new(tree: BorrowedFd<'_>) -> Sys<TreeWalk> {
+        Ok(TreeWalk {
+            cursor: DirCursor::new(tree)?,
+            unvisited: vec![list_names(tree)?],
+            path: PathBuf::new(),
+            is_at_entry: false,
+        })
+    }
+
+    /// Returns the position of the directory that contains the object of the last step.
+    pub fn cursor(&self) -> &DirCursor {
+        &self.cursor
+    }
+
+    /// Returns the relative path of the object of the last step.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the next step, or `None` at the end. Fails like [`DirCursor::ascend`].
+    pub fn advance(&mut self) -> Sys<Option<WalkStep>> {
+        if std::mem::replace(&mut self.is_at_entry, true) {
+            self.path.pop();
+        }
+        if let Some(name) = self.unvisited.last_mut().and_then(Vec::pop) {
+            self.path.push(OsStr::from_bytes(name.as_bytes()));
+            return Ok(Some(WalkStep::Entry(name)));
+        }
+        self.unvisited.pop();
+        if self.unvisited.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(WalkStep::Left(self.cursor.ascend()?)))
+    }
+
+    /// Continues with the entries of `dir`, which is the entry of the last step.
+    pub fn enter(&mut self, dir: OwnedFd) -> Sys<()> {
+        self.unvisited.push(list_names(&dir)?);
+        self.is_at_entry = false;
+        self.cursor.descend(dir)
+    }
+}
+
 /// Calls `visit` with the parent directory, name and relative path of every entry. `visit` returns
 /// true if the entry is a directory to descend into.
 pub fn walk_tree(
     tree: BorrowedFd<'_>,
     mut visit: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>,
 ) -> io::Result<()> {
-    let mut open = vec![(Rc::new(rustix::io::dup(tree)?), PathBuf::new())];
-    let mut pending: Vec<(Rc<OwnedFd>, CString, PathBuf)> = Vec::new();
-    loop {
-        if let Some((dir, path)) = open.pop() {
-            for name in list_names((*dir).as_fd())? {
-                let path = path.join(OsStr::from_bytes(name.as_bytes()));
-                pending.push((dir.clone(), name, path));
-            }
-        }
-        let Some((dir, name, path)) = pending.pop() else {
-            return Ok(());
-        };
-        if visit((*dir).as_fd(), &name, &path)? {
-            open.push((Rc::new(open_directory((*dir).as_fd(), &name)?), path));
+    let mut walk = TreeWalk::new(tree)?;
+    while let Some(step) = walk.advance()? {
+        if let WalkStep::Entry(name) = step
+            && visit(walk.cursor.dir(), &name, &walk.path)?
+        {
+            walk.enter(open_directory(walk.cursor.dir(), &name)?)?;
         }
     }
+    Ok(())
 }
 
 /// Removes `name` and everything below it. Returns early, with success, if `stop` is set. The walk
 /// is iterative, because a deep tree could overflow the stack.
 pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> {
-    let mut stack = vec![(Rc::new(rustix::io::dup(parent)?), name.to_owned())];
-    while let Some((dir, name)) = stack.last() {
+    let mut cursor = DirCursor::new(parent)?;
+    let mut stack = vec![(0, name.to_owned())];
+    while let Some((depth, name)) = stack.last() {
         if stop.load(Relaxed) {
             return Ok(());
         }
-        let dir: &OwnedFd = dir;
+        if cursor.depth() > *depth {
+            cursor.ascend()?;
+        }
+        let dir = cursor.dir();
         let is_directory = match force_unlink(dir, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => false,
             Err(Errno::ISDIR) => true,
@@ -106,14 +176,15 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
             match force_unlink(dir, name, AtFlags::REMOVEDIR) {
                 Ok(()) | Err(Errno::NOENT) => {}
                 Err(Errno::NOTEMPTY | Errno::EXIST) => {
-                    let inner = Rc::new(open_directory(dir, name)?);
+                    let inner = open_directory(dir, name)?;
                     // The directory is removed with its content, so its flags are not restored.
                     inode_flags::set_flags(
                         inner.as_fd(),
                         inode_flags::get_flags(inner.as_fd()).unwrap_or(0) & !inode_flags::LOCKING,
                     );
-                    for child in list_names(&inner)? {
-                        stack.push((inner.clone(), child));
+                    cursor.descend(inner)?;
+                    for child in list_names(cursor.dir())? {
+                        stack.push((cursor.depth(), child));
                     }
                     continue;
                 }
@@ -126,11 +197,11 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
     Ok(())
 }
 
-fn force_unlink(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> Sys<()> {
+fn force_unlink(dir: BorrowedFd<'_>, name: &CStr, flags: AtFlags) -> Sys<()> {
     crate::faults::inject_disk_fault_at("remove")?;
     match rustix::fs::unlinkat(dir, name, flags) {
         Err(Errno::PERM) => {
-            let object = open_file_or_dir(dir.as_fd(), name)?;
+            let object = open_file_or_dir(dir, name)?;
             let fds: Vec<BorrowedFd<'_>> = object.iter().map(AsFd::as_fd).collect();
             retry_with_immutable_and_append_cleared(&fds, || rustix::fs::unlinkat(dir, name, flags))
         }
