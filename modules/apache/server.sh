@@ -11,7 +11,7 @@ if ! command -v apache2 > /dev/null 2>&1; then
     PROGRAM=httpd
 fi
 # Debian's configuration refers to variables that this file defines.
-if [ -r /etc/apache2/envvars ]; then
+if is_root_controlled /etc/apache2/envvars; then
     # The file reads variables that may be unset.
     set +u
     # shellcheck disable=SC1091 # installed by Debian's apache2 package
@@ -20,6 +20,7 @@ if [ -r /etc/apache2/envvars ]; then
 fi
 
 test_configuration() {
+    [ ! -e /etc/apache2/envvars ] || require_root_controlled /etc/apache2/envvars
     if [ -n "${APACHE_RUN_DIR:-}" ]; then
         mkdir -p "$APACHE_RUN_DIR"
         # This directory is in /run/lock, which is world-writable.

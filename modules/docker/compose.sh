@@ -11,6 +11,18 @@ compose() {
         docker-compose "$@"
     fi
 }
+
+# Must precede `compose`, which runs as root.
+check_project_files() {
+    require_root_controlled "$COMPOSE_FILE_OF_MODULE"
+    # Compose also reads the .env file in the same directory.
+    compose_directory=$(dirname "$COMPOSE_FILE_OF_MODULE")
+    only_root_can_write "$compose_directory/" || fail "users other than root can create a .env file in $compose_directory, which controls commands that run as root: move the project to a directory that only root can write"
+    if [ -e "$compose_directory/.env" ] || [ -L "$compose_directory/.env" ]; then
+        require_root_controlled "$compose_directory/.env"
+    fi
+}
+
 # compose_ids [SECONDS]
 compose_ids() { timeout -k 1 "${1:-$CHECK_SECONDS}" docker ps --all --quiet --filter "label=com.docker.compose.project=$CONTAINER"; }
 
@@ -31,11 +43,7 @@ compose_progress() {
 start_compose() {
     [ -r "$COMPOSE_FILE_OF_MODULE" ] || fail "cannot read $COMPOSE_FILE_OF_MODULE: correct COMPOSE_FILE_OF_MODULE"
     prepare_run_directory
-    require_root_controlled "$COMPOSE_FILE_OF_MODULE"
-    # Compose also reads the .env file in the same directory.
-    compose_directory=$(dirname "$COMPOSE_FILE_OF_MODULE")
-    only_root_can_write "$compose_directory/" || fail "users other than root can create a .env file in $compose_directory, which controls commands that run as root: move the project to a directory that only root can write"
-    [ ! -e "$compose_directory/.env" ] || require_root_controlled "$compose_directory/.env"
+    check_project_files
     compose up --no-start > /dev/null || fail "docker compose failed to create the containers (see above): check that every image is on this node"
     compose_found=$(compose_ids 20) || fail_engine_unresponsive
     [ -n "$compose_found" ] || fail "Compose created no container for project $CONTAINER: the name (CONTAINER) may contain only lower-case letters, digits, - and _"
@@ -59,6 +67,13 @@ stop_compose() {
         # Bypasses Compose, because its file may be in a directory that is no longer accessible.
         # shellcheck disable=SC2086 # one argument per container ID
         docker kill $compose_found > /dev/null 2>&1 || :
+        # shellcheck disable=SC2086 # one argument per container ID
+        docker rm --force $compose_found > /dev/null || fail "docker failed to remove the containers: they may still be running"
+    elif ! compose_problem=$(check_project_files 2>&1); then
+        # A refusal would let the owner of the file prevent a swap.
+        warn "stopping project $CONTAINER without Compose: ${compose_problem#ERROR: }"
+        # shellcheck disable=SC2086 # one argument per container ID
+        docker stop --time "$STOP_SECONDS" $compose_found > /dev/null || fail "docker stop failed (see above)"
         # shellcheck disable=SC2086 # one argument per container ID
         docker rm --force $compose_found > /dev/null || fail "docker failed to remove the containers: they may still be running"
     else

@@ -46,8 +46,8 @@ run_query() {
         return 1
     }
     (
-        ISC_USER=$(read_variable "$FB_PASSWORD_FILE" ISC_USER)
-        ISC_PASSWORD=$(read_variable "$FB_PASSWORD_FILE" ISC_PASSWORD)
+        ISC_USER=$(read_variable "$FB_USER" "$FB_PASSWORD_FILE" ISC_USER)
+        ISC_PASSWORD=$(read_variable "$FB_USER" "$FB_PASSWORD_FILE" ISC_PASSWORD)
         export ISC_USER ISC_PASSWORD
         # The client writes to the server's lock directory, so it must not run as root.
         printf 'SET HEADING OFF;\n%s;\n' "$2" | run_with_timeout "$CHECK_SECONDS" "$FB_USER" "$fb_isql" -bail -quiet "localhost/$FB_PORT:$1" 2>&1

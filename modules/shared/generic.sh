@@ -76,6 +76,9 @@ start_application() {
         print_line "starting $UNIT_USED"
         start_unit "$UNIT_USED"
     else
+        # The command is shell code, so only a literal program can be checked.
+        app_program=${APP_COMMAND%%[[:space:]]*}
+        case $app_program in *[\$\`\"\'\\*?~\;\<\>]*) ;; *) check_program_of "$APP_USER" "$app_program" ;; esac
         print_line "starting: $APP_COMMAND"
         launch application "$APP_USER" sh -c "exec $APP_COMMAND"
     fi

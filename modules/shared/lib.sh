@@ -15,6 +15,7 @@
 # - Identify a process by its owner and executable (`filter_servers`).
 # - As root, write only to root's directories (`prepare_run_directory`), and never follow that
 #   user's symlinks (`remove_safely`).
+# - Check a configured program or settings file before root uses it (`require_root_controlled`).
 # - Parse files instead of sourcing them (`read_variable`).
 # shellcheck shell=sh
 set -u
@@ -195,6 +196,7 @@ prepare_run_directory() {
     fi
     log_directory=$(dirname "$APP_LOG")
     mkdir -p -- "$APP_RUN" "$log_directory" || fail "cannot create $APP_RUN and $log_directory"
+    require_root_controlled "$APP_RUN"
     if [ -L "$APP_LOG" ] || ! only_root_can_write "$log_directory"; then
         fail "unsafe log file: users other than root can write to $log_directory, or $APP_LOG is a symlink. Set APP_LOG to a file in a directory that only root can write"
     fi
@@ -203,17 +205,64 @@ prepare_run_directory() {
 # only_root_can_write PATH...: succeeds if no other user can write to any of the paths.
 only_root_can_write() { [ -z "$(find "$@" -maxdepth 0 \( ! -user "$(id -u)" -o ! -type l -perm /022 \) -print 2>&1)" ]; }
 
-# require_root_controlled FILE: fails if a user other than root can modify or replace FILE. Use it
-# for files that control commands that run as root.
-require_root_controlled() {
-    for trusted_path in "$1" "$(real_path "$1")"; do
-        while [ -n "$trusted_path" ]; do
-            # In a sticky directory such as /tmp, other users cannot replace root's files.
-            { [ -d "$trusted_path" ] && [ -O "$trusted_path" ] && [ -k "$trusted_path" ]; } || only_root_can_write "$trusted_path" ||
-                fail "$1 controls commands that run as root, but users other than root can write $trusted_path. Run: chown root $trusted_path; chmod go-w $trusted_path"
-            trusted_path=${trusted_path%/*}
-        done
+# find_uncontrolled PATH: prints the first object on the way to PATH that is missing or that a user
+# other than root can change, including symlinks and their targets. If nothing is printed, only root
+# can change the result, so PATH can safely be used afterwards.
+find_uncontrolled() (
+    case $1 in /*) rest=$1/ ;; *) rest=$PWD/$1/ ;; esac
+    resolved=
+    links=0
+    set -- /
+    while [ -n "$rest" ]; do
+        name=${rest%%/*}
+        rest=${rest#*/}
+        [ -n "$name" ] || continue
+        set -- "$@" "$resolved/$name"
+        if [ -L "$resolved/$name" ] && [ "$links" -lt 40 ]; then
+            links=$((links + 1))
+            rest=$(readlink -n -- "$resolved/$name" && echo /)$rest
+            case $rest in /*) resolved= ;; esac
+        else
+            resolved=$resolved/$name
+        fi
     done
+    # In a sticky directory such as /tmp, other users cannot replace root's files. The mode of PATH
+    # itself is checked below.
+    found=$(find "$@" -maxdepth 0 \( ! -user 0 ! -user "$(id -u)" -o -type d -perm /022 ! -perm -1000 \) -print -quit 2> /dev/null) ||
+        found=${found:-$resolved}
+    if [ -z "$found" ]; then
+        case $(LC_ALL=C ls -ldn -- "${resolved:-/}" 2> /dev/null) in
+            [-d]????-??-*) ;;
+            # Some installers make programs writable for root's group. An ACL would add a `+`.
+            -rwxrwx?-?[\ .]*) [ "$(stat -c %g -- "$resolved")" = 0 ] || found=$resolved ;;
+            *) found=${resolved:-/} ;;
+        esac
+    fi
+    printf '%s' "$found"
+)
+
+# is_root_controlled PATH: succeeds if PATH is a regular file or a directory that only root can
+# modify or replace. Otherwise, `uncontrolled` is the object at fault.
+is_root_controlled() { uncontrolled=$(find_uncontrolled "$1") && [ -z "$uncontrolled" ]; }
+
+# require_root_controlled PATH...: fails unless is_root_controlled accepts each path. Use it for
+# programs that run as root, and for the files that control them.
+require_root_controlled() {
+    for trusted_path; do
+        [ -f "$trusted_path" ] || [ -d "$trusted_path" ] || fail "cannot use $trusted_path: it is missing, or neither a regular file nor a directory. Create it, or correct module.toml"
+        is_root_controlled "$trusted_path" ||
+            fail "$trusted_path controls commands that run as root, but users other than root can write $uncontrolled. Move it to a directory of root, or run: chown -h root $uncontrolled; chmod go-w $uncontrolled"
+    done
+}
+
+# read_file_for USER FILE: prints up to 1 MiB of FILE. Unless only root controls FILE, it is read as
+# USER, with a time limit.
+read_file_for() {
+    if is_root_controlled "$2"; then
+        head -c 1048576 -- "$2"
+    else
+        run_with_timeout 5 "$1" head -c 1048576 -- "$2"
+    fi
 }
 
 # remove_safely PATH: removes PATH recursively as root, unless a parent directory is a symlink,
@@ -243,10 +292,10 @@ remove_safely() {
     )
 }
 
-# read_variable FILE NAME: prints the value of the last NAME=value line, with shell quoting removed.
-# The file is parsed, not executed.
+# read_variable USER FILE NAME: prints the value of the last NAME=value line, with shell quoting
+# removed. The file is read with `read_file_for` and parsed, not executed.
 read_variable() {
-    sed -n "s/^[[:space:]]*$2=\(.*[^[:space:]]\)[[:space:]]*\$/\1/p" "$1" |
+    read_file_for "$1" "$2" | sed -n "s/^[[:space:]]*$3=\(.*[^[:space:]]\)[[:space:]]*\$/\1/p" |
         sed -e '$!d' -e "/^'/{s/^'\(.*\)'\$/\1/;b" -e '}' -e '/^"/{s/^"\(.*\)"$/\1/;s/\\\([$`"\\]\)/\1/g;b' -e '}' -e 's/\\\(.\)/\1/g'
 }
 
@@ -436,6 +485,12 @@ kill_and_wait() {
     done
 }
 
+# check_program_of USER PROGRAM: fails if USER is root and another user controls PROGRAM. A name
+# without a directory is found through root's PATH, which is trusted.
+check_program_of() {
+    case $2 in */*) [ "$(id -u "$1")" != 0 ] || require_root_controlled "$2" ;; esac
+}
+
 # launch NAME USER COMMAND...: starts a server in the background in a new session. Under systemd it
 # also gets its own control group, so that it is not terminated with the caller. Pass `root` as USER
 # if the server drops privileges itself.
@@ -443,6 +498,7 @@ launch() {
     launch_name=$1
     launch_user=$2
     shift 2
+    check_program_of "$launch_user" "$1"
     prepare_run_directory
     if [ -e "$APP_LOG" ] && [ "$(stat -c %s "$APP_LOG")" -gt 67108864 ]; then
         mv -f "$APP_LOG" "$APP_LOG.1"

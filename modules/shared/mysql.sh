@@ -76,6 +76,9 @@ find_server() {
 # shellcheck disable=SC2086
 processes() { servers_in_directory "$my_real_data" "$MYSQL_USER" $PROCESS_NAMES "$(basename "$(real_path "$my_server")")" | sort -u; }
 
+# Must precede run_client. The clients run as root, and an option file can make them load a plugin.
+check_clients() { require_root_controlled "$my_client" "$my_admin" ${MYSQL_LOGIN:+"$MYSQL_LOGIN"}; }
+
 # run_client PROGRAM ARGUMENTS...: connects through the socket as root, or with the credentials in
 # the [client] section of the file MYSQL_LOGIN.
 run_client() {
@@ -257,6 +260,7 @@ check_settings() {
 
 start_server() {
     find_server
+    check_clients
     # shellcheck disable=SC2086
     disable_units $UNITS
     # The server would inherit a socket unit's listener instead of creating the socket file that
@@ -318,6 +322,7 @@ stop_and_report() {
 
 check_sql() {
     find_server
+    check_clients
     my_query=${CHECK_QUERY:-SELECT 1}
     my_output=$(run_query "$my_query" 2>&1)
     case $? in

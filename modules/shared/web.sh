@@ -61,6 +61,7 @@ start_server() {
     find_server
     # shellcheck disable=SC2086 # the setting is a space-separated list
     disable_units $UNITS
+    [ -z "$WEB_CONFIG" ] || require_root_controlled "$WEB_CONFIG"
     test_configuration || fail "$PRODUCT does not accept its configuration (see above) and was not started: correct the configuration"
     if [ -n "$(master)" ]; then
         print_line "$PRODUCT is already running"

@@ -35,8 +35,8 @@ run_query() {
         return 1
     }
     (
-        SQLCMDUSER=$(read_variable "$MSSQL_LOGIN" LOGIN)
-        SQLCMDPASSWORD=$(read_variable "$MSSQL_LOGIN" PASSWORD)
+        SQLCMDUSER=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" LOGIN)
+        SQLCMDPASSWORD=$(read_variable "$MSSQL_USER" "$MSSQL_LOGIN" PASSWORD)
         export SQLCMDUSER SQLCMDPASSWORD
         # -C trusts the server's certificate. The connection uses this node's loopback interface.
         run_with_timeout "$CHECK_SECONDS" "$MSSQL_USER" "$sqlcmd" -C -S "$MSSQL_ADDRESS" -l "$CHECK_SECONDS" -t "$CHECK_SECONDS" -b -h -1 -W -Q "SET NOCOUNT ON; $1" 2>&1

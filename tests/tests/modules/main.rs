@@ -17,6 +17,7 @@ mod postgresql;
 mod rig;
 mod samba;
 mod stubs;
+mod trust;
 mod web;
 
 use std::time::Duration;

@@ -184,6 +184,29 @@ fn docker_compose_project_lifecycle() {
     });
 }
 
+/// Regression test: only `start` checked the files that Compose reads.
+#[test]
+fn compose_project_with_the_env_file_of_another_user_is_stopped_without_compose() {
+    run_with_stubs("module-docker-env", "docker", |mut rig| {
+        set_up_docker(&mut rig);
+        let [file, env] = ["compose.yaml", ".env"].map(|name| rig.host.dir.join(name));
+        fs::write(&file, "services: {}\n").unwrap();
+        fs::write(&env, "").unwrap();
+        rig.set_variable("COMPOSE_FILE_OF_MODULE", path_as_str(&file));
+        rig.run_script("start").assert_success();
+        std::os::unix::fs::chown(&env, Some(7), None).unwrap();
+        rig.take_stub_call_log();
+        rig.run_script("stop").assert_success();
+        rig.run_script("stop").assert_contains("is not running");
+        rig.run_script("start").assert_failure();
+        let calls = rig.take_stub_call_log();
+        assert!(
+            calls.contains("docker stop") && !calls.contains("--file"),
+            "{calls}"
+        );
+    });
+}
+
 /// A SQL*Plus stub. An instance is a process that is named like PMON.
 const SQLPLUS: &str = r#"
 text=$(cat)
