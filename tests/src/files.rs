@@ -73,6 +73,19 @@ pub fn create_varied_tree(root: &Path) {
     );
 }
 
+/// Like [`create_varied_tree`], with attributes that a copy must apply in the right order.
+pub fn create_tree_with_default_acls(root: &Path) {
+    create_varied_tree(root);
+    let script = "cd \"$0\"; setfacl -m d:u:7:rwx . deep; setfacl -m u:8:r fifo; chmod g+s deep
+        ln deep/er/file deep/link; mkdir lost+found; touch lost+found/file
+        setfattr -h -n trusted.key -v value symlink; chown 7:8 big; chmod 6755 big
+        setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 big";
+    run_checked(
+        "sh",
+        ["-ec".into(), script.into(), root.as_os_str().to_owned()],
+    );
+}
+
 /// Creates a file of `size` bytes that has data only in its first 4 KiB and in its middle.
 fn create_sparse_file(path: &Path, size: u64) {
     let file = fs::File::create(path).expect("create a file");

@@ -174,9 +174,12 @@ fn to_volume(args: &VolumeCreateArgs) -> NewVolume {
             size: args.size,
             filesystem: select_filesystem(args.filesystem, mount.as_deref()),
             mount,
+            mount_options: copy_from
+                .as_deref()
+                .map(fsrepl::engine::volume::list_mount_restrictions)
+                .unwrap_or_default(),
             thin: args.thin,
             copy_from,
-            ..VolumeOptions::default()
         },
     }
 }

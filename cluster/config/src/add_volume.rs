@@ -101,11 +101,14 @@ fn build_table(volume: &NewVolume) -> Table {
     let options = &volume.options;
     let path = |path: &Option<PathBuf>| Some(value(path.as_ref()?.display().to_string()));
     let filesystem = options.filesystem.map(|kind| value(kind.to_string()));
+    let mount_options =
+        Some(Array::from_iter(&options.mount_options)).filter(|list| !list.is_empty());
     let entries = [
         ("name", Some(value(&volume.name))),
         ("size", Some(value(format_exact_size(options.size)))),
         ("filesystem", filesystem),
         ("mount", path(&options.mount)),
+        ("mount_options", mount_options.map(value)),
         ("thin", options.thin.then(|| value(true))),
         ("copy_from", path(&options.copy_from)),
         ("directory", path(&volume.directory)),

@@ -447,6 +447,25 @@ fn check_volume(module: &Module, replicate: &ReplicateConfig, findings: &mut Con
             findings.add(Severity::Warning, text, "move them away");
         }
     }
+    if let Some(source) = volume
+        .copy_from
+        .as_ref()
+        .filter(|_| replicate.is_image_missing())
+    {
+        let mut dropped = fsrepl::engine::volume::list_mount_restrictions(source);
+        // The opposite option, such as `exec`, shows that the change is deliberate.
+        dropped.retain(|restriction| {
+            let mut options = volume.mount_options.iter().flat_map(|list| list.split(','));
+            !options.any(|option| {
+                option.trim_start_matches("no") == restriction.trim_start_matches("no")
+            })
+        });
+        if !dropped.is_empty() {
+            let (source, dropped) = (source.display(), dropped.join(", "));
+            let text = format!("{source} is mounted with {dropped}, but volume {name} is not");
+            findings.add(Severity::Warning, text, "add these to `mount_options`");
+        }
+    }
     if let Some(size) = replicate
         .read_image_size()
         .filter(|size| *size < volume.size)

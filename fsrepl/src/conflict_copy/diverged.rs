@@ -4,22 +4,20 @@
 //! If that is too large, only the objects that changed since the pair was last in sync are copied,
 //! at their current paths.
 
-use super::copy::{self, CopyError, list_names};
+use super::copy::{self, Choice};
 use super::image::find_dirty_ranges;
 use super::unrelated::measure_tree;
-use super::{Budget, CopyBuilder, Manifest, Provenance};
+use super::{Budget, CopyBuilder, Manifest, Provenance, format_tree_path};
 use crate::activity_log::{Aspect, DirtySet};
-use crate::apply::{Exclude, META_DIR};
+use crate::apply::Exclude;
 use crate::limits::{CONFLICT_COPY_MAX_FULL_BYTES, MAX_MANIFEST_DIRECTORIES};
 use crate::objects::image::stat_image;
 use crate::objects::{Kind, Objects, credentials};
 use crate::sys::Sys;
 use rustc_hash::FxHashSet;
-use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, statat};
-use rustix::io::Errno;
-use std::ffi::{CStr, CString};
+use rustix::fd::{AsFd, OwnedFd};
 use std::io;
+use std::path::Path;
 
 /// The objects to copy. They are identified by inode number, which is available during a tree walk.
 #[derive(Default)]
@@ -114,7 +112,6 @@ fn build_copy(
         Some(id) => CopyBuilder::begin_with_id(meta_dir, id, budget)?,
         None => CopyBuilder::begin(meta_dir, provenance.generation, budget)?,
     };
-    copy::copy_attributes(objects.root(), builder.destination_dir())?;
     builder.defer_image(objects)?;
     let copied =
         copy_changed_objects(objects, inodes, exclude, &mut builder).and_then(|renamed_in| {
@@ -129,47 +126,80 @@ fn build_copy(
     match copied {
         Ok(renamed_in) => builder.finish(provenance, renamed_in, is_complete_copy_of_directory),
         Err(err) => {
+            let err = if builder.budget.is_exceeded() {
+                let limit = builder.budget.limit;
+                let reason = format!("the conflict copy would need more than {limit} bytes");
+                io::Error::new(io::ErrorKind::StorageFull, reason)
+            } else {
+                err.into()
+            };
             builder.abort()?;
-            Err(match err {
-                CopyError::Budget(_) => io::Error::new(io::ErrorKind::StorageFull, err.to_string()),
-                CopyError::System(err) => err.into(),
-            })
+            Err(err)
         }
     }
 }
 
+/// The entries of a directory that are copied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Dirty,
+    DirtyAndNew,
+    All,
+}
+
+/// Copies `inodes`, or everything, and returns the paths of the directories whose entries changed.
+/// Walks the whole tree, because the current path of an object is not recorded anywhere else.
 fn copy_changed_objects(
     objects: &Objects,
     inodes: Option<DirtyInodes>,
     exclude: &Exclude,
     builder: &mut CopyBuilder,
-) -> Result<Vec<String>, CopyError> {
-    let root = objects.root();
-    let Some(inodes) = inodes else {
-        for name in list_names(root)? {
-            if name.as_bytes() != META_DIR.as_bytes() {
-                copy::copy_tree(
-                    root,
-                    &name,
-                    rustix::io::dup(builder.destination_dir())?.as_fd(),
-                    exclude,
-                    &mut builder.budget,
-                )?;
-            }
-        }
-        return Ok(Vec::new());
-    };
-    if inodes.objects.is_empty() && inodes.directories.is_empty() {
-        return Ok(Vec::new());
+) -> Sys<Vec<String>> {
+    let is_whole = inodes.is_none();
+    let inodes = inodes.unwrap_or_default();
+    let mut renamed_in = Vec::new();
+    if !is_whole && inodes.objects.is_empty() && inodes.directories.is_empty() {
+        return Ok(renamed_in);
     }
-    let mut walk = Walk {
-        objects,
-        exclude,
-        inodes,
-        renamed_in: Vec::new(),
+    let mut enter_directory = |inode: u64, path: &Path, is_whole: bool| {
+        if is_whole {
+            return Scope::All;
+        }
+        if !inodes.directories.contains(&inode) {
+            return Scope::Dirty;
+        }
+        if renamed_in.len() < MAX_MANIFEST_DIRECTORIES {
+            renamed_in.push(format_tree_path(path));
+        }
+        Scope::DirtyAndNew
     };
-    walk.copy_dirty_objects(builder)?;
-    Ok(walk.renamed_in)
+    // Check that the object can be opened too: after a crash, the object table can map a reused
+    // inode number to a deleted object.
+    let is_known = |inode| {
+        let id = objects.table.find_by_inode(inode);
+        id.is_some_and(|id| objects.open_for_metadata(id).is_ok())
+    };
+    let root_inode = rustix::fs::fstat(objects.root())?.st_ino;
+    // The scope of each directory on the current path.
+    let mut scopes = vec![enter_directory(root_inode, Path::new(""), is_whole)];
+    builder.copy_chosen(objects.root(), |parent, original| {
+        scopes.truncate(parent.depth() + 1);
+        let (scope, inode) = (scopes[parent.depth()], original.stat.st_ino);
+        let is_whole = scope == Scope::All || (scope == Scope::DirtyAndNew && !is_known(inode));
+        let name = original.path.file_name().unwrap_or_default();
+        if is_whole && exclude.is_entry_excluded(parent.dir(), name) {
+            return Choice::Skip;
+        }
+        if original.kind() == Kind::Directory {
+            scopes.push(enter_directory(inode, original.path, is_whole));
+        }
+        if is_whole || inodes.objects.contains(&inode) {
+            Choice::Copy
+        } else {
+            Choice::Search
+        }
+    })?;
+    Ok(renamed_in)
 }
 
 /// Resolves the dirty regions to the inode numbers of existing objects.
@@ -186,127 +216,15 @@ fn resolve_dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
     inodes
 }
 
-struct Walk<'a> {
-    objects: &'a Objects,
-    exclude: &'a Exclude,
-    inodes: DirtyInodes,
-    renamed_in: Vec<String>,
-}
-
-/// A directory on the stack of the walk: its descriptor, its path and the entries still to visit.
-struct Ancestor {
-    dir: OwnedFd,
-    path: Vec<CString>,
-    remaining: Vec<CString>,
-    has_dirty_entries: bool,
-}
-
-impl Walk<'_> {
-    /// Walks the whole tree, because the current path of an object is not recorded anywhere else.
-    fn copy_dirty_objects(&mut self, builder: &mut CopyBuilder) -> Result<(), CopyError> {
-        let root = rustix::io::dup(self.objects.root())?;
-        let mut stack = vec![self.enter_directory(root, Vec::new())?];
-        while let Some(current) = stack.last_mut() {
-            let Some(name) = current.remaining.pop() else {
-                stack.pop();
-                continue;
-            };
-            if current.path.is_empty() && name.as_bytes() == META_DIR.as_bytes() {
-                continue;
-            }
-            let stat = match statat(&current.dir, &*name, AtFlags::SYMLINK_NOFOLLOW) {
-                Err(Errno::NOENT) => continue,
-                other => other?,
-            };
-            // Check that the object can be opened too: after a crash, the object table can map a
-            // reused inode number to a deleted object.
-            let is_known = || {
-                let id = self.objects.table.find_by_inode(stat.st_ino);
-                id.is_some_and(|id| self.objects.open_for_metadata(id).is_ok())
-            };
-            let is_new = current.has_dirty_entries && !is_known();
-            let should_copy = is_new || self.inodes.objects.contains(&stat.st_ino);
-            if should_copy {
-                let to = create_parent_copies(self.objects.root(), &current.path, builder)?;
-                if is_new {
-                    copy::copy_tree(
-                        current.dir.as_fd(),
-                        &name,
-                        to.as_fd(),
-                        self.exclude,
-                        &mut builder.budget,
-                    )?;
-                    continue;
-                }
-                if Kind::from_mode(stat.st_mode) == Kind::Directory {
-                    copy::copy_empty_directory(
-                        current.dir.as_fd(),
-                        &name,
-                        to.as_fd(),
-                        &mut builder.budget,
-                    )?;
-                } else {
-                    copy::copy_non_directory(
-                        current.dir.as_fd(),
-                        &name,
-                        &stat,
-                        to.as_fd(),
-                        &mut builder.budget,
-                    )?;
-                }
-            }
-            if Kind::from_mode(stat.st_mode) == Kind::Directory {
-                let inner = copy::open_directory(current.dir.as_fd(), &name)?;
-                let mut path = current.path.clone();
-                path.push(name);
-                let next = self.enter_directory(inner, path)?;
-                stack.push(next);
-            }
-        }
-        Ok(())
-    }
-
-    fn enter_directory(&mut self, dir: OwnedFd, path: Vec<CString>) -> Sys<Ancestor> {
-        let inode = rustix::fs::fstat(&dir)?.st_ino;
-        let has_dirty_entries = self.inodes.directories.contains(&inode);
-        if has_dirty_entries && self.renamed_in.len() < MAX_MANIFEST_DIRECTORIES {
-            let text: Vec<_> = path.iter().map(|name| name.to_string_lossy()).collect();
-            self.renamed_in.push(format!("/{}", text.join("/")));
-        }
-        let remaining = list_names(dir.as_fd())?;
-        Ok(Ancestor {
-            dir,
-            path,
-            remaining,
-            has_dirty_entries,
-        })
-    }
-}
-
-/// Opens the copy of the directory at `path`, creating it and its ancestors if necessary.
-fn create_parent_copies(
-    root: BorrowedFd<'_>,
-    path: &[CString],
-    builder: &CopyBuilder,
-) -> Result<OwnedFd, CopyError> {
-    let mut from = rustix::io::dup(root)?;
-    let mut to = rustix::io::dup(builder.destination_dir())?;
-    // Use a separate budget, so that ancestor directories are not included in the copy's totals.
-    let mut budget = Budget::with_limit(u64::MAX);
-    for name in path {
-        let name: &CStr = name;
-        to = copy::copy_empty_directory(from.as_fd(), name, to.as_fd(), &mut budget)?;
-        from = copy::open_directory(from.as_fd(), name)?;
-    }
-    Ok(to)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::activity_log::RegionKey;
+    use crate::apply::META_DIR;
     use crate::conflict_copy::{list_copies, remove_copy, remove_unfinished_copies};
     use crate::id::ObjectId;
+    use rustix::fs::{AtFlags, statat};
+    use std::ffi::CString;
     use std::fs;
     use std::os::unix::fs::MetadataExt;
     use uuid::Uuid;
@@ -467,7 +385,7 @@ mod tests {
         let (objects, _) = create_objects_with_ids(root, &["large"]);
         let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
         let mut budget = Budget::with_limit(4096);
-        budget.defer_large_files(&objects).unwrap();
+        budget.defer_large_files(&objects);
         let selection = (&DirtySet::everything(), &Exclude::default());
         let provenance = example_conflict_copy_origin(Uuid::new_v4());
         let manifest =

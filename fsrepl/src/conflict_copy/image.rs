@@ -199,7 +199,7 @@ pub(super) fn reassemble_file(
 ) -> Sys<bool> {
     if let Some(live) = &live {
         let length = size.min(fstat(live)?.st_size as u64);
-        copy::copy_content(live.as_fd(), target.as_fd(), length)?;
+        copy::copy_content(live.as_fd(), target.as_fd(), length, &mut ())?;
     }
     ftruncate(target, size)?;
     let blocks = SavedBlocks::open(blocks_dir, live.map(fstat).transpose()?.as_ref())?;

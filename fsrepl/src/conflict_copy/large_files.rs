@@ -15,7 +15,7 @@ use crate::limits::{
     LARGE_FILE_PRIORITY_BYTES, LARGE_FILE_SPACE_DIVISOR, LARGE_FILE_WHOLE_BYTES,
 };
 use crate::objects::image::stat_image;
-use crate::objects::trees::{find_parent_and_name, remove_tree};
+use crate::objects::trees::remove_tree;
 use crate::objects::{Kind, Objects, mtime, set_mtime};
 use crate::sys::{self, Handle, Sys, to_errno};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -68,21 +68,19 @@ pub(super) struct LargeFiles {
     max_count: usize,
     /// The size in bytes up to which the copy takes whole files, because they always stay exact.
     whole_bytes: u64,
-    root_inode: u64,
     by_inode: BTreeMap<u64, FileRecord>,
 }
 
 impl LargeFiles {
     /// Enables the selection for a copy that may use `limit` bytes.
-    pub(super) fn new(objects: &Objects, limit: u64) -> Sys<LargeFiles> {
+    pub(super) fn new(objects: &Objects, limit: u64) -> LargeFiles {
         // A tracker holds six descriptors.
         let max_trackers = objects.descriptor_limit() / 8;
-        Ok(LargeFiles {
+        LargeFiles {
             max_count: LARGE_FILE_COUNT.min(max_trackers),
             whole_bytes: LARGE_FILE_WHOLE_BYTES.min(limit / LARGE_FILE_SPACE_DIVISOR),
-            root_inode: fstat(objects.root())?.st_ino,
             by_inode: BTreeMap::new(),
-        })
+        }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -104,34 +102,25 @@ impl LargeFiles {
             && copied_bytes + bytes > self.whole_bytes
     }
 
-    /// Selects the entry `name` of `dir` if it is a large file. Returns false if the caller must
-    /// copy it. `copied_bytes` is the size of the copy so far.
+    /// Selects `original` if it is a large file. Returns false if the caller must copy it.
+    /// `copied_bytes` is the size of the copy so far.
     pub(super) fn try_defer(
         &mut self,
-        dir: BorrowedFd<'_>,
-        name: &CStr,
-        stat: &Stat,
+        original: &copy::Original<'_>,
         copied_bytes: u64,
     ) -> Sys<bool> {
-        if !self.is_eligible(stat, copied_bytes) {
+        let (stat, path) = (&original.stat, original.path.as_os_str().as_bytes());
+        if !self.is_eligible(stat, copied_bytes) || path.len() > libc::PATH_MAX as usize {
             return Ok(false);
         }
-        let (mut path, mut ancestor) = (name.to_bytes().to_vec(), rustix::io::dup(dir)?);
-        while fstat(&ancestor)?.st_ino != self.root_inode {
-            let (parent, component) = find_parent_and_name(&ancestor)?;
-            (path, ancestor) = ([component.as_bytes(), b"/", &path].concat(), parent);
-            if path.len() > libc::PATH_MAX as usize {
-                return Ok(false);
-            }
-        }
-        let handle = sys::name_to_handle(dir, name)?;
+        let handle = sys::name_to_handle(original.fd, c"")?;
         let (handle_type, handle_bytes) = handle.parts();
         let record = self.by_inode.entry(stat.st_ino).or_insert(FileRecord {
             handle: (handle_type, handle_bytes.to_vec()),
             size: stat.st_size as u64,
             paths: Vec::new(),
         });
-        record.paths.push(path);
+        record.paths.push(path.to_vec());
         Ok(true)
     }
 }

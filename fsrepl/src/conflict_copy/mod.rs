@@ -5,9 +5,11 @@
 //! The data of a replica that diverged while degraded is copied ([`diverged`]). Data that is
 //! unrelated to the peer's is moved there unchanged ([`unrelated`]).
 
+mod attributes;
 pub mod copy;
 mod differing;
 mod diverged;
+mod export_target;
 mod hard_links;
 mod image;
 mod large_files;
@@ -15,30 +17,31 @@ mod newest;
 mod selected;
 mod unrelated;
 
-pub use copy::CopyError;
+pub use copy::{CopyError, LOST_FOUND};
 pub use differing::save_selection_as_conflict_copy;
 pub use diverged::{
     can_copy_everything, has_dirty_objects, save_changes_as_conflict_copy,
     save_inodes_as_conflict_copy,
 };
+pub use export_target::ExportTarget;
 pub use image::{MIXED_IMAGE_FILE, open_saved_blocks};
 pub use large_files::{measure_large_files, measure_space_demand, release_restored_files};
 pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;
 pub use unrelated::{
-    LOST_FOUND, cancel_pending_moves, count_moved_files_and_update_manifests,
-    has_files_in_lost_and_found, measure_tree, move_into_conflict_copy,
-    record_pending_move_to_conflict_copy,
+    cancel_pending_moves, count_moved_files_and_update_manifests, has_files_in_lost_and_found,
+    measure_tree, move_into_conflict_copy, record_pending_move_to_conflict_copy,
 };
 
-use crate::apply::Exclude;
 use crate::durable;
 use crate::free_space::measure_free_bytes;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};
-use crate::objects::Objects;
+use crate::objects::cursor::DirCursor;
 use crate::objects::trees::remove_tree;
+use crate::objects::{Kind, META_DIR, Objects};
 use crate::sys::Sys;
+use copy::{Choice, CopyHooks, Original, TreeCopier};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, mkdirat, openat};
 use rustix::io::Errno;
@@ -47,7 +50,7 @@ use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 use uuid::Uuid;
@@ -67,8 +70,6 @@ pub struct Budget {
     pub files: u64,
     /// The number of directories created.
     pub directories: u64,
-    /// The objects with several links that have been counted, so that each is stored only once.
-    hard_links: hard_links::HardLinks,
     image: image::ImageHandling,
     large_files: large_files::LargeFiles,
 }
@@ -81,7 +82,6 @@ impl Budget {
             bytes: 0,
             files: 0,
             directories: 0,
-            hard_links: Default::default(),
             image: image::ImageHandling::Copy,
             large_files: Default::default(),
         }
@@ -95,19 +95,57 @@ impl Budget {
     }
 
     /// Makes [`save_changes_as_conflict_copy`] save only the overwritten blocks of large files.
-    pub fn defer_large_files(&mut self, objects: &Objects) -> Sys<()> {
-        self.large_files = large_files::LargeFiles::new(objects, self.limit)?;
-        Ok(())
+    pub fn defer_large_files(&mut self, objects: &Objects) {
+        self.large_files = large_files::LargeFiles::new(objects, self.limit);
     }
 
-    fn consume_bytes(&mut self, bytes: u64) -> Result<(), CopyError> {
+    fn is_exceeded(&self) -> bool {
+        self.bytes > self.limit
+    }
+
+    fn consume_bytes(&mut self, bytes: u64) -> Sys<()> {
         self.bytes += bytes;
-        if self.bytes > self.limit {
-            Err(CopyError::Budget(self.limit))
+        if self.is_exceeded() {
+            Err(Errno::NOSPC)
         } else {
             Ok(())
         }
     }
+}
+
+impl CopyHooks for &mut Budget {
+    const SKIPS_MISSING: bool = true;
+
+    fn admit(&mut self, original: &Original<'_>) -> Sys<bool> {
+        if original.kind() == Kind::Directory {
+            self.directories += 1;
+            return Ok(true);
+        }
+        self.files += 1;
+        if self.image.try_defer(&original.stat)
+            || self.large_files.try_defer(original, self.bytes)?
+        {
+            return Ok(false);
+        }
+        if original.kind() == Kind::File {
+            // The full size counts even for a reflink, because the blocks may be unshared later.
+            self.consume_bytes(original.stat.st_blocks as u64 * 512)?;
+        }
+        Ok(true)
+    }
+
+    fn count_link(&mut self) {
+        self.files += 1;
+    }
+}
+
+/// Formats a relative path for a record, with a leading `/`. Only the end of a path that exceeds
+/// `PATH_MAX` is kept, because the paths of a deep tree would need quadratic space.
+fn format_tree_path(path: &Path) -> String {
+    let bytes = path.as_os_str().as_encoded_bytes();
+    let omitted = bytes.len().saturating_sub(libc::PATH_MAX as usize);
+    let prefix = if omitted == 0 { '/' } else { '…' };
+    format!("{prefix}{}", String::from_utf8_lossy(&bytes[omitted..]))
 }
 
 /// The description of a conflict copy, stored beside it as `manifest.json`.
@@ -286,6 +324,29 @@ impl CopyBuilder {
         self.tree.as_fd()
     }
 
+    /// Copies the chosen entries of the replicated directory `root`, and then its attributes.
+    fn copy_chosen(
+        &mut self,
+        root: BorrowedFd<'_>,
+        mut choose: impl FnMut(&DirCursor, &Original<'_>) -> Choice,
+    ) -> Sys<()> {
+        let mut copier = TreeCopier::new(self.tree.as_fd(), &mut self.budget)?;
+        let copied = copier.copy_entries(root, |parent, original| {
+            if original.path == Path::new(META_DIR) {
+                Choice::Skip
+            } else {
+                choose(parent, original)
+            }
+        });
+        if let Err(err) = copied {
+            if !self.budget.is_exceeded() {
+                tracing::warn!(%err, "failed to add an object to a conflict copy");
+            }
+            return Err(err.errno);
+        }
+        copy::copy_attributes(root, &self.tree)
+    }
+
     fn build_manifest(&self, generation: Uuid, reason: &str) -> Manifest {
         Manifest {
             schema: SCHEMA,
@@ -434,15 +495,14 @@ pub struct Exported {
     pub mixed_files: Vec<PathBuf>,
 }
 
-/// Copies the content of the conflict copy `id` into the empty directory `to`. Returns `None` if
-/// there is no such copy.
+/// Copies the content of the conflict copy `id` into the empty directory `to`, which no other user
+/// may be able to access. Returns `None` if there is no such copy.
 pub fn export_copy(
     meta_dir: impl AsFd,
     id: &str,
     to: BorrowedFd<'_>,
 ) -> Result<Option<Exported>, CopyError> {
-    let to_copy_error =
-        |err: io::Error| CopyError::System(Errno::from_io_error(&err).unwrap_or(Errno::IO));
+    let to_copy_error = |err: io::Error| crate::sys::to_errno(&err);
     let Some(tree) = list_copies(&meta_dir)
         .map_err(to_copy_error)?
         .into_iter()
@@ -452,10 +512,7 @@ pub fn export_copy(
     };
     let from =
         unrelated::open_copy_root(&open_copies_dir(&meta_dir)?, &tree).map_err(to_copy_error)?;
-    let mut budget = Budget::with_limit(u64::MAX);
-    for name in copy::list_names(from.as_fd())? {
-        copy::copy_tree(from.as_fd(), &name, to, &Exclude::default(), &mut budget)?;
-    }
+    TreeCopier::new(to, ())?.copy_entries(from.as_fd(), |_, _| Choice::Copy)?;
     let has_mixed_image = image::export_image(meta_dir.as_fd(), &tree, to)?;
     let mixed_files = large_files::export_large_files(meta_dir.as_fd(), &tree, to)?;
     copy::copy_attributes(from.as_fd(), to)?;

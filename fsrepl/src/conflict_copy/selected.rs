@@ -1,8 +1,8 @@
 //! A conflict copy of the objects that a predicate selects.
 
-use super::copy::{self, CopyError};
+use super::copy::Choice;
 use super::image::WHOLE_IMAGE;
-use super::unrelated::{create_parents, open_copy_root};
+use super::unrelated::open_copy_root;
 use super::{Budget, CopyBuilder, Manifest, Provenance, list_copies, open_copies_dir};
 use crate::apply::{Exclude, META_DIR};
 use crate::objects::trees::walk_tree;
@@ -48,38 +48,20 @@ pub fn save_matching_as_conflict_copy(
     let mut builder = CopyBuilder::begin(meta_dir, generation, Budget::from_free_space(root)?)?;
     builder.defer_image(objects)?;
     let mut is_complete = true;
-    let copied = walk_tree(root.as_fd(), |dir, name, path| {
-        if path == Path::new(META_DIR) || exclude.matches_path(path) {
-            return Ok(false);
-        }
-        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
-        if !is_selected(path, &stat) {
-            is_complete = false;
-            return Ok(is_directory);
-        }
-        let to = create_parents(root, builder.destination_dir(), path)?;
-        let copied = if is_directory {
-            copy::copy_empty_directory(dir, name, to.as_fd(), &mut builder.budget).map(drop)
+    let copied = builder.copy_chosen(root.as_fd(), |_, original| {
+        if exclude.matches_path(original.path) {
+            Choice::Skip
+        } else if is_selected(original.path, &original.stat) {
+            Choice::Copy
         } else {
-            copy::copy_non_directory(dir, name, &stat, to.as_fd(), &mut builder.budget)
-        };
-        match copied {
-            Ok(()) => Ok(is_directory),
-            Err(CopyError::Budget(_)) => Err(Errno::NOSPC),
-            Err(CopyError::System(err)) => Err(err),
+            is_complete = false;
+            Choice::Search
         }
-    })
-    .and_then(|()| {
-        builder.track_image(objects, WHOLE_IMAGE)?;
-        Ok(copy::copy_attributes(
-            root.as_fd(),
-            builder.destination_dir(),
-        )?)
     });
+    let copied = copied.and_then(|()| builder.track_image(objects, WHOLE_IMAGE));
     if copied.is_err() || builder.budget.files == 0 {
         builder.abort()?;
-        return copied.map(|()| None);
+        return Ok(copied.map(|()| None)?);
     }
     let provenance = Provenance {
         shared_id: None,

@@ -8,7 +8,7 @@
 //! 3. Excluded files, which are local to this node, are returned to their original paths.
 //! 4. The moved content is counted, concurrently with the resync.
 
-use super::copy::{self, CopyError, list_names, open_directory};
+use super::copy::{self, LOST_FOUND, list_names, open_directory};
 use super::{
     Budget, CopyBuilder, Manifest, MoveStage, NewestFile, NewestFiles, TREE, list_copies,
     open_copies_dir,
@@ -19,6 +19,7 @@ use crate::limits::CONFLICT_COPY_MAX_PASSES;
 use crate::objects::trees::{open_file_or_dir, walk_tree};
 use crate::objects::{Kind, credentials};
 use crate::sys::Sys;
+use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, RenameFlags, statat};
 use rustix::io::Errno;
@@ -27,9 +28,6 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use uuid::Uuid;
-
-/// The directory in which fsck places the files that it recovers.
-pub const LOST_FOUND: &CStr = c"lost+found";
 
 /// Returns true if `lost+found` in `root` exists and is not known to be an empty directory.
 pub fn has_files_in_lost_and_found(root: impl AsFd) -> bool {
@@ -182,6 +180,7 @@ pub fn measure_tree(
     dir: BorrowedFd<'_>,
     mut budget: Budget,
 ) -> io::Result<Option<(Budget, Vec<NewestFile>)>> {
+    let mut linked = FxHashSet::default();
     let mut newest = NewestFiles::default();
     let result = walk_tree(dir, |dir, name, path| {
         if path == Path::new(META_DIR) {
@@ -202,7 +201,7 @@ pub fn measure_tree(
             stat.st_mtime,
             stat.st_mtime_nsec as u32,
         );
-        if budget.hard_links.is_first_link(&stat) {
+        if stat.st_nlink <= 1 || linked.insert((stat.st_dev, stat.st_ino)) {
             budget
                 .consume_bytes(stat.st_blocks as u64 * 512)
                 .map_err(|_| Errno::DQUOT)?;
@@ -303,21 +302,12 @@ fn restore_excluded_files(
 
 /// Opens the parent directory of `path` under `root`, creating missing ancestors from their
 /// counterparts in `tree`.
-pub(super) fn create_parents(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) -> Sys<OwnedFd> {
+fn create_parents(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) -> Sys<OwnedFd> {
     let (mut from, mut to) = (rustix::io::dup(tree)?, rustix::io::dup(root)?);
     for part in path.parent().into_iter().flat_map(Path::components) {
         let name = CString::new(part.as_os_str().as_bytes()).map_err(|_| Errno::INVAL)?;
-        to = copy::copy_empty_directory(
-            from.as_fd(),
-            &name,
-            to.as_fd(),
-            &mut Budget::with_limit(u64::MAX),
-        )
-        .map_err(|err| match err {
-            CopyError::System(err) => err,
-            CopyError::Budget(_) => Errno::NOSPC,
-        })?;
-        from = open_directory(from.as_fd(), &name)?;
+        from = open_directory(from, &name)?;
+        to = copy::open_or_create_directory(to, &name, &from)?;
     }
     Ok(to)
 }

@@ -1,24 +1,20 @@
 //! The file operations of a restore.
 
 use super::{RESERVED_NAMES, RESTORE_DIR};
-use crate::apply::{Exclude, read_xattrs};
+use crate::apply::Exclude;
+use crate::conflict_copy::copy::{Attributes, copy_attributes, open_or_create_directory};
 use crate::objects::trees::{remove_tree, walk_tree};
+use crate::sys::to_cstring;
 use rustix::fd::{AsFd, AsRawFd};
-use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, XattrFlags, fremovexattr, fsetxattr, mkdirat, openat, statat,
-};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, fremovexattr, mkdirat, openat, statat};
 use rustix::io::Errno;
 use std::ffi::{CString, OsStr};
 use std::fs::{self, File, FileTimes};
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
-
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a function that adds the failed operation and its object to an error.
 pub(super) fn add_path_to_error(
@@ -34,7 +30,7 @@ pub(super) fn fd_path(directory: &File) -> PathBuf {
     format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
 }
 
-fn open_subdirectory(parent: &File, name: &OsStr) -> io::Result<File> {
+pub(super) fn open_subdirectory(parent: &File, name: &OsStr) -> io::Result<File> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(parent, name, flags, Mode::empty())?.into())
 }
@@ -67,61 +63,25 @@ pub(super) fn open_parent<'a>(root: &File, path: &'a Path) -> io::Result<(File, 
     Ok((parent, name))
 }
 
-/// Creates the missing parents of `path` with the attributes of the parents of `model`.
-pub(super) fn create_parents(root: &File, path: &Path, model: &Path) -> io::Result<()> {
-    let mut chain: Vec<_> = path.ancestors().zip(model.ancestors()).skip(1).collect();
-    chain.pop();
-    for (directory, model) in chain.into_iter().rev() {
-        let create = || {
-            let (parent, name) = open_parent(root, directory)?;
-            let is_new = match mkdirat(&parent, name, Mode::RWXU) {
-                Err(Errno::EXIST) => false,
-                created => created.map(|()| true)?,
-            };
-            let opened = open_subdirectory(&parent, name)?;
-            if is_new {
-                copy_attributes(model, &fd_path(&opened))
-            } else {
-                Ok(())
-            }
-        };
-        create().map_err(add_path_to_error("create the directory", directory))?;
+/// Creates the missing parents of `path` in `root`, with the attributes that they have in `model`.
+pub(super) fn create_parents(root: &File, path: &Path, model: &File) -> io::Result<()> {
+    let (mut dir, mut model) = (root.try_clone()?, model.try_clone()?);
+    for name in path.parent().into_iter().flatten() {
+        model = open_subdirectory(&model, name)?;
+        dir = open_or_create_directory(dir, &to_cstring(name)?, &model)?.into();
     }
     Ok(())
 }
 
-/// Gives the directory `to` the owner, mode, extended attributes and times of `from`.
-pub(super) fn copy_attributes(from: &Path, to: &Path) -> io::Result<()> {
-    let (from, to) = (File::open(from)?, File::open(to)?);
-    let (metadata, wanted, present) = (
-        from.metadata()?,
-        read_xattrs(from.as_fd())?,
-        read_xattrs(to.as_fd())?,
-    );
-    fchown(&to, Some(metadata.uid()), Some(metadata.gid()))?;
-    // A security label cannot be removed.
-    for (name, _) in present
-        .iter()
-        .filter(|(name, _)| !name.starts_with(b"security."))
-    {
-        fremovexattr(&to, OsStr::from_bytes(name))?;
-    }
-    for (name, value) in &wanted {
-        fsetxattr(&to, OsStr::from_bytes(name), value, XattrFlags::empty())?;
-    }
-    to.set_permissions(metadata.permissions())?;
-    to.set_times(FileTimes::new().set_modified(metadata.modified()?))
-}
-
 /// Creates the empty directory `holder` with the attributes of `from`, unless it exists. A move of
 /// the entries changes the times, so they cannot be saved again after an interruption.
-pub(super) fn save_attributes_once(from: &Path, holder: &Path) -> io::Result<()> {
+pub(super) fn save_attributes_once(from: &File, holder: &Path) -> io::Result<()> {
     if holder.try_exists()? {
         return Ok(());
     }
     let temporary = holder.with_extension("new");
     fs::create_dir_all(&temporary)?;
-    copy_attributes(from, &temporary)?;
+    copy_attributes(from, File::open(&temporary)?)?;
     fs::rename(temporary, holder)
 }
 
@@ -178,25 +138,47 @@ impl Mover<'_> {
             open_subdirectory(from.0, from.1)?,
             open_subdirectory(to.0, to.1)?,
         );
-        self.move_entries(&from, &to, path)?;
         if !self.copies_attributes {
-            return Ok(());
+            return self.move_entries(&from, &to, path);
         }
-        copy_attributes(&fd_path(&from), &fd_path(&to))?;
+        // The attributes come first, so that a repetition finds either them or no moved file.
+        let attributes = Attributes::read(from.as_fd())?;
+        if !attributes.has_same_access(&Attributes::read(to.as_fd())?) {
+            self.ensure_vacated(&to, path)?;
+        }
+        attributes.apply_to(to.as_fd())?;
+        self.move_entries(&from, &to, path)?;
         // Both keep the time from before the move, so that a repetition finds it again.
         let times = FileTimes::new().set_modified(metadata.modified()?);
         from.set_times(times).and_then(|()| to.set_times(times))
+    }
+
+    /// Fails if `dir` holds files that are not excluded. A user may have renamed another user's
+    /// directory to `path`, in order to become its owner.
+    fn ensure_vacated(&self, dir: &File, path: &Path) -> io::Result<()> {
+        if has_files(dir, |below| self.exclude.matches_path(&path.join(below)))? {
+            return Err(io::Error::other(
+                "the directory was replaced or filled during the restore; rename it",
+            ));
+        }
+        Ok(())
     }
 }
 
 /// Returns true if the tree at `path` exists and has an entry that is not a directory.
 pub(super) fn contains_files(path: &Path) -> io::Result<bool> {
-    let tree = match File::open(path) {
-        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(false),
-        opened => opened?,
-    };
+    match File::open(path) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(false),
+        opened => has_files(&opened?, |_| false),
+    }
+}
+
+fn has_files(tree: &File, is_ignored: impl Fn(&Path) -> bool) -> io::Result<bool> {
     let mut has_files = false;
-    walk_tree(tree.as_fd(), |dir, name, _| {
+    walk_tree(tree.as_fd(), |dir, name, path| {
+        if is_ignored(path) {
+            return Ok(false);
+        }
         let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
         has_files |= !FileType::from_raw_mode(stat.st_mode).is_dir();
         Ok(!has_files)
@@ -215,60 +197,4 @@ pub(super) fn remove_if_present(path: &Path) -> io::Result<()> {
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(err) => Err(err.into()),
     }
-}
-
-/// Copies a file or a tree with `cp`, and calls `report` with the number of bytes written so far.
-///
-/// `cp` inherits `lock`, so that no other restore begins while it outlives this process.
-pub(super) fn copy_tree(
-    from: &Path,
-    to: &Path,
-    lock: &File,
-    report: &mut dyn FnMut(u64),
-) -> io::Result<()> {
-    let (parent, name) = to.parent().zip(to.file_name()).ok_or(Errno::INVAL)?;
-    let mut child = Command::new("cp")
-        // `--archive` alone ignores a failure to copy extended attributes.
-        .args([
-            "--archive",
-            "--preserve=xattr",
-            "--reflink=never",
-            "--no-target-directory",
-            "--",
-        ])
-        .args([from.as_os_str(), name])
-        .current_dir(parent)
-        .stdin(lock.try_clone()?)
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(add_path_to_error("run", "cp".as_ref()))?;
-    let stderr = child.stderr.take().ok_or(Errno::BADF)?;
-    let reader =
-        std::thread::Builder::new().spawn(|| BufReader::new(stderr).split(b'\n').next()?.ok())?;
-    while !reader.is_finished() {
-        if let Some(bytes) = read_written_bytes(child.id()) {
-            report(bytes);
-        }
-        std::thread::sleep(PROGRESS_INTERVAL);
-    }
-    // `cp` would continue after an error, but the copy is useless then.
-    let first_error = reader.join().ok().flatten();
-    if first_error.is_some() {
-        let _ = child.kill();
-    }
-    let status = child.wait()?;
-    let cause = match first_error {
-        None if status.success() => return Ok(()),
-        None => format!("cp failed with {status}"),
-        Some(line) => String::from_utf8_lossy(&line).into_owned(),
-    };
-    Err(add_path_to_error("copy", from)(io::Error::other(cause)))
-}
-
-fn read_written_bytes(pid: u32) -> Option<u64> {
-    let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-    counters
-        .lines()
-        .find_map(|line| line.strip_prefix("wchar: ")?.parse().ok())
 }

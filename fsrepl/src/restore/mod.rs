@@ -27,11 +27,13 @@ pub use obstacles::{Incoming, Obstacle, find_obstacle};
 pub use source::{SourceSize, locate_in_source, measure_source};
 
 use crate::apply::Exclude;
-use files::{Mover, add_path_to_error, copy_attributes, fd_path};
+use crate::conflict_copy::copy::{Choice, CopyHooks, TreeCopier, copy_attributes};
+use files::{Mover, add_path_to_error, fd_path};
+use rustix::fd::AsFd;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{CString, OsString};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -46,6 +48,19 @@ pub trait Host {
     fn flush(&mut self) -> io::Result<()>;
     /// Reports the number of bytes that have been copied so far.
     fn report_progress(&mut self, bytes: u64);
+}
+
+/// Reports the total progress of a restore's copies.
+struct Progress<'a> {
+    host: &'a mut dyn Host,
+    bytes: u64,
+}
+
+impl CopyHooks for &mut Progress<'_> {
+    fn count_bytes(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        self.host.report_progress(self.bytes);
+    }
 }
 
 /// The reason why [`Restorer::replace_files`] has failed.
@@ -123,7 +138,8 @@ impl Restorer {
         &self.journal
     }
 
-    /// Copies `targets` from `source` into the work areas. No operation may be pending.
+    /// Copies `targets` from the canonical path `source` into the work areas. No operation may be
+    /// pending.
     pub fn stage_restore(
         &mut self,
         source: &Path,
@@ -140,26 +156,45 @@ impl Restorer {
             phase: Phase::Copying,
         };
         self.set_pending(operation.clone(), host)?;
-        let mut copied = 0;
+        let mut progress = Progress { host, bytes: 0 };
         for (index, target) in targets.iter().enumerate() {
-            let from = locate_in_source(source, target)?;
-            let staged = self
-                .create_slot(target, operation.incoming)?
-                .join(index.to_string());
-            let before = copied;
-            files::copy_tree(&from, &staged, &self.journal_dir, &mut |bytes| {
-                copied = before + bytes;
-                host.report_progress(copied);
-            })?;
-            if target.is_whole_directory() {
-                (RESERVED_NAMES.iter())
-                    .try_for_each(|name| files::remove_if_present(&staged.join(name)))?;
-                files::save_attributes_once(&from, &staged.with_extension("root"))?;
-            } else {
-                files::create_parents(&self.area(target)?.root, &target.path, &from)?;
-            }
+            let path = locate_in_source(source, target)?;
+            self.stage_target(&operation, index, &mut progress)
+                .map_err(add_path_to_error("copy", &path))?;
         }
         self.flush(host)
+    }
+
+    /// Copies the target with number `index` into the incoming slot, which only root can access.
+    fn stage_target(
+        &self,
+        operation: &Operation,
+        index: usize,
+        progress: &mut Progress<'_>,
+    ) -> io::Result<()> {
+        let (target, name) = (&operation.targets[index], index.to_string());
+        let (source_root, source) = source::open_in_source(&operation.source, target)?;
+        let slot = self.create_slot(target, operation.incoming)?;
+        if !target.is_whole_directory() {
+            TreeCopier::new(File::open(slot)?.as_fd(), progress)?
+                .copy_tree(source.as_fd(), &CString::new(name)?)?;
+            return files::create_parents(&self.area(target)?.root, &target.path, &source_root)
+                .map_err(add_path_to_error(
+                    "create the parents of",
+                    &target.full_path(),
+                ));
+        }
+        let staged = slot.join(name);
+        fs::create_dir(&staged)?;
+        let dir = File::open(&staged)?;
+        TreeCopier::new(dir.as_fd(), progress)?.copy_entries(source.as_fd(), |_, entry| {
+            if RESERVED_NAMES.map(Path::new).contains(&entry.path) {
+                Choice::Skip
+            } else {
+                Choice::Copy
+            }
+        })?;
+        files::save_attributes_once(&source_root, &staged.with_extension("root"))
     }
 
     /// Deletes an incomplete copy. Does nothing once files are being replaced.
@@ -308,9 +343,9 @@ impl Restorer {
         let (stored, attributes) = (slot.join(&name), slot.join(&name).with_extension("root"));
         if is_installing {
             mover.move_entries(&File::open(stored)?, &area.root, &target.path)?;
-            copy_attributes(&attributes, &fd_path(&area.root))
+            Ok(copy_attributes(File::open(attributes)?, &area.root)?)
         } else {
-            files::save_attributes_once(&fd_path(&area.root), &attributes)?;
+            files::save_attributes_once(&area.root, &attributes)?;
             fs::create_dir_all(&stored)?;
             mover.move_entries(&area.root, &File::open(stored)?, &target.path)
         }

@@ -1,10 +1,10 @@
 //! Finds and measures the targets in a backup.
 
-use super::files::add_path_to_error;
+use super::files::{add_path_to_error, open_parent, open_subdirectory};
 use super::{RESERVED_NAMES, Target};
-use crate::objects::trees::walk_tree;
+use crate::objects::trees::{open_entry, walk_tree};
 use rustc_hash::FxHashSet;
-use rustix::fd::AsFd;
+use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, FileType, Stat, statat};
 use std::fs::{self, File};
 use std::io;
@@ -49,6 +49,20 @@ pub fn locate_in_source(source: &Path, target: &Target) -> io::Result<PathBuf> {
     Ok(path)
 }
 
+/// Opens the counterparts of `target.root` and of `target` in the backup at the canonical path
+/// `source`. No symbolic link is followed, because the backup may belong to an untrusted user.
+pub(super) fn open_in_source(source: &Path, target: &Target) -> io::Result<(File, OwnedFd)> {
+    let mut names = source.iter().chain(target.root.iter().skip(1));
+    let root = names.try_fold(File::open("/")?, |dir, name| open_subdirectory(&dir, name))?;
+    let object = if target.is_whole_directory() {
+        root.try_clone()?.into()
+    } else {
+        let (parent, name) = open_parent(&root, &target.path)?;
+        open_entry(parent, name)?
+    };
+    Ok((root, object))
+}
+
 /// Measures `target` in the backup `source`.
 pub fn measure_source(source: &Path, target: &Target) -> io::Result<SourceSize> {
     let path = locate_in_source(source, target)?;
@@ -65,8 +79,9 @@ pub fn measure_source(source: &Path, target: &Target) -> io::Result<SourceSize> 
         }
         is_directory
     };
-    if add(rustix::fs::lstat(&path)?, false) {
-        walk_tree(File::open(&path)?.as_fd(), |dir, name, below| {
+    let (_, object) = open_in_source(source, target).map_err(add_path_to_error("open", &path))?;
+    if add(rustix::fs::fstat(&object)?, false) {
+        walk_tree(object.as_fd(), |dir, name, below| {
             let is_reserved = target.is_whole_directory()
                 && RESERVED_NAMES.iter().any(|name| below.starts_with(name));
             Ok(add(

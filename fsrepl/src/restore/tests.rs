@@ -185,6 +185,19 @@ fn excluded_files_stay_in_place() {
     fixture.run_script("grep -q mine a/dir/local; grep -q live a/dir/file");
 }
 
+/// Regression test: a private directory that was renamed into place got the backup's attributes.
+#[test]
+fn substituted_directory_does_not_receive_attributes() {
+    let fixture = Fixture::new();
+    // The seventh flush follows the record of the phase `Installing`.
+    fixture.restore(&["a/dir"], 7).unwrap_err();
+    fixture.run_script("rmdir a/dir; mkdir -m 700 a/dir; touch a/dir/canary");
+    fixture.restore(&["a/dir"], RELIABLE).unwrap_err();
+    fixture.run_script("[ $(stat -c %a a/dir) = 700 ]; mv a/dir a/private");
+    fixture.restore(&["a/dir"], RELIABLE).unwrap();
+    fixture.run_script("grep -q old a/dir/file");
+}
+
 fn assert_abandoned(result: Result<(), ReplaceError>, cause: &str) {
     assert!(
         matches!(&result, Err(ReplaceError::Abandoned(err)) if err.to_string().contains(cause)),

@@ -71,6 +71,7 @@ mod takeover_on_full_disk;
 mod terminations;
 mod tmpfile;
 mod transport;
+mod tree_copy;
 mod unauthenticated_clients;
 mod unmounted_by_hand;
 mod unmounted_disk;

@@ -19,7 +19,7 @@ use tests::tree::{Ignore, list_tree_differences};
 const SIZE: usize = 200_000;
 
 /// Returns the backing directory of `dir`, under the engine's mount.
-fn bind_mount_backing_dir(host: &Host, dir: &Path) -> PathBuf {
+pub fn bind_mount_backing_dir(host: &Host, dir: &Path) -> PathBuf {
     let alias = host.dir.join("backing");
     let parent = dir.parent().expect("the directory has a parent");
     if !host.path_from_test_process(&alias).exists() {
@@ -30,7 +30,7 @@ fn bind_mount_backing_dir(host: &Host, dir: &Path) -> PathBuf {
 }
 
 /// Returns the exit code and the combined output of a command.
-fn run_understudy(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
+pub fn run_understudy(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
     let output = understudy_command(host)
         .args(arguments)
         .output()
@@ -53,7 +53,7 @@ fn list_conflict_copies(host: &Host, dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn expect_single_conflict_copy(host: &Host, dir: &Path) -> PathBuf {
+pub fn expect_single_conflict_copy(host: &Host, dir: &Path) -> PathBuf {
     let mut copies = list_conflict_copies(host, dir);
     assert_eq!(copies.len(), 1, "{copies:?}");
     copies.remove(0)
@@ -100,7 +100,7 @@ fn create_files_and_start_pair(
     .expect("the activity log becomes empty");
 }
 
-fn start_pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
+pub fn start_pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
     let mut pair = Pair::create_without_starting(lab);
     create_files_and_start_pair(&mut pair, names, |receive| receive);
     pair
@@ -367,7 +367,7 @@ fn repair_overwrites_nothing_if_secondary_crashes_saving_conflict_copy() {
     run_scenario("repair-crash", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         create_files_and_start_pair(&mut pair, &["one", "two"], |receive| {
-            receive.env("UNDERSTUDY_TEST_FAIL", "preserve-object:1")
+            receive.env("UNDERSTUDY_TEST_FAIL", "preserve-object:2")
         });
         let on_a = bind_mount_backing_dir(&pair.a, &pair.dir_a);
         corrupt_file_preserving_mtime(&on_a.join("one"), 1);

@@ -285,8 +285,8 @@ impl Run<'_> {
         })
         .map_err(|err| match err.kind() {
             io::ErrorKind::WouldBlock => self.control.refuse(
-                "the copy of an earlier restore is still running",
-                "wait until it has finished, or terminate its `cp` process",
+                "an earlier restore is still running",
+                "wait until it has finished",
             ),
             _ => self.fail(&err),
         })

@@ -6,23 +6,21 @@ use super::api::{
     MergeResponses, PendingCopy, RemoveResponse, Request, SCHEMA, encode_response,
 };
 use crate::apply::META_DIR;
-use crate::conflict_copy::{self, Manifest, MoveStage, copy};
+use crate::conflict_copy::{self, ExportTarget, Manifest, MoveStage, copy};
 use crate::engine::options::DirectoryOptions;
 use crate::engine::records::consistency;
 use crate::identity::{IdentityStore, Location};
 use crate::limits::{LARGE_FILE_COUNT, MAX_REPORTED_CONFLICT_COPIES};
 use crate::objects::credentials;
-use crate::objects::trees::remove_tree;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{CWD, Mode, OFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 
 const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
     .union(OFlags::DIRECTORY)
@@ -419,44 +417,26 @@ pub(crate) fn export_copy(
     credentials::switch_to_root();
     let mut parts = find_conflict_copy_parts(locations, "copy", id)?;
     let has_several = locations.len() > 1;
-    let is_created = match rustix::fs::mkdir(to, Mode::RWXU) {
-        Ok(()) => true,
-        Err(Errno::EXIST) => false,
-        Err(err) => return Err(refused(err.to_string())),
-    };
-    let target_dir = rustix::fs::openat(CWD, to, DIRECTORY_FLAGS, Mode::empty())
-        .map_err(|err| refused(err.to_string()))?;
-    let existing = copy::list_names(target_dir.as_fd()).map_err(|err| refused(err.to_string()))?;
-    if existing.iter().any(|name| name.as_c_str() != c"lost+found") {
-        return Err(refused("the target directory is not empty".into()));
-    }
-    if has_several && is_created {
-        // The application's user must be able to reach the subdirectories, which get the owners
-        // and modes of the replicated directories.
-        rustix::fs::fchmod(&target_dir, Mode::from_raw_mode(0o755))
-            .map_err(|err| refused(err.to_string()))?;
-    }
-    let (mixed_images, mixed_files) = export_parts(&mut parts, target_dir.as_fd(), has_several)
-        .map_err(|err| {
-            for name in copy::list_names(target_dir.as_fd())
-                .unwrap_or_default()
-                .into_iter()
-                .filter(|name| !existing.contains(name))
-            {
-                let _ = remove_tree(&target_dir, &name, &AtomicBool::new(false));
-            }
-            let hint = match err {
-                copy::CopyError::System(errno) => hint_for_io_error(
-                    &errno.into(),
-                    "make sure that the target directory is writable",
-                ),
-                copy::CopyError::Budget(_) => "",
-            };
-            Failure {
-                hint: hint.into(),
-                ..refused(err.to_string())
-            }
-        })?;
+    let target = ExportTarget::claim(to).map_err(|err| refused(err.to_string()))?;
+    let exported = export_parts(&mut parts, target.dir(), has_several).and_then(|mixed| {
+        // A single part has given the target the attributes of the replicated directory.
+        if has_several {
+            target.release()?;
+        }
+        Ok(mixed)
+    });
+    let (mixed_images, mixed_files) = exported.map_err(|err| {
+        let reason = match target.discard() {
+            Ok(()) => err.to_string(),
+            Err(cause) => format!("{err}; the incomplete export could not be removed: {cause}"),
+        };
+        let hint = "choose a writable directory on a file system with owners, hard links, ACLs \
+                    and extended attributes";
+        Failure {
+            hint: hint_for_io_error(&err.errno.into(), hint).into(),
+            ..refused(reason)
+        }
+    })?;
     let mut response = ExportResponse {
         schema: SCHEMA,
         exported: id.to_owned(),

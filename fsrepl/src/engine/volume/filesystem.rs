@@ -30,7 +30,7 @@ fn find_tool(name: &str) -> Option<PathBuf> {
 }
 
 /// Prepares to run the system tool `name`.
-pub(super) fn build_command(name: &str) -> io::Result<Command> {
+fn build_command(name: &str) -> io::Result<Command> {
     let program =
         find_tool(name).ok_or_else(|| io::Error::other(format!("{name} is not installed")))?;
     let mut command = Command::new(program);
@@ -39,7 +39,7 @@ pub(super) fn build_command(name: &str) -> io::Result<Command> {
 }
 
 /// Runs `command`. If it fails, the error contains the start of its output.
-pub(super) fn run_command(command: &mut Command) -> io::Result<()> {
+fn run_command(command: &mut Command) -> io::Result<()> {
     let output = command.output()?;
     if output.status.success() {
         return Ok(());

@@ -6,20 +6,24 @@
 use super::filesystem;
 use super::loop_device::LoopDevice;
 use super::protocol::VolumeSpec;
+use crate::conflict_copy::copy::{Choice, TreeCopier, copy_attributes, open_directory};
+use crate::conflict_copy::{LOST_FOUND, has_files_in_lost_and_found};
 use crate::engine::mount::holders::{describe_processes, find_processes_using_dir};
 use crate::engine::mount::mountinfo::reject_untrusted_symlink;
 use crate::free_space::count_free_bytes;
 use crate::identity::META_DIR;
 use crate::limits::VOLUME_SPACE_MARGIN;
+use crate::objects::Kind;
 use crate::sys;
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use fsrepl_types::volume::{Filesystem, IMAGE_FILE};
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, XattrFlags, fsetxattr, linkat};
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, XattrFlags, fsetxattr, linkat};
+use rustix::io::Errno;
+use rustix::mount::UnmountFlags;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
 /// The extended attribute that records the image's size, in decimal, after each change of it.
@@ -106,6 +110,24 @@ pub fn has_user_files(directory: &Path) -> bool {
     entries.any(|entry| entry.file_name() != META_DIR && entry.file_name() != "lost+found")
 }
 
+/// Returns those of `nosuid`, `nodev` and `noexec` that apply to `path` or, if it does not exist,
+/// to its nearest ancestor. A volume that takes over the files needs them as `mount_options`.
+pub fn list_mount_restrictions(path: &Path) -> Vec<String> {
+    let disk = path
+        .ancestors()
+        .find_map(|path| rustix::fs::statvfs(path).ok());
+    let flags = disk.map_or(StatVfsMountFlags::empty(), |disk| disk.f_flag);
+    [
+        (StatVfsMountFlags::NOSUID, "nosuid"),
+        (StatVfsMountFlags::NODEV, "nodev"),
+        (StatVfsMountFlags::NOEXEC, "noexec"),
+    ]
+    .into_iter()
+    .filter(|(flag, _)| flags.contains(*flag))
+    .map(|(_, option)| option.to_owned())
+    .collect()
+}
+
 fn write_image(spec: &VolumeSpec) -> io::Result<()> {
     let options = &spec.options;
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
@@ -153,38 +175,34 @@ fn copy_files(
     let target = &spec.directory;
     filesystem::mount(kind, device, target, &[])?;
     let root = File::open(target)?;
-    // A directory that used to be replicated has metadata, which must not be copied.
-    let has_metadata = fs::symlink_metadata(META_DIR).is_ok_and(|found| found.is_dir());
-    if has_metadata {
-        rustix::mount::mount("none", META_DIR, "tmpfs", MountFlags::empty(), None)?;
-    }
-    let mut copy = filesystem::build_command("cp")?;
-    // `--archive` alone ignores extended attributes that cannot be copied.
-    copy.args(["--archive", "--preserve=xattr", "--"]);
-    if let Err(err) = filesystem::run_command(copy.arg(".").arg(target)) {
-        let usage = rustix::fs::fstatvfs(&root)?;
-        let is_full = count_free_bytes(&usage) < FULL_VOLUME_BYTES || usage.f_favail == 0;
-        let reason = format!(
-            "its `size` is too small for the files in {}",
-            source.display()
-        );
-        return Err(if is_full {
-            io::Error::other(reason)
+    let source_dir = File::open(".")?;
+    let copied = TreeCopier::new(root.as_fd(), ())?.copy_entries(source_dir.as_fd(), |_, entry| {
+        // A directory that used to be replicated has metadata, which must not be copied.
+        if entry.path == Path::new(META_DIR) && entry.kind() == Kind::Directory {
+            Choice::Skip
         } else {
-            err
-        });
+            Choice::Copy
+        }
+    });
+    if let Err(err) = copied {
+        let (usage, source) = (rustix::fs::fstatvfs(&root)?, source.display());
+        let is_full = count_free_bytes(&usage) < FULL_VOLUME_BYTES || usage.f_favail == 0;
+        return Err(io::Error::other(if is_full && err.errno == Errno::NOSPC {
+            format!("its `size` is too small for the files in {source}")
+        } else {
+            format!("failed to copy {source}: {err}")
+        }));
     }
+    copy_attributes(&source_dir, &root)?;
     // The application's own tools, such as pg_basebackup, must be able to read the whole tree.
-    if kind == Filesystem::Ext4 {
+    // A `lost+found` with files comes from the source, and keeps its owner.
+    if kind == Filesystem::Ext4 && !has_files_in_lost_and_found(&root) {
         let owner = root.metadata()?;
-        lchown(
-            target.join("lost+found"),
+        fchown(
+            open_directory(&root, LOST_FOUND)?,
             Some(owner.uid()),
             Some(owner.gid()),
         )?;
-    }
-    if has_metadata {
-        fs::remove_dir(target.join(META_DIR))?;
     }
     // Unlike the unmount, this reports write errors.
     sys::syncfs(root)?;

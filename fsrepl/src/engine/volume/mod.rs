@@ -14,7 +14,7 @@ mod loop_device;
 mod protocol;
 pub(crate) mod view;
 
-pub use image::{ensure_space, has_user_files};
+pub use image::{ensure_space, has_user_files, list_mount_restrictions};
 
 use super::control::api::{GrowRequest, GrowResponse, VolumeStatus};
 use super::mount::holders::describe_processes;

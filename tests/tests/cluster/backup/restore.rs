@@ -5,6 +5,7 @@ use crate::SCENARIO_TIMEOUT;
 use serde_json::json;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::lab::run_scenario;
+use tests::tree::{Ignore, list_tree_differences};
 
 /// Creates some files, and their backup in `$LAB/backup`.
 const BACK_UP: &str = "mkdir -p $DATA/tree/sub backup; echo old > $DATA/tree/sub/file; ln $DATA/tree/sub/file $DATA/tree/link
@@ -257,5 +258,54 @@ fn restore_that_cannot_preserve_a_file_leaves_the_module_running() {
         );
         run(b, "understudy maintenance off");
         site.wait_in_sync_with_primary(0);
+    });
+}
+
+/// Defines `race PATH TRIGGER ATTACK`, which restores `PATH` and runs `ATTACK` as user 7 once the
+/// directory `TRIGGER` exists. A delay after each `mkdirat` widens the window.
+const RACE: &str = r#"race() {
+    strace -f --seccomp-bpf -o /dev/null -e trace=mkdirat -e inject=mkdirat:delay_exit=700ms \
+        $U restore ledger --from backup --path $1 --yes &
+    until [ -d $2 ] || ! kill -0 $!; do :; done
+    setpriv --reuid 7 sh -ec "$3"; wait $!
+}"#;
+
+/// Regression test: the copy followed a link that replaced a directory of the backup.
+#[test]
+fn restore_is_exact_while_the_owner_of_the_backup_exchanges_a_directory() {
+    run_scenario("c-restore-source-race", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        let a = &site.nodes[0];
+        let backup = lab.dir.join(format!("backup{}", a.data[0].display()));
+        tests::files::create_tree_with_default_acls(&backup.join("tree"));
+        run(
+            a,
+            &format!(
+                "{RACE}; mkdir -m 700 private; touch private/canary; chown 7 backup$DATA
+            race $DATA/tree $DATA/.understudy-restore/1/0 \
+                \"cd backup$DATA; mv tree moved; ln -s $LAB/private tree\"
+            [ ! -e $DATA/tree/canary ]"
+            ),
+        );
+        for node in &site.nodes {
+            let (source, copy) = (backup.join("moved"), node.mounted_dir().join("tree"));
+            assert_eq!(
+                list_tree_differences(&source, &copy, &Ignore::default()),
+                [""; 0]
+            );
+        }
+    });
+}
+
+/// Regression test: the user became the owner of a directory that took the place of a new parent.
+#[test]
+fn restore_does_not_give_away_a_directory_that_a_user_renames_into_place() {
+    run_scenario("c-restore-parent-race", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::DEFAULT);
+        run(&site.nodes[0], &format!(
+            "{RACE}; install -d -o 7 $DATA/home backup$DATA/home/new; touch backup$DATA/home/new/file
+            mkdir -m 700 $DATA/home/private; touch $DATA/home/private/canary
+            race $DATA/home/new/file $DATA/home/new \"cd $DATA/home; mv new old; mv private new\" || :
+            [ -e $DATA/home/new/canary ]; [ $(stat -c %u:%a $DATA/home/new) = 0:700 ]"));
     });
 }

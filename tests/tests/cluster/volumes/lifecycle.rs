@@ -488,3 +488,47 @@ fn untrusted_or_oversized_source_is_refused() {
         assert!(!image_path(a, "disk").exists());
     });
 }
+
+/// Regression test: the volume was mounted without `nosuid`, `nodev` and `noexec`.
+#[test]
+fn volume_equals_its_source_and_keeps_its_mount_restrictions() {
+    run_scenario("v-restricted", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let (a, dir, source) = (&site.nodes[0], lab.dir.display(), lab.dir.join("source"));
+        tests::files::create_tree_with_default_acls(&source);
+        run_shell(
+            a,
+            &format!("cd {dir}; mount -o bind,nosuid,nodev,noexec source source"),
+        );
+        let paths = format!("--from {dir}/source --mount {dir}/mnt");
+        run(
+            a,
+            &format!("volume create {MODULE} disk --size 16MiB {paths}"),
+        );
+        let text = fs::read_to_string(module_file(a)).unwrap();
+        fs::write(
+            module_file(a),
+            text.replace("nosuid", "suid").replace("noexec", "noatime"),
+        )
+        .unwrap();
+        let (_, findings) = a.try_run_cli(["config", "check"]);
+        fs::write(module_file(a), text).unwrap();
+        run(a, "config push");
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        swap(&site, 1);
+        let b = &site.nodes[1];
+        let options = run_shell(
+            b,
+            &format!("grep ' {dir}/mnt ' /proc/mounts | grep errors="),
+        );
+        assert!(options.contains("rw,nosuid,nodev,noexec"), "{options}");
+        assert!(findings.contains("mounted with noexec, but"), "{findings}");
+        let copy = b.host.path_from_test_process(&lab.dir.join("mnt"));
+        assert_eq!(
+            list_tree_differences(&source, &copy, &Ignore::default()),
+            [""; 0]
+        );
+        site.stop_module_on_both_nodes();
+    });
+}

@@ -224,12 +224,12 @@ impl SecondaryDirectory {
         let fits = || conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget);
         match scope {
             _ if objects.provisioning().is_some() => {}
-            ConflictScope::Unflushed => budget.defer_large_files(objects)?,
+            ConflictScope::Unflushed => budget.defer_large_files(objects),
             // This replica has diverged. An application can start on the complete tree, but not on
             // single files.
             ConflictScope::Changes if fits()? => dirty = DirtySet::everything(),
             // More than unflushed writes may differ, so whole files are preferred if they fit.
-            _ if is_cache_lost && !fits()? => budget.defer_large_files(objects)?,
+            _ if is_cache_lost && !fits()? => budget.defer_large_files(objects),
             _ => {}
         }
         let copy = conflict_copy::save_changes_as_conflict_copy(

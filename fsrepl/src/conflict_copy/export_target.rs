@@ -1,0 +1,122 @@
+//! The directory that receives an export. It may belong to an untrusted user, who is locked out
+//! until the export is complete.
+
+use super::copy::LOST_FOUND;
+use crate::objects::Kind;
+use crate::objects::trees::{list_names, open_directory, open_entry, remove_tree};
+use crate::sys::{Sys, to_cstring};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fs::{CWD, Gid, Mode, Stat, Uid, fchmod, fchown, fstat, mkdirat, readlinkat};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use std::ffi::{CString, OsStr};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+/// The kernel's limit on symbolic links in one path.
+const MAX_SYMLINKS: u32 = 40;
+
+/// An empty directory that only root can access.
+pub struct ExportTarget {
+    dir: OwnedFd,
+    /// The owner and mode that [`ExportTarget::release`] sets.
+    original: Stat,
+    /// The entries that the directory had before, which is at most `lost+found`.
+    existing: Vec<CString>,
+}
+
+impl ExportTarget {
+    /// Creates the directory `path`, or takes over an empty one.
+    pub fn claim(path: &Path) -> io::Result<ExportTarget> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+        let parent = resolve_trusted_path(open_entry(CWD, "/")?, parent, &mut 0)?;
+        let is_created = match mkdirat(&parent, name, Mode::RWXU) {
+            Err(Errno::EXIST) => false,
+            other => other.map(|()| true)?,
+        };
+        let dir = open_directory(parent, &to_cstring(name)?)?;
+        let mut target = ExportTarget {
+            original: fstat(&dir)?,
+            existing: list_names(&dir)?,
+            dir,
+        };
+        if is_created {
+            // The application's user must be able to reach the exported subdirectories.
+            target.original.st_mode = 0o755;
+        }
+        if target
+            .existing
+            .iter()
+            .all(|name| name.as_c_str() == LOST_FOUND)
+        {
+            target.make_private()?;
+            // Until now, the owner could add entries.
+            if list_names(&target.dir)? == target.existing {
+                return Ok(target);
+            }
+            target.release()?;
+        }
+        Err(io::Error::other("the target directory is not empty"))
+    }
+
+    pub fn dir(&self) -> BorrowedFd<'_> {
+        self.dir.as_fd()
+    }
+
+    /// Returns the directory to its owner.
+    pub fn release(&self) -> Sys<()> {
+        self.set_access(self.original.st_uid, self.original.st_mode)
+    }
+
+    /// Removes an incomplete export, and returns the directory to its owner.
+    pub fn discard(&self) -> Sys<()> {
+        self.make_private()?;
+        for name in list_names(&self.dir)? {
+            if !self.existing.contains(&name) {
+                remove_tree(&self.dir, &name, &AtomicBool::new(false))?;
+            }
+        }
+        self.release()
+    }
+
+    /// Locks other users out. The mode also masks the entries of an ACL.
+    fn make_private(&self) -> Sys<()> {
+        self.set_access(geteuid().as_raw(), 0o700)
+    }
+
+    /// Sets both unconditionally, because the previous owner can change the mode at any time.
+    fn set_access(&self, uid: u32, mode: u32) -> Sys<()> {
+        let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(self.original.st_gid));
+        fchown(&self.dir, Some(uid), Some(gid))?;
+        fchmod(&self.dir, Mode::from_raw_mode(mode))
+    }
+}
+
+/// Opens `path` relative to `dir`, following only the symbolic links that root owns. `links` counts
+/// them, which bounds the recursion.
+fn resolve_trusted_path(mut dir: OwnedFd, path: &Path, links: &mut u32) -> io::Result<OwnedFd> {
+    for name in path {
+        let entry = open_entry(&dir, name)?;
+        let stat = fstat(&entry)?;
+        if Kind::from_mode(stat.st_mode) != Kind::Symlink {
+            dir = entry;
+            continue;
+        }
+        if stat.st_uid != 0 {
+            let reason = format!(
+                "{} is a symbolic link that root does not own",
+                name.display()
+            );
+            return Err(io::Error::other(reason));
+        }
+        *links += 1;
+        if *links > MAX_SYMLINKS {
+            return Err(Errno::LOOP.into());
+        }
+        let link = readlinkat(entry, c"", Vec::new())?;
+        dir = resolve_trusted_path(dir, OsStr::from_bytes(link.as_bytes()).as_ref(), links)?;
+    }
+    Ok(dir)
+}
