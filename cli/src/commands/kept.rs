@@ -561,6 +561,7 @@ fn print_dry_run(
         return;
     }
     let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
+    let is_export = destination.is_some();
     let effect = match destination {
         Some(path) => format!("exported to {path}"),
         None => "removed".to_owned(),
@@ -570,6 +571,12 @@ fn print_dry_run(
         render::format_count(files, "file"),
         render::format_bytes(bytes)
     )));
+    let has_blocks = |part: &ConflictCopyInfo| part.image.is_some() || part.large_files.is_some();
+    if is_export && parts.iter().any(has_blocks) {
+        output::print_line(
+            "The export also needs space for the whole of each large file or volume.",
+        );
+    }
 }
 
 fn remove_conflict_copy(

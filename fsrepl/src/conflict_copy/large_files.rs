@@ -237,6 +237,26 @@ pub fn measure_space_demand(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Res
     Ok(demand)
 }
 
+/// Returns the bytes that an export of the copy `id` takes from live files, including a volume.
+pub fn measure_live_files(meta_dir: &OwnedFd, id: &str) -> io::Result<u64> {
+    let mut files = Vec::new();
+    for manifest in list_copies(meta_dir)?.iter().filter(|copy| copy.id == id) {
+        if manifest.image_size.is_some() {
+            files.extend(stat_image(copy::open_directory(meta_dir, c"..")?)?);
+        }
+        for dir in open_blocks_dirs(meta_dir.as_fd(), manifest) {
+            let dir = dir?;
+            // A retained file already counts towards the size of the copy.
+            if image_copy::stat_retained_file(&dir).is_none()
+                && let Some(file) = FileRecord::load(&dir)?.open_live_file(&dir)?
+            {
+                files.push(fstat(file)?);
+            }
+        }
+    }
+    Ok(files.iter().map(|stat| stat.st_blocks as u64 * 512).sum())
+}
+
 /// Returns the bytes that the large files of a copy occupy, and the number that are still exact.
 pub fn measure_large_files(meta_dir: BorrowedFd<'_>, manifest: &Manifest) -> (u64, usize) {
     let open_blocks = |dir: &OwnedFd| {

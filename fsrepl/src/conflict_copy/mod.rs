@@ -25,7 +25,9 @@ pub use diverged::{
 };
 pub use export_target::ExportTarget;
 pub use image::{MIXED_IMAGE_FILE, open_saved_blocks};
-pub use large_files::{measure_large_files, measure_space_demand, release_restored_files};
+pub use large_files::{
+    measure_large_files, measure_live_files, measure_space_demand, release_restored_files,
+};
 pub(crate) use newest::sanitize_path;
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;

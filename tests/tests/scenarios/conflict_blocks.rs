@@ -176,6 +176,18 @@ fn file_that_is_larger_than_the_free_space_is_resynced() {
         assert!(read(&live) != original, "the primary has lost nothing");
         site.pair.restart_secondary();
 
+        // Regression test: this export filled the disk, which made the copy inexact.
+        let id = site.run_kept(&[])["kept"][0]["id"].take();
+        let refused = understudy_command(&site.pair.b)
+            .args(["kept", "pair", "export", id.as_str().expect("an ID")])
+            .arg(site.disks[1].mount_point().join("export"))
+            .output()
+            .expect("run kept");
+        assert!(
+            String::from_utf8_lossy(&refused.stderr).contains("would fill"),
+            "{refused:?}"
+        );
+
         // The file stays exact under a few changes, and across a restart.
         fill(&live, 30 * MIB, MIB, 3);
         site.pair

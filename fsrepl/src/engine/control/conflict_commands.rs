@@ -9,8 +9,9 @@ use crate::apply::META_DIR;
 use crate::conflict_copy::{self, ExportTarget, Manifest, MoveStage, copy};
 use crate::engine::options::DirectoryOptions;
 use crate::engine::records::consistency;
+use crate::free_space::measure_free_bytes;
 use crate::identity::{IdentityStore, Location};
-use crate::limits::{LARGE_FILE_COUNT, MAX_REPORTED_CONFLICT_COPIES};
+use crate::limits::{IMAGE_COPY_MIN_FREE, LARGE_FILE_COUNT, MAX_REPORTED_CONFLICT_COPIES};
 use crate::objects::credentials;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
@@ -418,6 +419,17 @@ pub(crate) fn export_copy(
     let mut parts = find_conflict_copy_parts(locations, "copy", id)?;
     let has_several = locations.len() > 1;
     let target = ExportTarget::claim(to).map_err(|err| refused(err.to_string()))?;
+    if let Some(missing) = find_export_shortfall(&parts, target.dir()) {
+        target.release().map_err(|err| refused(err.to_string()))?;
+        let reason = format!(
+            "it would fill the replica's file system, which lacks {} MiB",
+            missing.div_ceil(1 << 20)
+        );
+        return Err(Failure {
+            hint: "export to another file system, or free some space".into(),
+            ..refused(reason)
+        });
+    }
     let exported = export_parts(&mut parts, target.dir(), has_several).and_then(|mixed| {
         // A single part has given the target the attributes of the replicated directory.
         if has_several {
@@ -467,6 +479,22 @@ pub(crate) fn export_copy(
         }
     }
     Ok(response)
+}
+
+/// Returns the bytes that are missing for an export to a file system of the replica. Filling that
+/// would interrupt replication, and make the copies of large files inexact.
+///
+/// Returns `None` if the space cannot be measured, so that a damaged copy can still be exported.
+fn find_export_shortfall(parts: &[CopyPart<'_>], to: BorrowedFd<'_>) -> Option<u64> {
+    let device = rustix::fs::fstat(to).ok()?.st_dev;
+    let (mut needed, mut is_shared) = (IMAGE_COPY_MIN_FREE, false);
+    for part in parts {
+        is_shared |= rustix::fs::fstat(part.meta_dir).ok()?.st_dev == device;
+        let live = conflict_copy::measure_live_files(part.meta_dir, &part.info.id).ok()?;
+        needed = needed.saturating_add(part.info.bytes).saturating_add(live);
+    }
+    let missing = needed.saturating_sub(measure_free_bytes(to).ok()?);
+    (is_shared && missing > 0).then_some(missing)
 }
 
 /// Copies each part into the empty directory `to`, or into a new subdirectory of it. Returns the
