@@ -36,6 +36,9 @@ impl Secondary {
             ConflictCopy::Required {
                 session: number, ..
             } if number > identity.session => return Err(ResyncBlocked::MoreToCopy),
+            // An empty copy would only cause a warning, for example in a module without data.
+            ConflictCopy::Required { .. } if !self.directories.iter().any(|dir| dir.has_data()) => {
+            }
             ConflictCopy::Required {
                 scope,
                 session: number,
