@@ -244,7 +244,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::ResyncBlocked,
             "{module} is running on {node}{since}{before}. The resync of {peer} is blocked, so \
              there is no second copy.",
-            "The data on {peer} is preserved, and may include changes that {node} lacks.",
+            "The data on {peer} is preserved, including any changes that {node} lacks.",
             "{peer} reports: {why}.",
         ),
         Case::ResyncFailed => (

@@ -89,6 +89,10 @@ pub fn describe_steps_for_command_preview(
             } else if let [(node, peer)] = with_code(&[ReasonCode::Stopping])[..] {
                 steps = stop_steps(node);
                 steps.push(match first_steps.len() {
+                    1 if !peer.reachable => format!(
+                        "{} is unreachable and may take over, unless it is stopped there too.",
+                        peer.node
+                    ),
                     1 => format!("The module is not handed over to {}.", peer.node),
                     _ => format!(
                         "{} is also stopped: the service is down until the module is started.",

@@ -246,6 +246,11 @@ fn assert_starts_alone_after_site_power_cut(name: &'static str, survivor: usize,
         rig.data_disk(1 - survivor, 0).restore_image(&image);
         rig.boot(1 - survivor);
         assert_needs_confirmation(&rig, &rig.site.nodes[1 - survivor], "power_cut");
+        let has_warned = || {
+            let (_, status) = rig.site.nodes[1 - survivor].try_run_cli(["status", "--json"]);
+            status.contains("this disk is older").then_some(())
+        };
+        assert!(poll_until_some(REACTION_TIMEOUT, has_warned).is_some());
         rig.cut_power(&[1 - survivor]);
 
         rig.boot(survivor);

@@ -142,7 +142,7 @@ impl Draft {
     pub(super) fn declare_dataless(&mut self) -> &'static str {
         (self.replicate, self.ack) = (Some(Vec::new()), None);
         "the module replicates no data (`replicate = []`). If the application writes files that \
-         must survive a failover, import it again with `--directory DIR`"
+         must survive a failover, remove the module and import it again with `--directory DIR`"
     }
 
     /// Adds a check. Its name appears in messages, so it is sanitised and made unique.

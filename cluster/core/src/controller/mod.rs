@@ -707,8 +707,14 @@ impl Controller {
             && !local.has_all_acked_writes
             && !accepted;
         let has_promised_writes = local.has_all_acked_writes || view.has_published_checkpoint();
-        self.has_all_acked_writes =
-            (!unknown).then_some(!accepted && !may_lack_writes && has_promised_writes);
+        // The winner of an election after a power cut has the newest data, but no proof that it
+        // has every flushed write. Neither a loss nor its absence is reported.
+        let is_unproven = view.policy.promises_only_flushes
+            && local.rebooted
+            && !has_promised_writes
+            && !accepted;
+        self.has_all_acked_writes = (!unknown && !is_unproven)
+            .then_some(!accepted && !may_lack_writes && has_promised_writes);
         self.has_rebooted_alone = local.alone && local.rebooted;
         (self.engine_running, self.report) = (true, EngineReport::default());
         self.effects.push(Effect::Promote(Promotion {

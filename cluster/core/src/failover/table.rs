@@ -377,6 +377,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, LOST_INCONSISTENT => None, [], "the data is inconsistent after an unfinished resync or a change of disks; waiting for {peer}", Inconsistent;
     &[Waiting], Evaluate, LOST_OUTDATED => None, [], "the data is outdated because {peer} continued without this node; waiting for it to return", Outdated;
     &[Waiting], Evaluate, LOST_LEASE_AT_PEER => None, [], "{peer} may have continued without this node; waiting for it to return", LeaseAtPeer;
+    &[Waiting], Evaluate, LOST_BEHIND_WITNESS => None, [], "flushed writes may be missing, because this disk is older than the witness's last checkpoint; waiting for {peer}", PowerCut;
     &[Waiting], Evaluate, LOST_POWER_CUT => None, [], "unflushed writes may be missing after a crash; waiting for {peer}, which may have them", PowerCut;
     &[Waiting], Evaluate, LOST_ARBITER_SUSPENDED => None, [], "waiting for {peer}, which may use other quorum or fencing settings than this node", ConsentNeeded;
     &[Waiting], Evaluate, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", ConsentNeeded;

@@ -627,6 +627,9 @@ guards! {
     LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_promotion_blocked_by(view, PromotionBlocker::Inconsistent);
     LOST_OUTDATED "peer lost, data outdated" |view| is_promotion_blocked_by(view, PromotionBlocker::Outdated);
     LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| is_promotion_blocked_by(view, PromotionBlocker::LeaseAtPeer);
+    LOST_BEHIND_WITNESS "peer lost, local page cache lost, the witness has a later checkpoint" |view| {
+        is_promotion_blocked_by(view, PromotionBlocker::PowerCut) && view.witness_record.as_ref().is_some_and(|record| record.has_checkpoint_after(view.replica.checkpoint))
+    };
     LOST_POWER_CUT "peer lost, local page cache lost" |view| is_promotion_blocked_by(view, PromotionBlocker::PowerCut);
     LOST_ARBITER_SUSPENDED "peer lost, the arbiter is being changed" |view| is_peer_lost(view) && view.needs_suspended_arbiter();
     LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.promotion_needs_peer_consent();

@@ -218,8 +218,8 @@ pub(crate) fn read_snapshot_status(
             return Some(missing(reason.into()));
         }
         Ok(_) => {
-            let reason = "either `keep_budget` is 0 or the snapshot could not be written (see the \
-                 secondary's log)";
+            let reason = "the snapshot was waived, was disabled by `keep_budget`, or could not \
+                 be written (see the secondary's log)";
             return Some(missing(reason.into()));
         }
         Err(err) => return Some(missing(format!("the snapshot cannot be read: {err}"))),

@@ -46,6 +46,13 @@ impl LoopDevice {
             match LoopDevice::add(&control, index, image) {
                 // Another process has taken or removed the device.
                 Err(Errno::EXIST | Errno::BUSY | Errno::NXIO) => {}
+                Err(Errno::NOENT) => {
+                    let reason = format!(
+                        "{} has not appeared; /dev must be a devtmpfs",
+                        path_of(index).display()
+                    );
+                    return Err(io::Error::new(io::ErrorKind::NotFound, reason));
+                }
                 result => return Ok(result?),
             }
         }

@@ -39,8 +39,8 @@ pub(super) enum ResyncBlocked {
     Snapshot(#[from] ActivateError),
     #[error(
         "{cause}; the secondary keeps its consistent copy, and the resync resumes automatically \
-         when the data fits; to resync now at the risk of that copy, run `understudy kept \
-         {module} waive`"
+         when the data fits; if the estimate is too high, resync at the risk of that copy with \
+         `understudy kept {module} waive`"
     )]
     Space {
         module: String,
@@ -92,8 +92,8 @@ pub(super) enum SpaceError {
     #[error("failed to measure the space for the resync: {0}; check the secondary's disk")]
     Measure(#[from] io::Error),
     #[error(
-        "the resync needs {shortfall} in {path} on the secondary; enlarge that file system, or \
-         delete files on the primary{}",
+        "the resync needs {shortfall} in {path} on the secondary; free space there, enlarge that \
+         file system, or delete files on the primary{}",
         if *has_copies { ", or export and remove the secondary's conflict copy" } else { "" }
     )]
     TooSmall {
