@@ -796,11 +796,14 @@ pub fn close(fd: OwnedFd) -> Sys<()> {
     int_result_or_errno(unsafe { libc::close(rustix::fd::IntoRawFd::into_raw_fd(fd)) }).map(drop)
 }
 
-/// The attributes that [`set_mount_attributes`] applies to a mount.
+/// The changes that [`set_mount_attributes`] applies to a mount. Unlike a remount, they leave its
+/// other flags alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MountAttributes {
-    /// Makes the mount read-only.
-    pub read_only: bool,
+    /// The `MOUNT_ATTR_*` flags to set.
+    pub set: u64,
+    /// The `MOUNT_ATTR_*` flags to clear, unless they are also in `set`.
+    pub clear: u64,
     /// Disables mount propagation to and from other mounts of the same file system.
     pub private: bool,
 }
@@ -808,12 +811,8 @@ pub struct MountAttributes {
 /// Applies `desired` to the mount whose root is `mount`. The mount may be detached.
 pub fn set_mount_attributes(mount: BorrowedFd<'_>, desired: MountAttributes) -> io::Result<()> {
     let attributes = libc::mount_attr {
-        attr_set: if desired.read_only {
-            libc::MOUNT_ATTR_RDONLY
-        } else {
-            0
-        },
-        attr_clr: 0,
+        attr_set: desired.set,
+        attr_clr: desired.clear,
         propagation: if desired.private { libc::MS_PRIVATE } else { 0 },
         userns_fd: 0,
     };
@@ -834,30 +833,6 @@ pub fn set_mount_attributes(mount: BorrowedFd<'_>, desired: MountAttributes) -> 
     } else {
         Err(io::Error::last_os_error())
     }
-}
-
-/// Clears the per-mount read-only flag of the mount whose root is `mount`. Unlike a remount, this
-/// keeps its other flags.
-pub fn clear_mount_read_only_flag(mount: BorrowedFd<'_>) -> Sys<()> {
-    let attributes = libc::mount_attr {
-        attr_set: 0,
-        attr_clr: libc::MOUNT_ATTR_RDONLY,
-        propagation: 0,
-        userns_fd: 0,
-    };
-    // SAFETY: the path is a NUL-terminated literal. `attributes` outlives the call and its size is
-    // passed with it. The kernel only reads both. The descriptor is borrowed and therefore open.
-    long_result_or_errno(unsafe {
-        libc::syscall(
-            libc::SYS_mount_setattr,
-            mount.as_raw_fd(),
-            c"".as_ptr(),
-            libc::AT_EMPTY_PATH,
-            &raw const attributes,
-            size_of::<libc::mount_attr>(),
-        )
-    })
-    .map(drop)
 }
 
 /// Returns true if the mount with the unique ID `mount_id`, or its superblock, is read-only. Unlike

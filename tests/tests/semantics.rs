@@ -288,6 +288,8 @@ fn mount_inherits_the_options_of_the_backing_mount() {
             let found = run_script(&host, &host.dir, "findmnt -no VFS-OPTIONS disk/data");
             assert_eq!(found.lines().last(), Some(options));
             engine.stop();
+            // The next engine finds a cover that still has the previous options.
+            run_script(&host, &host.dir, "mount --bind -o ro disk/data disk/data");
         }
     });
 }

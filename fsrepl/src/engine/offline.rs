@@ -33,8 +33,8 @@ pub struct OfflineReplica {
 }
 
 impl OfflineReplica {
-    /// Opens the replica in `directories`, after removing any mounts that killed engines left on
-    /// them.
+    /// Opens the replica in `directories`, after removing the file systems of killed engines.
+    /// The directories stay write-protected.
     ///
     /// A directory is unavailable if it or its identity cannot be read, or if it is registered as a
     /// replica and its disk is not mounted.
@@ -45,7 +45,7 @@ impl OfflineReplica {
         let registry = Registry::new(state);
         let (mut trees, mut results) = (Vec::new(), Vec::new());
         for directory @ DirectoryOptions { path, .. } in directories {
-            let cleaned = remove_stale_mounts(path);
+            let cleaned = mount::remove_mounts_above_covers(path).map(drop);
             if let Err(
                 failure @ Failure {
                     kind: FailureKind::Refused,
@@ -85,8 +85,7 @@ impl OfflineReplica {
     }
 
     /// Returns the reasons why [`OfflineReplica::open`] is likely to fail or to find directories
-    /// unavailable, with at most one for each directory. This leaves their mounts in place, so it
-    /// can be polled without exposing them to writes.
+    /// unavailable, with at most one for each directory. This changes no mount, so it can be polled.
     pub fn probe(directories: &[DirectoryOptions], state: &Path) -> Vec<Failure> {
         // The mount of a dead engine hides the directory, and only `open` removes it.
         let is_hidden =

@@ -1,9 +1,10 @@
-//! The directory of a node on which the module is stopped is read-only, and stays so.
+//! The directory of a node that is not the primary is read-only, and stays so.
 
 use crate::SCENARIO_TIMEOUT;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::{fs, io};
 use tests::cluster::site::REACTION_TIMEOUT;
-use tests::cluster::{Setup, Site};
+use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
@@ -28,11 +29,63 @@ fn stopped_node_stays_write_protected() {
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         assert!(becomes_protected(), "the directory is writable after stop");
 
-        node.host
-            .run(["umount", "-l", node.data[0].to_str().expect("UTF-8 path")]);
+        let dir = node.data[0].display();
+        let script = format!("umount -l {dir} && ! touch {dir}/new && umount -l {dir}");
+        node.host.run(["sh", "-c", &script]);
         assert!(becomes_protected(), "the read-only mount was not restored");
 
         node.send_local_module_request("start");
         site.wait_in_sync_with_primary(0);
+    });
+}
+
+/// Regression test: the directory was uncovered between two engines, and the second one refused to
+/// start because a reader had entered it.
+#[test]
+fn respawning_reader_does_not_prevent_a_takeover() {
+    run_scenario("c-reader", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        let [a, b] = &site.nodes;
+        fs::write(a.mounted_dir().join("canary"), "text").expect("write a file");
+        let script = format!(
+            "(while :; do sh -c 'while exec 5< {}/canary; do sleep 0.01; done'; done) > /dev/null 2>&1 &",
+            b.data[0].display()
+        );
+        b.host.run(["sh", "-c", &script]);
+        site.power_off(0);
+        let b = &site.nodes[1];
+        b.wait_phase("Alone", REACTION_TIMEOUT);
+        let codes = b.logged_reason_codes();
+        assert!(!codes.contains(&"engine_failed".to_owned()), "{codes:?}");
+    });
+}
+
+#[test]
+fn backing_directory_is_never_writable_during_role_changes() {
+    run_scenario("c-covered", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let a = &site.nodes[0];
+        // The replicating mount hides this file, so only the backing directory can grant the access.
+        let files = site
+            .nodes
+            .each_ref()
+            .map(|node| node.mounted_dir().join(".understudy/identity"));
+        let is_writable =
+            |file: &std::path::Path| rustix::fs::access(file, rustix::fs::Access::WRITE_OK).is_ok();
+        let is_done = std::sync::Arc::new(AtomicBool::new(false));
+        let should_stop = is_done.clone();
+        let observer = std::thread::spawn(move || {
+            while !should_stop.load(SeqCst) {
+                assert_eq!(files.iter().find(|file| is_writable(file)), None);
+                std::thread::sleep(std::time::Duration::from_millis(1));
+            }
+        });
+        a.run_cli(["swap", MODULE]);
+        site.wait_in_sync_with_primary(1);
+        site.nodes[1].kill_named_process("engine");
+        site.wait_in_sync_with_primary(0);
+        site.stop_module_on_both_nodes();
+        is_done.store(true, SeqCst);
+        observer.join().expect("the directories stay covered");
     });
 }

@@ -181,7 +181,7 @@ fn pair_recovers_from_long_pauses() {
         pair.wait_in_sync();
         workload.stop();
         // A killed secondary leaves the read-only mount over its directory, which the next start
-        // removes.
+        // adopts.
         pair.kill_secondary_and_wait_degraded();
         let stale = fs::write(pair.replica_path().join("new"), "").expect_err("covered");
         assert_eq!(stale.kind(), std::io::ErrorKind::ReadOnlyFilesystem);

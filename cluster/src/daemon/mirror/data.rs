@@ -85,7 +85,7 @@ impl OfflineState {
         create_default_directories(module, directories, state);
         let copies = conflict_commands::list_readable_copies_offline(directories).kept;
         let mut unavailable = None;
-        let identity = open_write_protected(module, directories, state).map(|mut offline| {
+        let identity = open_offline_replica(module, directories, state).map(|mut offline| {
             let mut identity = offline.identity().cloned();
             let transferred = (identity.as_mut()).map_or(Ok(()), |found| {
                 apply_deferred_outdate(state, &mut offline, found)
@@ -101,25 +101,24 @@ impl OfflineState {
     }
 }
 
-/// Opens the replica, and at once restores the write protection that this removes. A later write of
-/// the metadata may block for as long as a disk hangs.
-fn open_write_protected(
+/// Opens the replica, and removes what a dead engine has left behind. A directory that has not become
+/// a replica is made writable again.
+fn open_offline_replica(
     module: &str,
     directories: &[DirectoryOptions],
     state: &Path,
 ) -> Result<OfflineReplica, Failure> {
-    let is_protected =
-        |path: &&Path| mount::has_protective_read_only_mount(path) || mount::has_engine_mount(path);
-    let paths = directories.iter().map(|directory| directory.path.as_path());
-    let protected: Vec<&Path> = paths.filter(is_protected).collect();
     let leftovers = VolumeLeftovers::find(module, directories);
-    let replica = OfflineReplica::open(directories, state)?;
-    leftovers.remove();
-    for path in protected.into_iter().filter(|path| has_metadata(path)) {
-        // The module's thread tries again, and reports a failure.
-        let _ = ReadOnlyCover::attach(path);
+    let replica = OfflineReplica::open(directories, state);
+    for DirectoryOptions { path, .. } in directories {
+        if mount::has_protective_read_only_mount(path)
+            && !has_metadata(path)
+            && let Err(failure) = mount::remove_stale_mounts(path)
+        {
+            tracing::debug!(module, %failure, "failed to uncover a directory without a replica");
+        }
     }
-    Ok(replica)
+    replica.inspect(|_| leftovers.remove())
 }
 
 fn has_metadata(directory: &Path) -> bool {
@@ -371,12 +370,13 @@ impl LocalReplica {
             }
             // Consult the mount table first, so that neither a protected disk nor the mount of an
             // unresponsive engine is accessed.
-            let is_protected = mount::has_protective_read_only_mount(&directory.path)
-                || mount::has_engine_mount(&directory.path);
-            let protected = match is_protected {
-                true => Ok(()),
-                false if !has_metadata(&directory.path) => continue,
-                false => ReadOnlyCover::attach(&directory.path).map(drop),
+            let path = &directory.path;
+            let protected = if mount::has_engine_mount(path) {
+                Ok(())
+            } else if mount::has_protective_read_only_mount(path) || has_metadata(path) {
+                ReadOnlyCover::attach_missing(path)
+            } else {
+                continue;
             };
             if let Err(failure) = protected.and(mount::volume::protect_mount_point(directory)) {
                 tracing::warn!(
@@ -529,7 +529,7 @@ impl LocalReplica {
         }
         let (module, change) = (self.module.clone(), change.clone());
         let identity = self.access_disks(move |directories, state| {
-            open_write_protected(&module, directories, state)
+            open_offline_replica(&module, directories, state)
                 .and_then(|mut offline| offline.record_identity_change(&change).cloned())
         })??;
         self.identity = Some(identity);

@@ -153,8 +153,6 @@ impl Mirror {
                         }
                     }
                 }
-                // Without an engine, recording the consent has removed the read-only mounts.
-                self.write_protect_directories_if_engine_stopped();
             }
             Effect::Respond(response) => {
                 tracing::info!(
@@ -197,7 +195,6 @@ impl Mirror {
                         inputs.push_back(Input::LeaseMoveFailed(session));
                     }
                 }
-                self.write_protect_directories_if_engine_stopped();
             }
             Effect::OverrideWitness(generation) => {
                 self.report_forced_promotion_to_witness(generation)
@@ -362,9 +359,7 @@ impl Mirror {
         if self.view.as_ref().is_some_and(|view| view.is_primary()) {
             return self.begin_unmounting_directories(engine);
         }
-        // Kill any application instance on this secondary. It could otherwise write to the
-        // unprotected directory after this engine exits and before the new primary engine mounts
-        // it.
+        // Kill any application instance on this secondary, which would serve stale data.
         if self.disk.is_replica() {
             self.stale.kill_application_on_secondary();
         }
@@ -527,7 +522,6 @@ impl Mirror {
                 "failed to record in the replica metadata that {change}"
             );
         }
-        self.write_protect_directories_if_engine_stopped();
         inputs.push_back(Input::Stored(
             self.disk.build_controller_input_from_disk_metadata(),
         ));
@@ -538,6 +532,10 @@ impl Mirror {
     pub(super) fn reload_replica_metadata_from_disk(&mut self) {
         if self.ensure_application_stopped() {
             self.disk.read_from_disk();
+            // An engine leaves its covers in place.
+            if !self.guarded && self.disk.unavailable.is_none() {
+                self.disk.make_directories_writable();
+            }
             self.write_protect_directories_if_engine_stopped();
         } else {
             tracing::error!(

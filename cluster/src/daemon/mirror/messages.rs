@@ -194,13 +194,11 @@ impl Mirror {
     /// the new one gets an initial sync.
     fn on_peer_replaced(&mut self) -> Result<(), Failure> {
         if self.disk.is_replica() {
-            let recorded = self.disk.record_identity_change(
+            self.disk.record_identity_change(
                 &IdentityChange::ReplacePeer,
                 self.engine.is_some(),
                 self.app.is_running(),
-            );
-            self.write_protect_directories_if_engine_stopped();
-            recorded?;
+            )?;
         }
         self.feed_event_to_controller(Event::PeerReplaced);
         Ok(())
@@ -261,10 +259,7 @@ impl Mirror {
                 "run `understudy maintenance off` first",
             ));
         }
-        let result = self.disk.restore_pre_resync_snapshot(dry_run);
-        // Even a dry run or a failed attempt has removed the read-only mounts.
-        self.write_protect_directories_if_engine_stopped();
-        let result = result?;
+        let result = self.disk.restore_pre_resync_snapshot(dry_run)?;
         if !dry_run {
             self.status_store.log_notice(
                 &name,

@@ -42,7 +42,7 @@ pub struct MountGuard {
     dir: PathBuf,
     /// The device of the backing directory, and its path within that file system.
     backing_location: (String, PathBuf),
-    /// The mounts that existed before the engine started.
+    /// The mounts that existed before the engine started, except the covers.
     preexisting: Vec<u64>,
     /// Foreign mounts are moved to this path, with a number appended.
     relocation_path: PathBuf,
@@ -113,7 +113,9 @@ impl MountGuard {
     pub fn install(dir: &Path, relocation_path: PathBuf) -> Result<MountGuard, Failure> {
         let attempt = || {
             let table = mountinfo::list_mounts()?;
-            let preexisting = mountinfo::mounts_stacked_on(&table, dir)?
+            let stack = mountinfo::mounts_stacked_on(&table, dir)?;
+            let covers = mountinfo::count_covers(&table, &stack, dir);
+            let preexisting = stack[..stack.len() - covers]
                 .iter()
                 .map(|mount| mount.id)
                 .collect();
@@ -559,8 +561,8 @@ fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
 // The read-only cover. While this node is secondary, other processes can read the directory but not
 // modify it. The engine writes through its private tree.
 //
-// The cover is a mount, so it outlives the engine. The directory of a killed secondary stays
-// covered until the next start removes the cover.
+// The cover is a mount, so it outlives the engine. The next engine adopts it, so the directory stays
+// covered throughout a role change (ADR 117).
 
 /// A read-only bind mount of a directory over itself.
 #[derive(Debug)]
@@ -588,6 +590,16 @@ impl ReadOnlyCover {
         })
     }
 
+    /// Adds the covers that `dir` lacks. If none is missing, only the mount table is read.
+    pub fn attach_missing(dir: &Path) -> Result<(), Failure> {
+        let table = mountinfo::list_mounts_or_fail()?;
+        let present = mountinfo::canonicalize_mount_point(dir).and_then(|dir| {
+            let stack = mountinfo::mounts_stacked_on(&table, &dir)?;
+            Ok(mountinfo::count_covers(&table, &stack, &dir))
+        });
+        (present.unwrap_or(0)..COVERS).try_for_each(|_| ReadOnlyCover::attach(dir).map(drop))
+    }
+
     /// Fails if `dir` now leads through a symbolic link. The owner of a parent directory could
     /// otherwise redirect the mount to any other directory.
     fn attach_to_canonical_path(dir: PathBuf) -> io::Result<ReadOnlyCover> {
@@ -600,7 +612,8 @@ impl ReadOnlyCover {
         }
         let cover = clone_mount_at(&target, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH)?;
         let attributes = MountAttributes {
-            read_only: true,
+            set: libc::MOUNT_ATTR_RDONLY,
+            clear: 0,
             private: true,
         };
         set_mount_attributes(cover.as_fd(), attributes)?;

@@ -6,12 +6,13 @@
 use super::mountinfo::{self, Mount, is_within};
 use crate::block_device::format_device_of_file;
 use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, MAX_LISTED_HOLDERS};
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, fstatvfs, statx};
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::fs;
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -106,6 +107,65 @@ pub fn describe_processes(holders: &[Holder]) -> String {
 pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
     let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
     Scan::new(dir).find_processes()
+}
+
+/// Whether a process can modify a directory through the mount by which it has reached it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MountAccess {
+    /// The mount is read-only, like a cover.
+    ReadOnly,
+    /// The mount is writable, or its options are unknown.
+    Writable,
+}
+
+/// Like [`find_processes_using_dir`], for the uses through a mount with the given `access`.
+pub fn find_processes_by_access(dir: &Path, access: MountAccess) -> Vec<Holder> {
+    let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let mut scan = Scan::new(dir);
+    let program = scan.program.clone();
+    let inspect = |pid: u32| {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let prefixes = scan.path_prefixes_for_process(&process)?;
+        let matching_target = |link: PathBuf| {
+            let (path, found) = inspect_link(&link, prefixes)?;
+            (found == access).then_some(path)
+        };
+        let how = find_first_use(&process, program.as_deref(), matching_target, |maps| {
+            // `maps` is faster to search, but does not identify the mount.
+            find_memory_mapped_file(maps, prefixes, None)?;
+            let links = fs::read_dir(process.join("map_files")).ok()?.flatten();
+            links
+                .take(HOLDER_DESCRIPTORS)
+                .find_map(|link| matching_target(link.path()))
+        })?;
+        Some(Holder::from_pid(pid, how))
+    };
+    list_other_pids()
+        .filter_map(inspect)
+        .take(MAX_LISTED_HOLDERS)
+        .collect()
+}
+
+/// Returns the target of a `/proc` link and the access of its mount, if it is under one of `prefixes`.
+fn inspect_link(link: &Path, prefixes: &[PathBuf]) -> Option<(PathBuf, MountAccess)> {
+    let read_target = |link: &Path| {
+        fs::read_link(link)
+            .ok()
+            .filter(|path| is_under_any(path.as_os_str().as_bytes(), prefixes))
+    };
+    let path = read_target(link)?;
+    let file = match rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
+        // The links of mappings cannot be followed in a user namespace.
+        Err(rustix::io::Errno::PERM) => return Some((path, MountAccess::Writable)),
+        file => file.ok()?,
+    };
+    // The process may have reused the descriptor for another file since the first reading.
+    let path = read_target(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?;
+    let access = match fstatvfs(&file) {
+        Ok(mount) if mount.f_flag.contains(StatVfsMountFlags::RDONLY) => MountAccess::ReadOnly,
+        _ => MountAccess::Writable,
+    };
+    Some((path, access))
 }
 
 /// Returns the other processes that use the file system `device` (`major:minor`) itself, either at

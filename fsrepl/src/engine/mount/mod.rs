@@ -27,7 +27,7 @@ use crate::limits::{
 use crate::objects::Objects;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
-use mountinfo::{FUSE_FS_TYPE, Mount};
+use mountinfo::FUSE_FS_TYPE;
 use private::PrivateTree;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -53,7 +53,7 @@ pub(super) fn open_backing_dirs(
     }
     privilege::check_prerequisites(true)?;
     let open = |directory: &DirectoryOptions| {
-        for removed in remove_stale_mounts(&directory.path)? {
+        for removed in remove_mounts_above_covers(&directory.path)? {
             report(EngineEvent::Notice(removed));
         }
         volume::remove_stale_mount(directory);
@@ -206,7 +206,8 @@ fn is_supervisor(pid: u32) -> bool {
 }
 
 fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
-    let mut holders = holders::find_processes_using_dir(dir);
+    // A reader of the cover can change nothing, and must not be able to prevent a takeover.
+    let mut holders = holders::find_processes_by_access(dir, holders::MountAccess::Writable);
     // The supervisor may be reading a conflict copy for an operator. It never writes the
     // application's files, so nothing that it has open can escape replication.
     holders.retain(|holder| !is_supervisor(holder.pid));
@@ -443,6 +444,18 @@ pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
 /// # Errors
 /// An engine is still alive, a mount cannot be removed, or there are more than [`STALE_MOUNTS`].
 pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
+    remove_stale_mounts_while(dir, |_| true)
+}
+
+/// Like [`remove_stale_mounts`], but leaves the directory write-protected.
+pub(super) fn remove_mounts_above_covers(dir: &Path) -> Result<Vec<String>, Failure> {
+    remove_stale_mounts_while(dir, |kind| kind != StaleMountKind::Cover)
+}
+
+fn remove_stale_mounts_while(
+    dir: &Path,
+    should_remove: impl Fn(StaleMountKind) -> bool,
+) -> Result<Vec<String>, Failure> {
     // A path that does not resolve has no stale mounts. `PrivateTree::open` reports the problem.
     let Some(dir) = mountinfo::canonicalize_mount_point(dir)
         .ok()
@@ -452,7 +465,8 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
     };
     let mut removed = Vec::new();
     while removed.len() < STALE_MOUNTS {
-        let Some((leftover, mount)) = find_topmost_stale_mount(&dir)? else {
+        let top = find_topmost_stale_mount(&dir)?;
+        let Some((leftover, mount)) = top.filter(|(kind, _)| should_remove(*kind)) else {
             return Ok(removed);
         };
         if leftover == StaleMountKind::Engine {
@@ -508,7 +522,7 @@ impl StaleMountKind {
     fn description(self) -> &'static str {
         match self {
             StaleMountKind::Engine => "the stale mount of a killed replication engine",
-            StaleMountKind::Cover => "the read-only mount of a killed replication engine",
+            StaleMountKind::Cover => "the read-only mount",
             StaleMountKind::Scratch => "the scratch layer for package scripts",
         }
     }
@@ -528,13 +542,7 @@ fn find_topmost_stale_mount(dir: &Path) -> Result<Option<(StaleMountKind, u64)>,
     if scratch::is_scratch_layer(top) {
         return Ok(Some((StaleMountKind::Scratch, top.id)));
     }
-    let parent_mount = mounts.iter().find(|m| m.id == top.parent);
-    let is_cover = |parent_mount: &&Mount| {
-        top.read_only && mountinfo::is_bind_mount_onto_itself(top, parent_mount, dir)
-    };
-    Ok(parent_mount
-        .filter(is_cover)
-        .map(|_| (StaleMountKind::Cover, top.id)))
+    Ok(mountinfo::find_covered_mount(&mounts, top, dir).map(|_| (StaleMountKind::Cover, top.id)))
 }
 
 /// Fails if the engine behind the FUSE mount on `dir` is still alive. The probe runs in its own

@@ -30,6 +30,8 @@ pub struct Mount {
     pub mount_point: PathBuf,
     /// True if the per-mount options contain `ro`.
     pub read_only: bool,
+    /// The per-mount options, as `MOUNT_ATTR_*` flags.
+    pub attributes: u64,
     /// True if the superblock's options contain `ro`, which affects every mount of the file system.
     pub superblock_read_only: bool,
     /// The file system type, including the subtype (`fuse.understudy`).
@@ -129,10 +131,8 @@ pub(super) fn parse_line(line: &[u8]) -> Option<Mount> {
     let device = String::from_utf8_lossy(fields.next()?).into_owned();
     let root = unescape_path(fields.next()?);
     let mount_point = unescape_path(fields.next()?);
-    let read_only = fields
-        .next()?
-        .split(|&byte| byte == b',')
-        .any(|option| option == b"ro");
+    let attributes = parse_attributes(fields.next()?);
+    let read_only = attributes & libc::MOUNT_ATTR_RDONLY != 0;
     // The optional propagation fields end with a single dash, which is followed by the type.
     fields.by_ref().find(|field| *field == b"-")?;
     let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
@@ -151,11 +151,30 @@ pub(super) fn parse_line(line: &[u8]) -> Option<Mount> {
         root,
         mount_point,
         read_only,
+        attributes,
         superblock_read_only,
         fs_type,
         source,
         layers,
     })
+}
+
+fn parse_attributes(options: &[u8]) -> u64 {
+    // The kernel shows no option for strict access times.
+    let (mut flags, mut atime) = (0, libc::MOUNT_ATTR_STRICTATIME);
+    for option in options.split(|&byte| byte == b',') {
+        match option {
+            b"ro" => flags |= libc::MOUNT_ATTR_RDONLY,
+            b"nosuid" => flags |= libc::MOUNT_ATTR_NOSUID,
+            b"nodev" => flags |= libc::MOUNT_ATTR_NODEV,
+            b"noexec" => flags |= libc::MOUNT_ATTR_NOEXEC,
+            b"nodiratime" => flags |= libc::MOUNT_ATTR_NODIRATIME,
+            b"noatime" => atime = libc::MOUNT_ATTR_NOATIME,
+            b"relatime" => atime = libc::MOUNT_ATTR_RELATIME,
+            _ => {}
+        }
+    }
+    flags | atime
 }
 
 fn parse_number(field: &[u8]) -> Option<u64> {
@@ -259,10 +278,12 @@ pub fn open_mount_if_topmost(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>>
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
         Mode::empty(),
     )?;
-    Ok(
-        (mount_id_of(Path::new(&format!("/proc/self/fd/{}", top.as_raw_fd())))? == id)
-            .then_some(top),
-    )
+    Ok((mount_id_of_fd(&top)? == id).then_some(top))
+}
+
+/// Like [`mount_id_of`], for an open file.
+pub fn mount_id_of_fd(file: &OwnedFd) -> io::Result<u64> {
+    mount_id_of(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))
 }
 
 /// Returns the device to which `dir` resolves, and the path within that file system.
@@ -281,6 +302,22 @@ pub fn resolve_device_and_path(mounts: &[Mount], dir: &Path) -> io::Result<(Stri
 /// Returns true if `top` is a bind mount of the same `dir` that `lower` shows.
 pub fn is_bind_mount_onto_itself(top: &Mount, lower: &Mount, dir: &Path) -> bool {
     top.device == lower.device && path_in_fs(lower, dir).is_some_and(|root| root == top.root)
+}
+
+/// Returns the mount below `mount` if `mount` is a cover: a read-only bind mount of `dir` over itself.
+pub fn find_covered_mount<'a>(mounts: &'a [Mount], mount: &Mount, dir: &Path) -> Option<&'a Mount> {
+    let lower = mounts.iter().find(|lower| lower.id == mount.parent)?;
+    (mount.read_only && mount.mount_point == dir && is_bind_mount_onto_itself(mount, lower, dir))
+        .then_some(lower)
+}
+
+/// Returns the number of covers at the top of `stack`, the mounts on `dir`.
+pub fn count_covers(mounts: &[Mount], stack: &[&Mount], dir: &Path) -> usize {
+    stack
+        .iter()
+        .rev()
+        .map_while(|mount| find_covered_mount(mounts, mount, dir))
+        .count()
 }
 
 /// Returns the device of the engine's file system on `dir`, or `None` if that is not the top mount.

@@ -1,7 +1,7 @@
 //! The engine's private access to the backing files: a detached mount, which is unaffected by
 //! anything mounted over the directory later.
 
-use super::mountinfo;
+use super::mountinfo::{self, Mount};
 use crate::sys::{MountAttributes, set_mount_attributes};
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{CWD, Mode, OFlags, openat};
@@ -20,8 +20,8 @@ pub struct PrivateTree {
 }
 
 impl PrivateTree {
-    /// Clones the mount that is currently visible at `dir`. Remove the mounts left by killed
-    /// engines before this call, and mount the read-only cover on the directory after it.
+    /// Opens `dir` as it would be without its read-only covers, which stay in place (ADR 117). Remove
+    /// the mount of a killed engine before this call.
     pub fn open(dir: &Path) -> Result<PrivateTree, Failure> {
         if let Some(link) = mountinfo::find_untrusted_symlink(dir) {
             let reason = format!(
@@ -51,16 +51,30 @@ impl PrivateTree {
                 "specify a subdirectory",
             ));
         }
-        refuse_mounts_inside(dir, &path)?;
-        let (mount, root) = clone_mount_and_open_root(&path).map_err(|error| {
-            let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
-            Failure::new(
-                FailureKind::Failed,
-                format_cannot_replicate(dir),
-                format!("failed to create a private mount ({error})"),
-                hint,
-            )
-        })?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let visible = openat(CWD, &path, flags, Mode::empty())
+            .map_err(|error| access_failure(dir, &error.into()))?;
+        let id =
+            mountinfo::mount_id_of_fd(&visible).map_err(|error| access_failure(dir, &error))?;
+        let mounts = mountinfo::list_mounts_or_fail()?;
+        let top = mounts.iter().find(|mount| mount.id == id);
+        let covered = std::iter::successors(top, |mount| {
+            mountinfo::find_covered_mount(&mounts, mount, &path)
+        })
+        .take(mounts.len())
+        .skip(1)
+        .last();
+        refuse_mounts_inside(dir, &path, &mounts, covered.map_or(id, |mount| mount.id))?;
+        let (mount, root) =
+            clone_mount_and_open_root(&visible, top.zip(covered)).map_err(|error| {
+                let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
+                Failure::new(
+                    FailureKind::Failed,
+                    format_cannot_replicate(dir),
+                    format!("failed to create a private mount ({error})"),
+                    hint,
+                )
+            })?;
         Ok(PrivateTree {
             root,
             _mount: mount,
@@ -125,9 +139,21 @@ impl DetachedView {
 }
 
 /// Clones the mount and opens its root for reading, because `open_by_handle_at` rejects `O_PATH`
-/// descriptors.
-fn clone_mount_and_open_root(path: &Path) -> io::Result<(OwnedFd, OwnedFd)> {
-    let mount = clone_mount(path)?;
+/// descriptors. If `visible` is a cover, `layers` holds it and the mount that it protects, whose
+/// current options the clone receives.
+fn clone_mount_and_open_root(
+    visible: &OwnedFd,
+    layers: Option<(&Mount, &Mount)>,
+) -> io::Result<(OwnedFd, OwnedFd)> {
+    let mount = clone_mount_at(visible, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH)?;
+    if let Some((cover, covered)) = layers {
+        let attributes = MountAttributes {
+            set: covered.attributes,
+            clear: cover.attributes | libc::MOUNT_ATTR__ATIME,
+            ..Default::default()
+        };
+        set_mount_attributes(mount.as_fd(), attributes)?;
+    }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = openat(&mount, ".", flags, Mode::empty())?;
     Ok((mount, root))
@@ -158,10 +184,12 @@ pub(crate) fn clone_mount_at(
     Ok(root)
 }
 
-fn refuse_mounts_inside(dir: &Path, path: &Path) -> Result<(), Failure> {
-    let mounts = mountinfo::list_mounts_or_fail()?;
-    let containing_id =
-        mountinfo::mount_id_of(path).map_err(|error| access_failure(dir, &error))?;
+fn refuse_mounts_inside(
+    dir: &Path,
+    path: &Path,
+    mounts: &[Mount],
+    containing_id: u64,
+) -> Result<(), Failure> {
     let inside = mounts.iter().find(|m| {
         m.parent == containing_id && m.mount_point != path && m.mount_point.starts_with(path)
     });

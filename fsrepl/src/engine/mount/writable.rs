@@ -40,8 +40,11 @@ pub(super) fn make_writable_if_topmost(dir: &Path, replica: &Mount) -> io::Resul
     if replica.superblock_read_only {
         set_superblock_flag(&root, "rw")?;
     }
-    sys::clear_mount_read_only_flag(root.as_fd())?;
-    Ok(())
+    let attributes = sys::MountAttributes {
+        clear: libc::MOUNT_ATTR_RDONLY,
+        ..Default::default()
+    };
+    sys::set_mount_attributes(root.as_fd(), attributes)
 }
 
 /// Sets the mount option `flag` of the file system whose root directory is `root`, which affects

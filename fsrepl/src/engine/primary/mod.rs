@@ -245,17 +245,22 @@ fn run_replicated(
             let recorded = ctime_scan::record_clean_stop(&directory.meta_dir);
             outcome = outcome.and(recorded.map_err(|err| replication_failure(tree.path(), err)));
         }
+        // In a cluster, only the daemon removes the write protection.
+        if options.clustered.is_some() {
+            continue;
+        }
         // This makes the directory writable without replication. The next start scans for such
-        // changes. In a cluster, the mount point of a volume stays protected until `unguard`.
-        let mount_point = (directory.options.volume_mount_point())
-            .filter(|_| options.clustered.is_none())
+        // changes.
+        let mount_point = directory
+            .options
+            .volume_mount_point()
             .and_then(|path| path.canonicalize().ok());
         let mut covered = std::iter::once(tree.path()).chain(mount_point.as_deref());
         if let Err(error) = covered.try_for_each(|path| ReadOnlyCover::remove_all(path).map(drop)) {
             tracing::warn!(
                 %error,
                 "failed to remove the read-only mount: the directory stays read-only until the \
-                 next start"
+                 next clean stop"
             );
         }
     }

@@ -95,6 +95,10 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
                 .map_err(|err| build_receive_failure(&directory.path, err))?;
         }
         guard.stop_guarding();
+        // In a cluster, only the daemon removes the write protection.
+        if matches!(options.listen, Listen::FromDaemon(_)) {
+            return Ok(());
+        }
         for holder in ReadOnlyCover::remove_all(&directory.path)? {
             report(EngineEvent::Notice(format!(
                 "{holder} still has {} open through the read-only mount",

@@ -6,7 +6,7 @@ use super::protocol::{ProbeReport, VolumeSpec};
 use super::{filesystem, image};
 use crate::engine::control::api::{GrowRequest, GrowResponse, SCHEMA, VolumeStatus};
 use crate::engine::mount::attachments;
-use crate::engine::mount::guard::{MountGuard, ReadOnlyCover};
+use crate::engine::mount::guard::MountGuard;
 use crate::engine::mount::private::clone_mount;
 use crate::engine::mount::volume as mounts;
 use crate::engine::mount::volume_users::find_users;
@@ -139,7 +139,6 @@ impl ActiveVolume {
             self.events.lock().add_notice(text);
         }
         let path = mounts::create_mount_point(path)?;
-        ReadOnlyCover::remove_all(&path)?;
         if spec.options.copy_from != spec.options.mount && image::has_user_files(&path) {
             let (name, path) = (&spec.name, path.display());
             let text = format!("volume {name} hides the files that this node has in {path}");

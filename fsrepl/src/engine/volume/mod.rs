@@ -17,6 +17,7 @@ pub(crate) mod view;
 pub use image::{ensure_space, has_user_files, list_mount_restrictions};
 
 use super::control::api::{GrowRequest, GrowResponse, VolumeStatus};
+use super::mount::guard::ReadOnlyCover;
 use super::mount::holders::describe_processes;
 use super::mount::private::PrivateTree;
 use super::mount::read_metadata_of_volume_source;
@@ -100,6 +101,8 @@ impl Volume {
                 let registry = Registry::new(&options.dirs.state);
                 read_metadata_of_volume_source(&options.directories[index], &registry)?;
                 tracing::info!(volume = helper.spec.name, "creating the image");
+                // The helper writes by path. Without an image, there is no data to protect.
+                ReadOnlyCover::remove_all(tree.path())?;
                 let request = HelperRequest::Create {};
                 helper.call_while::<()>(request, || fail_if_stopped(&helper, stop))?;
                 Ok(())
