@@ -206,14 +206,9 @@ pub const STALE_MOUNTS: usize = 32;
 /// Time within which an existing FUSE mount must respond at startup to count as having a running
 /// engine.
 pub const STALE_PROBE: Duration = Duration::from_secs(2);
-/// Clones of the replica's mount that are held to restore it after an external unmount.
-pub const SPARE_MOUNTS: usize = 2;
 /// Maximum mounts that other programs placed over a replicated directory and that the engine moves
 /// to another path.
 pub const MAX_RELOCATED_MOUNTS: usize = 8;
-/// Maximum externally detached mounts that are remembered, so that their users can be listed when
-/// the engine exits.
-pub const LOST_MOUNTS: usize = 32;
 /// Interval between checks of a directory's mounts while the kernel reports no change. It bounds
 /// the outage after a change that raises no event.
 pub const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(6);

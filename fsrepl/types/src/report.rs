@@ -268,6 +268,7 @@ pub enum EngineReason {
     // Notices.
     #[strum(serialize = "mount_put_back")]
     MountRestored,
+    Unmounted,
     WritebackRestarted,
     VolumeChanged,
 }

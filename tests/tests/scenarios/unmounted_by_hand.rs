@@ -4,8 +4,8 @@
 //! directory, acknowledged but not replicated, while the status showed that the pair was in sync.
 
 use crate::LIMIT;
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use tests::engine::{DEFAULT_TIMEOUT, Engine, poll_until_some};
@@ -61,100 +61,68 @@ fn write_files_until_stopped(dir: &Path, stop: &AtomicBool, written: &AtomicU32)
     refused
 }
 
+/// Regression test: the mount was restored before `rm` started, which erased both copies.
 #[test]
-fn unmounted_primary_is_remounted_without_losing_writes() {
+fn unmounted_primary_stops_and_stays_write_protected() {
     run_scenario("unmounted-a", LIMIT, |lab| {
-        let pair = Pair::start_in_sync(lab);
-        let (dir, stop, written) = (pair.mount_path(), AtomicBool::new(false), AtomicU32::new(0));
-        let mut open = File::create(dir.join("open")).expect("create a file");
-        let refused = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_files_until_stopped(&dir, &stop, &written));
-            for time in 1..=UNMOUNTS {
-                let before = written.load(SeqCst);
-                unmount(&pair.a, &pair.dir_a);
-                open.write_all(b"still here\n")
-                    .expect("an open file remains writable");
-                wait_for_log(pair.primary(), "has been mounted again", time);
-                let resumed = poll_until_some(DEFAULT_TIMEOUT, || {
-                    (written.load(SeqCst) > before + 10).then_some(())
-                });
-                assert!(
-                    resumed.is_some(),
-                    "writes by path do not resume: {}",
-                    pair.primary().stderr()
-                );
-            }
-            stop.store(true, SeqCst);
-            writer.join().expect("the writer does not panic")
-        });
-        let written = written.load(SeqCst);
-        eprintln!(
-            "{written} files written by path and {refused} refused during {UNMOUNTS} unmounts"
-        );
-        pair.primary().wait_state("PRIM", "uptodate");
-        pair.flush_both_nodes();
-        for number in 0..written {
-            let on_secondary =
-                fs::read_to_string(pair.replica_path().join(format!("by-path-{number}")));
-            assert_eq!(
-                on_secondary.expect("every acknowledged file is on the secondary"),
-                number.to_string()
-            );
+        let mut pair = Pair::start_in_sync(lab);
+        for (host, dir) in [(&pair.a, &pair.dir_a), (&pair.b, &pair.dir_b)] {
+            let output = host.try_run([Path::new("umount"), dir]);
+            assert!(String::from_utf8_lossy(&output.stderr).contains("busy"));
         }
+        fs::write(pair.mount_path().join("canary"), "text").expect("write");
+        unmount(&pair.a, &pair.dir_a);
+        let mut primary = pair.primary.take().expect("the primary was started");
+        let delete = || fs::remove_file(pair.mount_path().join("canary")).expect_err("covered");
+        while primary.is_running() {
+            delete();
+            std::thread::yield_now();
+        }
+        assert_eq!(delete().kind(), ErrorKind::ReadOnlyFilesystem);
+        assert_eq!(primary.wait_exit(DEFAULT_TIMEOUT).code(), Some(1));
+
+        restart_primary(&mut pair);
         assert_eq!(
-            fs::read_to_string(pair.replica_path().join("open"))
-                .expect("read")
-                .lines()
-                .count(),
-            UNMOUNTS
+            fs::read(pair.mount_path().join("canary")).expect("read"),
+            b"text"
         );
-        drop(open);
         pair.stop_and_compare();
     });
 }
 
-/// Any write that reaches the backing directory is found there and replicated to the secondary.
+fn restart_primary(pair: &mut Pair) {
+    pair.primary = Some(pair.primary_engine_command().spawn());
+    pair.primary().wait_ready();
+    pair.wait_in_sync();
+}
+
+/// A change that reaches the backing directory is replicated only after the operator's next start.
 #[test]
-fn writes_to_backing_directory_while_unmounted_are_replicated() {
+fn changes_below_all_mounts_are_found_at_the_next_start() {
     run_scenario("unmounted-bare", LIMIT, |lab| {
-        let pair = Pair::start_in_sync(lab);
-        let (dir, stop, written) = (pair.mount_path(), AtomicBool::new(false), AtomicU32::new(0));
-        std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_files_until_stopped(&dir, &stop, &written));
-            for _ in 0..5 {
-                unmount_all_layers(&pair.a, &pair.dir_a);
-                let before = written.load(SeqCst);
-                let resumed = poll_until_some(DEFAULT_TIMEOUT, || {
-                    (written.load(SeqCst) > before + 10).then_some(())
-                });
-                assert!(
-                    resumed.is_some(),
-                    "writes by path do not resume: {}",
-                    pair.primary().stderr()
-                );
-            }
-            stop.store(true, SeqCst);
-            writer.join().expect("the writer does not panic")
-        });
-        let written = written.load(SeqCst);
-        eprintln!(
-            "{written} files written; periods without replication: {}",
-            pair.primary()
-                .stderr()
-                .matches("modified without replication")
-                .count()
+        let mut pair = Pair::start_in_sync(lab);
+        let (file, copy) = (
+            pair.mount_path().join("file"),
+            pair.replica_path().join("file"),
         );
-        for number in 0..written {
-            let on_secondary = || {
-                fs::read_to_string(pair.replica_path().join(format!("by-path-{number}")))
-                    .is_ok_and(|text| text == number.to_string())
-            };
-            assert!(
-                poll_until_some(DEFAULT_TIMEOUT, || on_secondary().then_some(())).is_some(),
-                "acknowledged file {number} was not replicated: {}",
-                pair.primary().stderr()
-            );
+        fs::write(&file, "old").expect("write");
+        pair.flush_both_nodes();
+        let mut primary = pair.primary.take().expect("the primary was started");
+        primary.freeze();
+        for _ in 0..3 {
+            pair.a
+                .run([Path::new("umount"), Path::new("-lic"), &pair.dir_a]);
         }
+        fs::write(&file, "new").expect("write to the backing directory");
+        primary.thaw();
+        primary.wait_exit(DEFAULT_TIMEOUT);
+        assert_eq!(fs::read(&copy).expect("read"), b"old");
+
+        restart_primary(&mut pair);
+        poll_until_some(DEFAULT_TIMEOUT, || {
+            fs::read(&copy).ok().filter(|text| text == b"new")
+        })
+        .expect("the change is replicated");
         pair.wait_in_sync();
         pair.stop_and_compare();
     });

@@ -13,6 +13,8 @@ pub struct EngineReport {
     pub primary: bool,
     /// True if the directory is mounted (primary only).
     pub serving: bool,
+    /// The path of a directory or volume that another program has unmounted (primary only).
+    pub unmounted: Option<String>,
     /// True if the engine is connected to the peer's engine.
     pub session: bool,
     /// True if both copies are in sync.
@@ -71,6 +73,9 @@ impl Controller {
                 self.dispatch_to_state_machine(Event::Suspended(report.reason.clone()));
             }
             self.dispatch_to_state_machine(Event::Degraded);
+        }
+        if let (Some(path), None) = (&report.unmounted, &previous.unmounted) {
+            self.dispatch_to_state_machine(Event::Unmounted(path.clone()));
         }
         if previous.exit_cause.is_none() {
             self.handle_exit_cause_in_primary_report(report);
@@ -142,7 +147,7 @@ impl Controller {
         (self.engine_running, self.report) = (true, report.clone());
         self.wants_addresses = phase.is_primary();
         let is_stopping = self.machine.decision_inputs().stop_requested;
-        if phase == Phase::Starting && !is_stopping {
+        if phase == Phase::Starting && !is_stopping && report.unmounted.is_none() {
             self.request_application_start(ScriptContext {
                 state: State::Alone,
                 next: State::Alone,
@@ -156,6 +161,9 @@ impl Controller {
         self.handle_exit_cause_in_primary_report(&report);
         if is_stopping {
             self.dispatch_to_state_machine(Event::Command(Command::Stop));
+        }
+        if let Some(path) = report.unmounted {
+            self.dispatch_to_state_machine(Event::Unmounted(path));
         }
     }
 }

@@ -894,6 +894,7 @@ fn script_action_for_transition_reason(from: Phase, code: ReasonCode) -> ScriptA
         | ReasonCode::StartFailed
         | ReasonCode::DiskFailed
         | ReasonCode::ClientNetworkFailed
+        | ReasonCode::Unmounted
         | ReasonCode::EngineDied => ScriptAction::Failover,
         ReasonCode::Stopping
         | ReasonCode::Stopped

@@ -72,6 +72,8 @@ pub enum Event {
     EngineUp,
     /// The engine exited unexpectedly or could not be started.
     EngineDied(String),
+    /// Another program has unmounted the primary's directory or volume at this path.
+    Unmounted(String),
     /// The primary refused this node's secondary engine, or the engine refused the primary.
     SessionRefused(String),
     /// The engine no longer accepts or acknowledges operations.

@@ -254,6 +254,10 @@ impl Machine {
             Event::FenceFailed(err) => {
                 self.store_reason_and_return_trigger(err, Trigger::FenceFailed)
             }
+            Event::Unmounted(path) => {
+                view.unmounted = Some(format!("another program has unmounted {path}"));
+                None
+            }
             Event::EngineUp => Some(Trigger::EngineUp),
             Event::EngineDied(reason) => {
                 view.replication = false;
@@ -384,9 +388,10 @@ impl Machine {
                 | Command::Promote(_),
             ) => *last_failure = None,
             Event::InSync | Event::EngineUp | Event::Replication(true)
-                if last_failure
-                    .as_ref()
-                    .is_some_and(|trouble| trouble.component == FailedComponent::Copy) =>
+                if self.view.unmounted.is_none()
+                    && last_failure
+                        .as_ref()
+                        .is_some_and(|trouble| trouble.component == FailedComponent::Copy) =>
             {
                 *last_failure = None
             }
@@ -512,6 +517,21 @@ impl Machine {
                 .reachable_peer()
                 .is_some_and(|advertised| advertised.offers);
         }
+        if view.phase == Phase::Stopped
+            || matches!(to, Phase::Joining | Phase::Asking | Phase::Promoting)
+        {
+            view.unmounted = None;
+        }
+        // An unmount is a failure only if it stops the module. A stop script may cause one in any swap.
+        if let Some(reason) = &view.unmounted
+            && matches!(to, Phase::StopSeal | Phase::Stopped)
+            && !view.stop_requested
+        {
+            view.last_failure = Some(LastFailure {
+                component: FailedComponent::Copy,
+                reason: reason.clone(),
+            });
+        }
         // Only a command of the operator leads out of this phase.
         if view.phase == Phase::Stopped {
             view.stop_requested = false;
@@ -602,6 +622,7 @@ impl Machine {
                 "{unavailable}",
                 view.unavailable.as_deref().unwrap_or_default(),
             )
+            .replace("{unmounted}", view.unmounted.as_deref().unwrap_or_default())
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())
     }
 

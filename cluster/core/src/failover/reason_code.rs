@@ -62,6 +62,7 @@ pub enum ReasonCode {
     CheckFailover,
     DiskFailed,
     ClientNetworkFailed,
+    Unmounted,
     StartFailed,
     Returning,
     #[strum(serialize = "handover_given_up")]

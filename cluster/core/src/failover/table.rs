@@ -35,7 +35,7 @@ pub struct Row {
     pub actions: &'static [Action],
     /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`,
     /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}`, `{unavailable}`,
-    /// `{health}`, `{conflict_copy}` and `{replaced}` are substituted.
+    /// `{health}`, `{unmounted}`, `{conflict_copy}` and `{replaced}` are substituted.
     pub because: &'static str,
     /// The stable reason code.
     pub code: ReasonCode,
@@ -137,6 +137,15 @@ const HEALTH_ROWS: &[Row] = rows_of![
     SECONDARY_PHASES, Evaluate, DISK_FAILED => Some(Waiting), [AbandonEngine, Backoff], "{health}", DiskFailed;
     &[Prim, Pausing], Evaluate, NETWORK_FAILED_PEER_HEALTHY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
         "{health}; {peer} is taking over", ClientNetworkFailed;
+];
+
+/// Rows for a primary whose directory or volume another program has unmounted. That program may go
+/// on to delete the mount point, so no automatic restart mounts it again (ADR 118).
+const UNMOUNTED_ROWS: &[Row] = rows_of![
+    &[Starting, Prim, Restarting, Pausing, Returning], Evaluate, UNMOUNTED_FAILOVER_READY => Some(HandStop), [RecordFailover, StopApplication, StartTimer(Timer::Stop)],
+        "{unmounted}; {peer} is taking over", Unmounted;
+    &[Starting, Alone, Prim, Restarting, Pausing, Returning], Evaluate, UNMOUNTED => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "{unmounted}; stopping", Unmounted;
+    &[HandStop], AppStopped, UNMOUNTED_PEER_NOT_READY => Some(StopSeal), [RemoveAddresses, Quiesce, StartTimer(Timer::Quiesce)], "{unmounted}; stopping", Unmounted;
 ];
 
 /// Rows for operator commands.
@@ -368,6 +377,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, CHECK_FAILS => None, [], "the check `{check}` is failing; the service is suspended", CheckWaits;
     &[Waiting], Evaluate, NO_LEADER_FIRST => None, [], "no initial data has been chosen yet", FirstStart;
     &[Waiting], Evaluate, NO_LEADER_SPLIT => None, [], "split brain: promote the node whose data you want to keep, with --accept split", Split;
+    &[Waiting], Evaluate, UNMOUNTED_MAY_PROMOTE => Some(Stopped), [], "stopped after a failure: {unmounted}", GaveUp;
     &[Waiting], Evaluate, COOLING_DOWN => None, [], "the application failed too often on this node", Exhausted;
     &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; waiting for {peer} to confirm", AwaitingGrant;
     &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", PeerElected;
@@ -417,6 +427,7 @@ pub fn build_transition_table() -> Vec<Row> {
         MAINTENANCE_COMMAND_ROWS,
         COMMAND_ROWS,
         PRIMARY_ROWS,
+        UNMOUNTED_ROWS,
         MAINTENANCE_ROWS,
         HANDOVER_ROWS,
         HEALTH_ROWS,

@@ -12,6 +12,7 @@ mod backoff;
 mod dataless;
 mod maintenance;
 mod stop;
+mod unmounted;
 
 fn moment_at_ms(ms: u64) -> Moment {
     Duration::from_millis(ms)

@@ -116,6 +116,9 @@ pub struct View {
     pub replaced: Option<String>,
     /// The reason why one of this node's directories cannot be used, if one cannot.
     pub unavailable: Option<String>,
+    /// The description of an unmount by another program. It remains until this node takes a new role
+    /// or is started again.
+    pub unmounted: Option<String>,
     /// The measured health of this node.
     pub health: NodeHealth,
     /// The end of the current retry backoff. The node attempts neither promotion nor replication
@@ -161,6 +164,7 @@ impl View {
             stops_all: false,
             replaced: None,
             unavailable: None,
+            unmounted: None,
             health: NodeHealth::default(),
             backoff_until: Moment::ZERO,
             witness_record: None,
@@ -589,6 +593,13 @@ guards! {
     ALWAYS "" |_| true;
     REPLACED "this server has been replaced" |view| view.replaced.is_some();
     UNAVAILABLE "a directory is unavailable" |view| view.unavailable.is_some();
+    UNMOUNTED "unmounted" |view| view.unmounted.is_some();
+    UNMOUNTED_FAILOVER_READY "unmounted; secondary ready, failover on" |view| view.unmounted.is_some() && is_secondary_ready(view) && view.policy.failover;
+    UNMOUNTED_PEER_NOT_READY "unmounted; secondary not ready" |view| view.unmounted.is_some() && !is_secondary_ready(view);
+    UNMOUNTED_MAY_PROMOTE "unmounted; this node would become primary again" |view| {
+        let is_next = view.elect_primary() == Some(Election::Local) || is_peer_lost(view) && view.may_promote_without_peer();
+        view.unmounted.is_some() && is_next
+    };
     DISK_FAILED "a disk has failed" |view| view.health.disk.has_failed();
     DISK_FAILED_PEER_HEALTHY "a disk has failed; secondary ready and healthy, failover on" |view| {
         view.health.disk.has_failed() && may_hand_over_to_healthier_peer(view)
@@ -667,7 +678,7 @@ guards! {
     PEER_READY "secondary ready" is_secondary_ready;
     PEER_UNHEALTHY "peer suspect or failed" is_peer_unhealthy;
     ONLY_PEER_UNHEALTHY "peer suspect or failed; no failure on this node, no stop requested" |view| {
-        is_peer_unhealthy(view) && view.last_failure.is_none() && view.health.worst().is_healthy() && !view.stop_requested
+        is_peer_unhealthy(view) && view.last_failure.is_none() && view.unmounted.is_none() && view.health.worst().is_healthy() && !view.stop_requested
     };
     PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
     GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;

@@ -532,8 +532,9 @@ impl Mirror {
     pub(super) fn reload_replica_metadata_from_disk(&mut self) {
         if self.ensure_application_stopped() {
             self.disk.read_from_disk();
-            // An engine leaves its covers in place.
-            if !self.guarded && self.disk.unavailable.is_none() {
+            // An engine leaves its covers in place. After an unmount, they are still needed.
+            let inputs = self.controller.failover_state_machine().decision_inputs();
+            if !self.guarded && inputs.unmounted.is_none() && self.disk.unavailable.is_none() {
                 self.disk.make_directories_writable();
             }
             self.write_protect_directories_if_engine_stopped();

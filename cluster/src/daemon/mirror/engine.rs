@@ -362,6 +362,7 @@ fn to_engine_report(view: &EngineView) -> EngineReport {
     EngineReport {
         primary: view.is_primary(),
         serving: view.serving,
+        unmounted: view.unmounted.clone(),
         session: view.session,
         in_sync: view.in_sync,
         alone: view.state == State::Alone,

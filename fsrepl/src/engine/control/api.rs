@@ -296,6 +296,10 @@ pub struct EngineView {
     pub since: String,
     /// Whether the directory is mounted. This applies only to a primary.
     pub serving: bool,
+    /// The path of a directory or volume that another program has unmounted. The primary keeps
+    /// replicating until it is stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmounted: Option<String>,
     /// Whether the engine is connected to its peer.
     pub session: bool,
     /// The transport of the replication stream; `None` while disconnected.

@@ -2,7 +2,9 @@
 //!
 //! An administrator, a container runtime or a cleanup tool may unmount them or mount something else
 //! on top. Open files keep working, but new path lookups would then reach other storage, where
-//! writes succeed without being replicated. [`MountGuard`] detects this and restores the mounts.
+//! writes succeed without being replicated. [`MountGuard`] keeps the top mount busy and restores the
+//! covers. It never mounts the replica again, because the program that unmounted it may be about to
+//! delete the mount point (ADR 118).
 //!
 //! From the bottom, the stack consists of the directory, two read-only covers (so that one `umount`
 //! does not expose it), and on the primary the replica.
@@ -10,19 +12,19 @@
 use super::holders::{Holder, find_processes_using_dir};
 
 use super::mountinfo::{self, Mount};
+use super::pin::MountPin;
 use super::private::clone_mount_at;
 use super::scratch::is_scratch_layer;
 use super::writable;
 use crate::limits::{
-    LOG_RATE_LIMIT_INTERVAL, LOST_MOUNTS, MAX_RELOCATED_MOUNTS, MOUNT_CHECK_INTERVAL,
-    REMOUNT_BACKOFF, SPARE_MOUNTS, STALE_MOUNTS,
+    LOG_RATE_LIMIT_INTERVAL, MAX_RELOCATED_MOUNTS, MOUNT_CHECK_INTERVAL, REMOUNT_BACKOFF,
+    STALE_MOUNTS,
 };
 use crate::sys::{MountAttributes, set_mount_attributes};
 use crate::wakeup::align_delay;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, statvfs, statx};
 use rustix::io::retry_on_intr;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, unmount};
@@ -55,9 +57,10 @@ struct GuardState {
     replica: Option<Replica>,
     /// The result of looking up the directory when the mounts were last correct.
     last_good: Option<LookupResult>,
-    /// The most recent mounts of the replica that were removed. Open files keep working through
-    /// them.
-    detached: Vec<u64>,
+    /// Keeps the top mount busy.
+    pin: Option<MountPin>,
+    /// The ID of the replica's mount, once it has been removed. Open files keep working through it.
+    detached: Option<u64>,
 }
 
 /// The FUSE file system of a primary.
@@ -66,9 +69,7 @@ struct Replica {
     fs_device: String,
     /// False if the replica inherited the read-only flag from the backing mount, and must keep it.
     must_be_writable: bool,
-    /// Detached clones of the FUSE mount, for restoring it after it was unmounted. They are created
-    /// in advance, because an unmounted mount can be neither reattached nor cloned.
-    spares: Vec<OwnedFd>,
+    mount_id: u64,
 }
 
 /// The result of a path lookup: mount ID, device and inode.
@@ -77,8 +78,8 @@ type LookupResult = (u64, (u32, u32), u64);
 /// The problems that were found and repaired.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountRepair {
-    /// The replica had been unmounted.
-    replica_remounted: bool,
+    /// The replica is no longer mounted on the directory, and the engine must stop.
+    pub is_replica_unmounted: bool,
     /// The replica had been remounted read-only.
     replica_made_writable: bool,
     /// One of the two read-only bind mounts had been unmounted, but the other one still protected
@@ -100,7 +101,8 @@ enum MountStep {
     Cover {
         is_exposed: bool,
     },
-    Replica,
+    /// Give the replica up, because it has been unmounted.
+    AbandonReplica,
     /// Unmount this mount, which is merely another view of the backing directory.
     Unmount(u64),
     /// Move this foreign mount elsewhere.
@@ -135,32 +137,29 @@ impl MountGuard {
     }
 
     /// Registers the FUSE file system `device`, which has just been mounted on the directory, so
-    /// that it is mounted again if another process unmounts it.
+    /// that it is kept busy and its removal is reported.
     pub fn keep_replica_mounted(&self, device: &str) -> Result<(), Failure> {
         let attempt = || {
             let table = mountinfo::list_mounts()?;
-            let mut replica = Replica {
-                fs_device: device.to_owned(),
-                must_be_writable: table
-                    .iter()
-                    .any(|mount| mount.device == device && !mount.read_only),
-                spares: Vec::new(),
-            };
-            let top = mountinfo::mounts_stacked_on(&table, &self.dir)?
+            let stack = mountinfo::mounts_stacked_on(&table, &self.dir)?;
+            let unmounted = || io::Error::other("it was unmounted right after mounting");
+            let top = stack
                 .last()
                 .filter(|top| top.device == device)
-                .map(|top| top.id);
-            let mount = top.map_or(Ok(None), |top| {
-                mountinfo::open_mount_if_topmost(&self.dir, top)
-            })?;
-            replica.refill_spare_mount_clones(
-                &mount.ok_or_else(|| io::Error::other("it was unmounted right after mounting"))?,
-            )?;
+                .ok_or_else(unmounted)?;
+            let replica = Replica {
+                fs_device: device.to_owned(),
+                must_be_writable: !top.read_only,
+                mount_id: top.id,
+            };
             let mut state = GuardState {
                 replica: Some(replica),
                 ..GuardState::default()
             };
             self.repair_mounts(&mut state, &mut MountRepair::default())?;
+            if state.detached.is_some() {
+                return Err(unmounted());
+            }
             *self.state.lock() = Some(state);
             Ok(())
         };
@@ -215,13 +214,27 @@ impl MountGuard {
         Ok(())
     }
 
-    /// Stops restoring the mounts, so that the engine can remove its mounts. Returns the mounts of
-    /// the replica that other processes removed.
-    pub fn stop_guarding(&self) -> Vec<u64> {
+    /// Releases the mounts, so that the engine can remove them. Returns the ID of the replica's mount
+    /// if another process has removed it.
+    pub fn stop_guarding(&self) -> Option<u64> {
+        let state = self.state.lock().take()?;
+        // The watcher may not have seen the latest change yet.
+        let is_detached = |replica: &Replica| {
+            self.look_up_directory()
+                .is_ok_and(|(_, (major, minor), _)| format!("{major}:{minor}") != replica.fs_device)
+        };
+        state.detached.or(state
+            .replica
+            .filter(is_detached)
+            .map(|replica| replica.mount_id))
+    }
+
+    /// Returns true if the replica was found to be unmounted.
+    pub fn is_replica_unmounted(&self) -> bool {
         self.state
             .lock()
-            .take()
-            .map_or_else(Vec::new, |state| state.detached)
+            .as_ref()
+            .is_some_and(|state| state.detached.is_some())
     }
 
     /// Repairs the mounts if necessary. Returns `None` after `stop_guarding`.
@@ -306,6 +319,13 @@ impl MountGuard {
                         writable::make_writable_if_topmost(&self.dir, top)?;
                         continue;
                     }
+                    if let Some(top) = stack.last().filter(|top| !is_scratch_layer(top)) {
+                        let Some(root) = mountinfo::open_mount_if_topmost(&self.dir, top.id)?
+                        else {
+                            continue;
+                        };
+                        state.pin = Some(MountPin::new(root.as_fd())?);
+                    }
                     state.last_good = Some(lookup_result);
                     return Ok(());
                 }
@@ -320,17 +340,9 @@ impl MountGuard {
                     found.other_dir_exposed |= is_exposed && !is_backing_dir;
                     ReadOnlyCover::attach_to_canonical_path(self.dir.clone())?;
                 }
-                MountStep::Replica => {
-                    found.replica_remounted = true;
-                    if state.detached.len() == LOST_MOUNTS {
-                        state.detached.remove(0);
-                    }
-                    state
-                        .detached
-                        .extend(state.last_good.take().map(|(mount, ..)| mount));
-                    state.replica.as_mut().map_or(Ok(()), |replica| {
-                        replica.remount_from_spare_clone(&self.dir)
-                    })?;
+                MountStep::AbandonReplica => {
+                    found.is_replica_unmounted = true;
+                    state.detached = state.replica.take().map(|replica| replica.mount_id);
                 }
                 MountStep::Unmount(mount) => {
                     found.was_exposed = true;
@@ -386,7 +398,8 @@ impl MountGuard {
             .count()
         {
             0 => {}
-            COVERS.. if replica.is_some() => return MountStep::Replica,
+            _ if lower.iter().any(|mount| is_replica(mount)) => return MountStep::Unmount(top.id),
+            COVERS.. if replica.is_some() => return MountStep::AbandonReplica,
             COVERS.. => return MountStep::Nothing,
             _ => return MountStep::Cover { is_exposed: false },
         }
@@ -445,41 +458,6 @@ impl MountGuard {
     }
 }
 
-impl Replica {
-    fn refill_spare_mount_clones(&mut self, mount: &OwnedFd) -> io::Result<()> {
-        while self.spares.len() < SPARE_MOUNTS {
-            self.spares.push(clone_mount_at(
-                mount,
-                Path::new(""),
-                OpenTreeFlags::AT_EMPTY_PATH,
-            )?);
-        }
-        Ok(())
-    }
-
-    fn remount_from_spare_clone(&mut self, dir: &Path) -> io::Result<()> {
-        let spare = self.spares.pop().ok_or_else(|| {
-            io::Error::other(
-                "another process unmounted it repeatedly, faster than it could be remounted",
-            )
-        })?;
-        if let Err(err) = move_mount(
-            &spare,
-            "",
-            CWD,
-            dir,
-            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
-        ) {
-            self.spares.push(spare);
-            return Err(err.into());
-        }
-        // Cloning fails if the replica has been unmounted again already, in which case the next
-        // repair uses another spare clone.
-        let _ = self.refill_spare_mount_clones(&spare);
-        Ok(())
-    }
-}
-
 impl MountRepair {
     /// Like [`MountRepair::describe`], for the mount point of a volume. The directory below that
     /// mount is not replicated.
@@ -503,9 +481,9 @@ impl MountRepair {
                  replicated."
             ));
         }
-        if self.replica_remounted {
+        if self.is_replica_unmounted {
             sentences.push(format!(
-                "{dir} was unmounted while it was being replicated, and has been mounted again."
+                "{dir} was unmounted while it was being replicated, and is now read-only."
             ));
         } else if self.cover_restored || self.was_exposed && !primary {
             sentences.push(format!(
@@ -527,6 +505,11 @@ impl MountRepair {
             );
         }
         sentences.push(match (self.was_exposed, primary) {
+            (true, true) if self.is_replica_unmounted => {
+                "Files could briefly be modified without replication. The next start locates any \
+                 such changes."
+                    .into()
+            }
             (true, true) => {
                 "Files could briefly be modified without replication. Any such changes are being \
                  located and sent to the other node."
@@ -760,32 +743,24 @@ mod tests {
         });
     }
 
-    /// Regression test: after `umount -l`, files opened by path were written to the backing
-    /// directory and not replicated.
     #[test]
-    fn replica_is_remounted_after_every_unmount() {
+    fn replica_is_busy_and_is_not_mounted_again() {
         with_write_protected_dir(|dir, guard| {
             let engine = mount_unresponsive_fuse_file_system(dir);
             let device = mountinfo::fuse_device_mounted_on(dir).unwrap();
             guard.keep_replica_mounted(&device).unwrap();
-            for _ in 0..5 {
-                lazy_unmount(dir);
-                assert!(is_write_refused(dir));
-                assert_eq!(
-                    guard.check_and_repair().unwrap().unwrap(),
-                    MountRepair {
-                        replica_remounted: true,
-                        ..MountRepair::default()
-                    }
-                );
-                assert_eq!(
-                    mountinfo::fuse_device_mounted_on(dir).as_ref(),
-                    Some(&device)
-                );
-            }
-            // Once stopped, the `MountGuard` no longer keeps the engine's last mount busy.
-            assert_eq!(guard.stop_guarding().len(), 5);
-            unmount(dir, UnmountFlags::empty()).unwrap();
+            let is_busy = || unmount(dir, UnmountFlags::empty()) == Err(rustix::io::Errno::BUSY);
+            assert!(is_busy());
+            lazy_unmount(dir);
+            assert!(
+                guard
+                    .check_and_repair()
+                    .unwrap()
+                    .unwrap()
+                    .is_replica_unmounted
+            );
+            assert!(is_write_refused(dir) && is_busy());
+            assert!(guard.stop_guarding().is_some());
             drop(engine);
             ReadOnlyCover::remove_all(dir).unwrap();
             assert!(!is_write_refused(dir));
@@ -830,13 +805,6 @@ mod tests {
                 );
                 assert_eq!(list_read_only_flags(dir), expected);
             }
-
-            // The spare clones share the read-only superblock.
-            remount(MountFlags::RDONLY);
-            lazy_unmount(dir);
-            let found = guard.check_and_repair().unwrap().unwrap();
-            assert!(found.replica_remounted && found.replica_made_writable);
-            assert_eq!(list_read_only_flags(dir), expected);
 
             guard.stop_guarding();
             remount(MountFlags::RDONLY);

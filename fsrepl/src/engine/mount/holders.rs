@@ -181,11 +181,10 @@ pub fn find_processes_using_device(device: &str, dir: &Path) -> Vec<Holder> {
     scan.find_processes()
 }
 
-/// Returns the other processes that have files open through the mounts `ids` of the file system
-/// `device`. These mounts were detached while in use and no longer appear in any mount table or
-/// path.
-pub fn find_processes_using_detached_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
-    if ids.is_empty() {
+/// Returns the other processes that have files open through the mount `id` of the file system
+/// `device`. That mount was detached while in use and no longer appears in any mount table or path.
+pub fn find_processes_using_detached_mount(device: &str, id: Option<u64>) -> Vec<Holder> {
+    if id.is_none() {
         return Vec::new();
     }
     let uses = |pid: u32| {
@@ -203,9 +202,7 @@ pub fn find_processes_using_detached_mounts(device: &str, ids: &[u64]) -> Vec<Ho
                 .parse()
                 .ok()
         };
-        let mut open = descriptors.filter(|entry| {
-            mount_id_of(entry.file_name()).is_some_and(|mount| ids.contains(&mount))
-        });
+        let mut open = descriptors.filter(|entry| mount_id_of(entry.file_name()) == id);
         // Mount IDs are reused, so check the device too.
         let open =
             open.find(|entry| device_of_link_target(&entry.path()).as_deref() == Ok(device))?;

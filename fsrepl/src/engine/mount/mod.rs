@@ -6,6 +6,7 @@ pub mod guard;
 pub mod holders;
 pub mod mountinfo;
 pub mod nested;
+mod pin;
 pub mod private;
 pub mod scratch;
 pub mod volume;
@@ -263,13 +264,13 @@ pub(super) fn open_replicated_dir(
 /// unmount: the mount is detached and all further requests fail, so that no write is acknowledged
 /// without being replicated.
 ///
-/// Returns `Some` if the unmount succeeded but cut off processes. `detached_mounts` are the IDs of
-/// mounts of this file system that other programs have detached.
+/// Returns `Some` if the unmount succeeded but cut off processes. `detached_mount` is the ID of
+/// the mount if another program has detached it.
 pub(super) fn unmount(
     fuse_mount: &mut FuseMount,
     writeback: &Writeback,
     dir: &Path,
-    detached_mounts: &[u64],
+    detached_mount: Option<u64>,
     stop: &StopSignal,
     report: &Reporter,
 ) -> Result<Option<Failure>, Failure> {
@@ -284,7 +285,7 @@ pub(super) fn unmount(
                 fuse_mount,
                 writeback,
                 dir,
-                detached_mounts,
+                detached_mount,
                 stop,
                 report,
             )?;
@@ -347,16 +348,16 @@ fn disconnect_fuse_in_other_namespaces(
     fuse_mount: &mut FuseMount,
     writeback: &Writeback,
     dir: &Path,
-    detached_mounts: &[u64],
+    detached_mount: Option<u64>,
     stop: &StopSignal,
     report: &Reporter,
 ) -> Result<Option<Vec<holders::Holder>>, Failure> {
     let mut reported = false;
     while !fuse_mount.has_exited() {
         let mut users = holders::find_processes_using_device(fuse_mount.device(), dir);
-        users.extend(holders::find_processes_using_detached_mounts(
+        users.extend(holders::find_processes_using_detached_mount(
             fuse_mount.device(),
-            detached_mounts,
+            detached_mount,
         ));
         if users.is_empty() {
             // Before Linux 6.16, unmapping a file only queues its dirty pages, and the end of the

@@ -108,6 +108,12 @@ fn recent_period(meta_dir: &OwnedFd, duration: Duration) -> Sys<Span> {
     })
 }
 
+/// Makes the next start scan for modifications since the directory was unprotected at `exposed_at`.
+pub(crate) fn defer_scan(meta_dir: &OwnedFd, exposed_at: Instant) -> Sys<()> {
+    let span = recent_period(meta_dir, exposed_at.elapsed() + UNGUARDED_SCAN_WINDOW)?;
+    Marker::Unscanned.create_for_periods(meta_dir, &[span])
+}
+
 /// Starts a thread that scans for out-of-band modifications on demand. Whenever the backing
 /// directory was briefly unprotected while the engine was running, send the time of that event to
 /// the returned channel.

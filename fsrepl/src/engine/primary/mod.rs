@@ -22,7 +22,7 @@ use super::privilege::LowLatency;
 use super::records::registry::Registry;
 use super::status::StatusCell;
 use super::stop::{StopReason, StopSignal};
-use super::volume::Volume;
+use super::volume::{Volume, VolumeEvent};
 use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::identity::{IdentityStore, boot_id};
@@ -42,15 +42,16 @@ use crate::objects::{Kind, Objects};
 use crate::op::kind;
 use crate::parallel::map_in_parallel;
 use crate::replica::primary::{DirectoryStream, Mode, Primary};
-use crossbeam::channel::bounded;
+use crossbeam::channel::{Sender, bounded};
 use fsrepl_types::report::{
     DataState, EngineEvent, EngineReason, Failure, FailureKind, Reporter, State, StateLine,
 };
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
@@ -90,7 +91,7 @@ fn run_without_replication(
         &mut mounted,
         &Writeback::default(),
         tree.path(),
-        &[],
+        None,
         stop,
         report,
     )?;
@@ -177,6 +178,7 @@ fn run_replicated(
         has_failed_flush: AtomicBool::new(false),
         checkpoint_due: EventFlag::default(),
         mounted: AtomicBool::new(false),
+        unmounted: OnceLock::new(),
         serving: AtomicBool::new(options.alone || options.clustered.is_some()),
         retry: Default::default(),
         bulk: Mutex::default(),
@@ -245,8 +247,9 @@ fn run_replicated(
             let recorded = ctime_scan::record_clean_stop(&directory.meta_dir);
             outcome = outcome.and(recorded.map_err(|err| replication_failure(tree.path(), err)));
         }
-        // In a cluster, only the daemon removes the write protection.
-        if options.clustered.is_some() {
+        // In a cluster, only the daemon removes the write protection. A program that has
+        // unmounted the directory may still be trying to delete it.
+        if options.clustered.is_some() || shared.unmounted.get().is_some() {
             continue;
         }
         // This makes the directory writable without replication. The next start scans for such
@@ -569,15 +572,28 @@ fn serve_until_stopped(
     let mut unmounted = Ok(None);
     for ((mount, directory), tree) in mounts.iter_mut().zip(&shared.directories).zip(trees) {
         let detached = mount.guard.stop_guarding();
+        if detached.is_some() {
+            shared
+                .unmounted
+                .get_or_init(|| tree.path().display().to_string());
+            // The daemon cannot find the users of a detached mount, so they would never be stopped.
+            if options.clustered.is_some() {
+                stop.force_stop();
+            }
+        }
         let result = unmount(
             &mut mount.fuse,
             &directory.writeback,
             tree.path(),
-            &detached,
+            detached,
             stop,
             report,
         );
         unmounted = unmounted.and_then(|earlier| Ok(earlier.or(result?)));
+        // A process that entered the exposed directory may have been changing it until now.
+        if let Some(&at) = mount.exposed_at.get() {
+            defer_out_of_band_scan(directory, at);
+        }
     }
     let shutdown = unmounted
         .and_then(|forced_unmount| shut_down_cleanly(shared, drained).map(|()| forced_unmount));
@@ -615,12 +631,43 @@ fn activate_volumes(shared: &Arc<PrimaryShared>, stop: &StopSignal) -> EngineRes
     shared.volumes().try_for_each(|volume| {
         let (shared, wake) = (shared.clone(), stop.sender());
         volume.activate(stop, move |event| match event {
-            Ok(text) => shared.status.add_notice(text, EngineReason::VolumeChanged),
+            VolumeEvent::Notice(text) => {
+                shared.status.add_notice(text, EngineReason::VolumeChanged)
+            }
+            VolumeEvent::Unmounted(path) => report_unmount(&shared, &path, &wake),
             // The volumes of a fenced engine fail by design, which must not hide the cause.
-            Err(_) if shared.fenced.load(SeqCst) => {}
-            Err(failure) => shared.fail_fatally(failure, &wake),
+            VolumeEvent::Failed(_) if shared.fenced.load(SeqCst) => {}
+            VolumeEvent::Failed(failure) => shared.fail_fatally(failure, &wake),
         })
     })
+}
+
+/// Reports that another program has unmounted `path`. In a cluster, replication continues until the
+/// daemon has stopped the application, so that the handover is a clean one.
+fn report_unmount(shared: &PrimaryShared, path: &Path, stop: &Sender<StopReason>) {
+    if shared.unmounted.set(path.display().to_string()).is_err() {
+        return;
+    }
+    shared.status.notify_watchers();
+    if shared.options.clustered.is_none() {
+        let failure = Failure::new(
+            FailureKind::Failed,
+            format!("cannot serve {}", path.display()),
+            "another program has unmounted it",
+            "it stays read-only; run this command again when that program has finished",
+        );
+        shared.fail_fatally(failure, stop);
+    }
+}
+
+fn defer_out_of_band_scan(directory: &PrimaryDirectory, exposed_at: Instant) {
+    if let Err(err) = ctime_scan::defer_scan(&directory.meta_dir, exposed_at) {
+        tracing::error!(
+            %err,
+            "failed to record that the directory was writable without replication; compare the \
+             nodes with `understudy verify`"
+        );
+    }
 }
 
 /// Deactivates every volume even if one fails, and returns the first unexpected failure.
@@ -665,7 +712,8 @@ fn wait_for_stop(
                 // the daemon has stopped the application.
                 shared.fence();
             }
-            None if fatal.is_none() => {
+            // `umount --lazy --force` also closes the connection, which must not abort the handover.
+            None if fatal.is_none() && shared.unmounted.get().is_none() => {
                 if let Some(index) = mounts.iter().position(|mount| mount.fuse.has_exited()) {
                     let path = &shared.directories[index].options.path;
                     let cause = "the kernel's FUSE connection to the replication engine was closed";
@@ -684,10 +732,12 @@ fn wait_for_stop(
 struct ReplicaMount {
     fuse: FuseMount,
     guard: Arc<MountGuard>,
+    /// The first time at which the backing directory was writable after the replica was unmounted.
+    exposed_at: Arc<OnceLock<Instant>>,
 }
 
 /// Makes directory `index` read-only, mounts the replica on top, and starts the thread that
-/// restores these mounts.
+/// watches these mounts.
 fn mount_replica(
     shared: &Arc<PrimaryShared>,
     index: usize,
@@ -728,7 +778,21 @@ fn mount_replica(
         mark_out_of_band_changes_dirty(&scan_shared, &scan_shared.directories[index], span)
     })
     .map_err(failed)?;
+    let exposed_at = Arc::new(OnceLock::new());
+    let exposure = exposed_at.clone();
     let on_repair = move |found: Result<MountRepair, Failure>| match found {
+        Ok(mut found) if found.is_replica_unmounted || notify_shared.unmounted.get().is_some() => {
+            // A resync would repeat on the secondary whatever was deleted after the unmount.
+            if found.was_exposed {
+                let at = *exposure.get_or_init(Instant::now);
+                defer_out_of_band_scan(&notify_shared.directories[index], at);
+                found.is_replica_unmounted = true;
+            }
+            notify_shared
+                .status
+                .add_notice(found.describe(&dir, true), EngineReason::Unmounted);
+            report_unmount(&notify_shared, &dir, &wake);
+        }
         Ok(found) => {
             notify_shared
                 .status
@@ -744,6 +808,7 @@ fn mount_replica(
     Ok(ReplicaMount {
         fuse: mounted,
         guard,
+        exposed_at,
     })
 }
 

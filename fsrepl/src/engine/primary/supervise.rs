@@ -269,6 +269,8 @@ pub(crate) struct PrimaryShared {
     pub checkpoint_due: EventFlag,
     /// True while the directories are mounted.
     pub mounted: AtomicBool,
+    /// The first directory or volume that another program has unmounted.
+    pub unmounted: std::sync::OnceLock<String>,
     /// True once the application may use the directory. From then on, this node never waits for the
     /// secondary to connect.
     pub serving: AtomicBool,

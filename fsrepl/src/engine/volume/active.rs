@@ -224,6 +224,9 @@ impl ActiveVolume {
         let Some(mount) = &self.mount else {
             return Ok(report);
         };
+        if mount.guard.is_replica_unmounted() {
+            report.unmounted.clone_from(&options.mount);
+        }
         // Like any change, this waits while the file system is frozen. It then fails, because the
         // name is too long to exist.
         let _ = unlinkat(&mount.root, "x".repeat(256), AtFlags::empty());

@@ -65,6 +65,16 @@ pub(crate) struct Volume {
     _mount_namespace: File,
 }
 
+/// A finding of a volume's probe.
+pub(crate) enum VolumeEvent {
+    /// A message for the operator.
+    Notice(String),
+    /// Another program has unmounted the volume from this path. Every later probe repeats this.
+    Unmounted(PathBuf),
+    /// The volume is unusable.
+    Failed(Failure),
+}
+
 /// The result of a volume's periodic probe.
 #[derive(Default)]
 pub(crate) struct VolumeHealth {
@@ -122,19 +132,19 @@ impl Volume {
         })))
     }
 
-    /// Attaches and mounts the volume, and starts a thread that probes it. `on_event` receives the
-    /// messages for the operator, and the failure that makes the volume unusable.
+    /// Attaches and mounts the volume, and starts a thread that probes it. `on_event` receives its
+    /// findings.
     pub fn activate(
         self: &Arc<Self>,
         stop: &StopSignal,
-        on_event: impl Fn(Result<String, Failure>) + Send + 'static,
+        on_event: impl Fn(VolumeEvent) + Send + 'static,
     ) -> EngineResult {
         let helper = &self.helper;
         let report: ProbeReport = helper
             .call_while(HelperRequest::Activate {}, || fail_if_stopped(helper, stop))
             .inspect_err(|_| self.abandon(stop))?;
         let report = self.add_allocation(report);
-        (report.notices.iter()).for_each(|text| on_event(Ok(text.clone())));
+        (report.notices.iter()).for_each(|text| on_event(VolumeEvent::Notice(text.clone())));
         *self.last_probe.lock() = Some((report, Instant::now()));
         let volume = self.clone();
         let thread = std::thread::Builder::new().name("volume".into());
@@ -143,7 +153,7 @@ impl Volume {
             .map_err(|err| helper.build_failure(err))
     }
 
-    fn probe_while_active(&self, on_event: impl Fn(Result<String, Failure>)) {
+    fn probe_while_active(&self, on_event: impl Fn(VolumeEvent)) {
         loop {
             std::thread::sleep(VOLUME_PROBE_INTERVAL);
             let result = (self.helper)
@@ -155,8 +165,13 @@ impl Volume {
                 (Some(_), Err(_)) => {}
             }
             match result {
-                Ok(report) => report.notices.into_iter().map(Ok).for_each(&on_event),
-                Err(failure) => return on_event(Err(failure)),
+                Ok(report) => report
+                    .notices
+                    .into_iter()
+                    .map(VolumeEvent::Notice)
+                    .chain(report.unmounted.map(VolumeEvent::Unmounted))
+                    .for_each(&on_event),
+                Err(failure) => return on_event(VolumeEvent::Failed(failure)),
             }
         }
     }

@@ -72,6 +72,8 @@ pub(super) struct ProbeReport {
     pub device_number: String,
     /// True if the file system has no space or no inodes left.
     pub is_full: bool,
+    /// The mount point, if another program has unmounted the file system from it.
+    pub unmounted: Option<PathBuf>,
     /// The messages for the operator since the previous report.
     pub notices: Vec<String>,
 }

@@ -257,10 +257,15 @@ fn killed_engine_releases_indirect_users_and_no_other_volume() {
         let mut users = ["", IN_USER_NAMESPACE]
             .map(|wrapper| IdleProcess::start(a, wrapper, &format!("cd {dir}")));
         let bystander = IdleProcess::start(a, IN_USER_NAMESPACE, "true");
-        run_shell(a, &format!("umount --lazy {dir}"));
-        wait_for_text_in_log(a, "has been mounted again");
 
         let engine = a.engine_pid();
+        // A running engine would report the unmount, which causes a clean handover.
+        let pid = engine
+            .and_then(rustix::process::Pid::from_raw)
+            .expect("the engine is running");
+        rustix::process::kill_process(pid, rustix::process::Signal::STOP)
+            .expect("pause the engine");
+        run_shell(a, &format!("umount -lic {dir}"));
         a.kill_named_process("engine");
         users
             .iter_mut()

@@ -62,8 +62,6 @@ fn swap_terminates_indirect_users_of_a_volume() {
         ]
         .map(|(wrapper, script)| IdleProcess::start(a, wrapper, &script));
         let mut bystander = IdleProcess::start(a, "", &format!("cd {lab}/other"));
-        run_shell(a, &format!("umount --lazy {dir}"));
-        wait_for_text_in_log(a, "has been mounted again");
 
         swap(&site, 1);
         users
@@ -76,6 +74,18 @@ fn swap_terminates_indirect_users_of_a_volume() {
             b"text\n"
         );
         wait_for_check(b, 0, "OK");
+        stop_and_check_images(&site, "data", "ext4");
+    });
+}
+
+#[test]
+fn unmounted_volume_cannot_be_deleted() {
+    run_scenario("v-unmount-rm", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        move_directory_into_volume(&site, "--size 16MiB");
+        let attachment = Attachment::find(&site.nodes[0], "data");
+        crate::unmounted::assert_data_survives_unmounts(&site);
+        attachment.wait_until_detached();
         stop_and_check_images(&site, "data", "ext4");
     });
 }
@@ -153,7 +163,8 @@ pub(super) fn share_mount_point(node: &Node, is_killed: bool) {
         engine
     };
     let stop = |mut engine: Child, signal: &str| {
-        run_shell(node, &format!("kill -{signal} $(cat {dir}/pid)"));
+        // An engine whose directory was unmounted exits as soon as its volume is unused.
+        run_shell(node, &format!("kill -{signal} $(cat {dir}/pid) || true"));
         let output = engine.stdout.as_mut().expect("the output is piped");
         std::io::copy(output, &mut std::io::sink()).expect("read the output");
         engine.wait().expect("wait for the engine");

@@ -45,6 +45,7 @@ fn no_two_events_undo_a_stop_in_any_phase() {
         Event::Refused("newer data".into()),
         Event::Replaced("replaced".into()),
         Event::SuspendTimeout,
+        Event::Unmounted("/data".into()),
     ];
     for phase in Phase::ALL {
         let mut machine = make_primary_machine(QuorumKind::Witness);
