@@ -89,3 +89,33 @@ fn backing_directory_is_never_writable_during_role_changes() {
         observer.join().expect("the directories stay covered");
     });
 }
+
+/// Regression test: the write and every later resync failed with `ETXTBSY`.
+#[test]
+fn program_on_the_secondary_does_not_block_replication() {
+    run_scenario("c-program", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let [a, b] = &site.nodes;
+        let program = format!("{}/program", a.data[0].display());
+        let install = |source: &str| {
+            a.host.run(["cp", source, &program]);
+            let content = fs::read(source).expect("read the program");
+            let read_copy = || {
+                fs::read(b.mounted_dir().join("program"))
+                    .ok()
+                    .filter(|copy| *copy == content)
+            };
+            poll_until_some(REACTION_TIMEOUT, read_copy).expect("the program is replicated");
+        };
+        install("/bin/sh");
+        // The secondary keeps a file that it has written open, which also prevents its execution.
+        b.run_cli(["stop", MODULE, "--node", "b"]);
+        let script = "(sleep 600; :) > /dev/null 2>&1 &";
+        b.host.try_run(["env", &program, "-c", script]);
+        b.send_local_module_request("start");
+        install("/bin/true");
+        site.wait_in_sync_with_primary(0);
+        a.run_cli(["swap", MODULE]);
+        b.host.run([&program]);
+    });
+}

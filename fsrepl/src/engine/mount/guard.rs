@@ -595,7 +595,8 @@ impl ReadOnlyCover {
         }
         let cover = clone_mount_at(&target, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH)?;
         let attributes = MountAttributes {
-            set: libc::MOUNT_ATTR_RDONLY,
+            // A running program would make every write to its file fail with `ETXTBSY`.
+            set: libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOEXEC,
             clear: 0,
             private: true,
         };
