@@ -6,11 +6,15 @@
 //! (ADR 65).
 
 use super::checks::{CheckContext, probe::run_presence_probe};
-use super::process::{CommandError, CommandSpec, summarize_output};
+use super::process::{
+    CommandError, CommandSpec, ProcessIdentity, signal_process, summarize_output,
+};
 use super::systemd::{Systemd, SystemdError};
 use super::{CallContext, limits};
 use cluster_config::{Application, Check, CheckKind, FailurePolicy, Launch};
+use fsrepl::engine::mount::holders::{MountAccess, find_processes_by_access};
 use parking_lot::Mutex;
+use rustix::process::Signal;
 use std::ffi::OsString;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -217,8 +221,30 @@ impl Inspector {
             if Instant::now() >= end {
                 return Err(StaleError::Survived { found });
             }
+            if !found.instances.is_empty() {
+                permit.run(|| self.kill_readers_of_covers());
+            }
         }
         Ok(found)
+    }
+
+    /// Kills the processes that use the directories through a read-only mount. This reaches an instance
+    /// that the stop script does not know, such as a daemon that was started by hand.
+    fn kill_readers_of_covers(&self) {
+        let environment = &self.context.environment;
+        let readers = environment
+            .directories
+            .iter()
+            .flat_map(|directory| find_processes_by_access(directory, MountAccess::ReadOnly));
+        for reader in readers.filter(|reader| reader.pid != 1) {
+            if let Some(process) = ProcessIdentity::from_pid(reader.pid) {
+                tracing::warn!(
+                    module = environment.module,
+                    "killing {reader}: it may belong to a stale instance of the application"
+                );
+                signal_process(process, Signal::KILL);
+            }
+        }
     }
 
     /// Kills the instances and running units in `found`. A unit that is unchanged since it was

@@ -90,6 +90,36 @@ fn assert_switchover_replaces_manually_started_app(name: &str, edits: &[(&str, &
     });
 }
 
+/// Regression test: such a daemon survived the stop script, so the module stayed down.
+#[test]
+fn manually_started_daemon_in_the_directory_is_replaced() {
+    run_scenario("c-stale-daemon", SCENARIO_TIMEOUT, |lab| {
+        let data = lab.dir.join("data");
+        let mut site = create_site_with_private_run_dir(lab, &data);
+        let server = format!("{} till 0.0.0.0:{PORT}", helper_binary().display());
+        let data = data.display();
+        let settings = [
+            format!("directory={data}"),
+            format!("command={server} {data}"),
+            format!("port={PORT}"),
+        ];
+        site.create_module_from_edited_template("mirror", &settings, &[PRIVATE_LOG]);
+        let [primary, secondary] = &site.nodes;
+        let by_hand = format!(
+            "cd {data}; setsid {server} /run > /dev/null 2>&1 & \
+             until grep -q ':{PORT:04X} 0*:0000 0A' /proc/net/tcp; do sleep 0.01; done"
+        );
+        secondary.host.run(["sh", "-c", &by_hand]);
+        primary.run_cli(["swap", MODULE]);
+        site.wait_in_sync_with_primary(1);
+        assert!(
+            secondary
+                .logged_reason_codes()
+                .contains(&"stale_instance".to_owned())
+        );
+    });
+}
+
 /// The stop script cannot stop a server that was started by hand, so that node must not serve.
 #[test]
 fn unstoppable_manually_started_app_prevents_promotion() {
