@@ -159,8 +159,11 @@ impl Secondary {
         let mut file_systems = BTreeMap::new();
         for directory in &self.directories {
             let device = fstat(&directory.root).map_err(io::Error::from)?.st_dev;
+            // The subvolumes of one Btrfs have different device numbers, but share its space.
+            let file_system = crate::sys::read_btrfs_fsid(directory.root.as_fd())
+                .map_or(device.into(), u128::from_le_bytes);
             let empty = (directory, Space::default(), Space::default());
-            let (_, needed, reusable) = file_systems.entry(device).or_insert(empty);
+            let (_, needed, reusable) = file_systems.entry(file_system).or_insert(empty);
             *needed = needed.saturating_add(sizes[directory.index]);
             // With a snapshot, the resync can safely find out how many blocks really differ.
             if shortage.snapshot_failure.is_some() {
