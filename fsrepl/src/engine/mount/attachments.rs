@@ -22,10 +22,12 @@ const RECORDS: &str = "/dev/understudy/.attachments";
 
 /// Records that `device` (`major:minor`) has been attached to the image in `directory`, which must
 /// be a canonical path.
-pub(crate) fn record(device: &str, directory: &Path) -> io::Result<()> {
+pub(crate) fn record(device: &str, directory: &Path, mount_point: Option<&Path>) -> io::Result<()> {
     fs::create_dir_all(RECORDS)?;
     let header = identify_attachment(device)?;
-    let content = [header.as_bytes(), directory.as_os_str().as_bytes()].concat();
+    let mount_point = mount_point.map(resolve_path).unwrap_or_default();
+    let paths = [directory, &mount_point].map(|path| path.as_os_str().as_bytes());
+    let content = [header.into_bytes(), paths.join(&0)].concat();
     fs::write(Path::new(RECORDS).join(device), content)
 }
 
@@ -39,10 +41,20 @@ fn identify_attachment(device: &str) -> io::Result<String> {
 
 /// Returns the directory of the image to which `device` is attached, or `None` if it is no volume.
 pub(super) fn find_image_directory(device: &str) -> Option<PathBuf> {
+    read_recorded_path(device, 0)
+}
+
+/// Returns the configured mount point of the volume on `device`, even if it has been unmounted.
+pub(super) fn find_mount_point(device: &str) -> Option<PathBuf> {
+    read_recorded_path(device, 1)
+}
+
+fn read_recorded_path(device: &str, index: usize) -> Option<PathBuf> {
     read_backing_file(device).filter(|file| file.ends_with(IMAGE_FILE))?;
     let content = fs::read(Path::new(RECORDS).join(device)).ok()?;
-    let directory = content.strip_prefix(identify_attachment(device).ok()?.as_bytes())?;
-    Some(OsStr::from_bytes(directory).into())
+    let paths = content.strip_prefix(identify_attachment(device).ok()?.as_bytes())?;
+    let path = paths.split(|byte| *byte == 0).nth(index)?;
+    (!path.is_empty()).then(|| OsStr::from_bytes(path).into())
 }
 
 /// Returns the numbers of the devices that are attached to the volume in `directory`, including

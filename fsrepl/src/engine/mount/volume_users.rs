@@ -4,6 +4,7 @@
 //! These processes get killed, so a doubtful one is omitted. The device then stays attached, which
 //! the status reports (ADR 81).
 
+use super::attachments::find_mount_point;
 use super::holders::{self, Holder};
 use super::mountinfo::{self, Mount, OVERLAY_FS_TYPE};
 use crate::block_device::{format_device_number, format_device_of_file};
@@ -32,12 +33,13 @@ pub fn find_users(device: &str, node: &Path) -> Vec<Holder> {
 
 /// Returns the devices of the overlays in this namespace that have a layer on `device`.
 pub(super) fn list_overlays(device: &str) -> Vec<String> {
-    select_overlays(&mountinfo::list_mounts().unwrap_or_default(), device)
+    let table = mountinfo::list_mounts().unwrap_or_default();
+    select_overlays(&table, device, find_mount_point(device).as_deref())
 }
 
 /// The kernel shows layers only as the paths that were specified. They are therefore resolved in the
 /// mounts that are older than the overlay, and never for an overlay of another namespace.
-fn select_overlays(table: &[Mount], device: &str) -> Vec<String> {
+fn select_overlays(table: &[Mount], device: &str, mount_point: Option<&Path>) -> Vec<String> {
     let has_layer_on_device = |(index, overlay): &(usize, &Mount)| {
         let older = &table[..*index];
         let mut layers = overlay.layers.upper.iter().chain(&overlay.layers.lower);
@@ -50,19 +52,30 @@ fn select_overlays(table: &[Mount], device: &str) -> Vec<String> {
                     mount.device == overlay.device && mount.mount_point == Path::new("/")
                 })
         };
+        // An upper layer is writable. If its path now leads to the volume's read-only cover, it is in
+        // the volume, which has been detached.
+        let is_on_detached_volume = || {
+            overlay
+                .layers
+                .upper
+                .iter()
+                .filter_map(|layer| mountinfo::find_containing_mount(older, layer))
+                .any(|mount| mount.read_only && Some(&*mount.mount_point) == mount_point)
+        };
+        let is_on_device = |layer: &PathBuf| {
+            // Container runtimes shorten paths by making them relative to their storage, which also
+            // holds the mount point.
+            let path = if layer.is_absolute() {
+                layer
+            } else {
+                &overlay.mount_point
+            };
+            mountinfo::find_containing_mount(older, path)
+                .is_some_and(|mount| mount.device == device)
+        };
         overlay.fs_type == OVERLAY_FS_TYPE
             && is_origin()
-            && layers.any(|layer| {
-                // Container runtimes shorten paths by making them relative to their storage, which
-                // also holds the mount point.
-                let path = if layer.is_absolute() {
-                    layer
-                } else {
-                    &overlay.mount_point
-                };
-                mountinfo::find_containing_mount(older, path)
-                    .is_some_and(|mount| mount.device == device)
-            })
+            && (layers.any(is_on_device) || is_on_detached_volume())
     };
     (table.iter().enumerate().filter(has_layer_on_device))
         .map(|(_, overlay)| overlay.device.clone())
@@ -161,6 +174,6 @@ mod tests {
         let table: Vec<_> = (table.lines())
             .map(|line| mountinfo::parse_line(line.trim().as_bytes()).unwrap())
             .collect();
-        assert_eq!(select_overlays(&table, "7:9"), ["0:4", "0:5", "0:6"]);
+        assert_eq!(select_overlays(&table, "7:9", None), ["0:4", "0:5", "0:6"]);
     }
 }

@@ -385,7 +385,11 @@ fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
         .custom_flags(libc::O_DIRECT | libc::O_NOFOLLOW)
         .open(spec.directory.join(IMAGE_FILE))?;
     let device = LoopDevice::attach(&image, &spec.device)?;
-    attachments::record(&device.number(), &spec.directory)?;
+    attachments::record(
+        &device.number(),
+        &spec.directory,
+        spec.options.mount.as_deref(),
+    )?;
     if !spec.options.thin {
         // If /sys is read-only, discards reach the engine, which keeps the space reserved.
         let _ = device.set_attribute("queue/discard_max_bytes", "0");

@@ -39,7 +39,20 @@ fn unreplicated_mount_inside_a_volume_or_directory_is_reported() {
 /// Regression test: these processes survived a switchover, and kept the loop device attached.
 #[test]
 fn swap_terminates_indirect_users_of_a_volume() {
-    run_scenario("v-indirect", SCENARIO_TIMEOUT, |lab| {
+    assert_indirect_users_are_terminated("v-indirect", |site| swap(site, 1));
+}
+
+#[test]
+fn lazy_unmount_terminates_indirect_users_of_a_volume() {
+    assert_indirect_users_are_terminated("v-indirect-lazy", |site| {
+        let node = &site.nodes[0];
+        run_shell(node, &format!("umount --lazy {}", node.data[0].display()));
+        site.wait_in_sync_with_primary(1);
+    });
+}
+
+fn assert_indirect_users_are_terminated(name: &str, hand_over: fn(&Site)) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let site = create_site(lab, Setup::DEFAULT);
         let [a, b] = &site.nodes;
         move_directory_into_volume(&site, "--size 16MiB");
@@ -63,14 +76,14 @@ fn swap_terminates_indirect_users_of_a_volume() {
         .map(|(wrapper, script)| IdleProcess::start(a, wrapper, &script));
         let mut bystander = IdleProcess::start(a, "", &format!("cd {lab}/other"));
 
-        swap(&site, 1);
+        hand_over(&site);
         users
             .iter_mut()
             .for_each(IdleProcess::wait_until_terminated);
         attachment.wait_until_detached();
         assert!(!bystander.has_exited());
         assert_eq!(
-            fs::read(b.mounted_dir().join("upper/file")).unwrap(),
+            fs::read(b.mounted_dir().join("upper/file")).expect("read the upper layer"),
             b"text\n"
         );
         wait_for_check(b, 0, "OK");
