@@ -35,7 +35,7 @@ impl LogPosition {
     }
 }
 
-/// What one node knows about the activity logs of a directory.
+/// The log positions that one node has recorded for a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPositions {
     /// The position of this node's log.

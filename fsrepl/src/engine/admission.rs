@@ -321,7 +321,7 @@ impl FullCompareReason {
     }
 }
 
-/// How far a node got in its latest session.
+/// The progress of a node in its latest session.
 #[derive(Clone, Copy)]
 struct Progress {
     session: u64,
