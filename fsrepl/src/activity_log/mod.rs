@@ -345,10 +345,16 @@ impl ActivityLog {
 
     /// Returns the position of this log, and that of the peer's log at the end of `session`.
     pub fn read_positions(&self, meta_dir: &OwnedFd, session: u64) -> LogPositions {
-        LogPositions {
-            own: self.position(),
-            received: PeerPosition::load(meta_dir, session),
-        }
+        LogPositions::load(meta_dir, session, self.position(), &self.superblock_note())
+    }
+
+    /// Durably records the highest acknowledgement that this primary has received in `session`.
+    pub fn record_session_end(&self, session: u64, acked: Seq) -> io::Result<()> {
+        let note = position::SessionEndNote {
+            session: session.into(),
+            acked: acked.into(),
+        };
+        self.set_superblock_note(zerocopy::IntoBytes::as_bytes(&note))
     }
 
     /// Begins an operation. Call this before marking any region for it.

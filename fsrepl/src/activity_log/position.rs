@@ -3,13 +3,21 @@
 //! Only the primary logs replicated changes. An image of its disk lacks the later marks, so a resync
 //! would miss their regions. Every operation therefore carries the position of the primary's log,
 //! and the secondary records it. A log that is behind that record has lost marks.
+//!
+//! A primary that is restored with its memory keeps marking regions until it notices that its
+//! connection is dead, so its position can catch up. It receives no further acknowledgement, however.
+//! Both nodes therefore also record the last acknowledgement that the primary has received.
 
+use crate::faults::inject_disk_fault_at;
+use crate::id::Seq;
 use crate::reserve::{disable_copy_on_write, retry_with_reserve};
+use crate::sys::Sys;
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
-use rustix::fs::{Mode, OFlags, fdatasync, fsync, openat};
+use rustix::fs::{Mode, OFlags, fdatasync, fstat, fsync, openat};
 use rustix::io::{Errno, pread, pwrite};
 use serde::{Deserialize, Serialize};
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use zerocopy::little_endian::{U32, U64};
@@ -43,102 +51,151 @@ pub struct LogPositions {
     /// The last position received from the peer. `None` unless this node was the secondary in its
     /// latest session.
     pub received: Option<LogPosition>,
+    /// The highest acknowledgement that the primary of the latest session has received. The secondary
+    /// knows a lower bound. `None` on a primary that crashed before the session ended.
+    #[serde(default)]
+    pub acked: Option<Seq>,
+}
+
+impl LogPositions {
+    /// Reads the records of `session`. `note` is from the superblock of the log that is at `own`.
+    pub(super) fn load(meta_dir: &OwnedFd, session: u64, own: LogPosition, note: &[u8]) -> Self {
+        let received = Record::load(meta_dir).filter(|record| record.session == session);
+        let end = SessionEndNote::read_from_bytes(note).ok();
+        let own_acked = end.and_then(|end| (end.session == session).then_some(end.acked));
+        LogPositions {
+            own,
+            received: received.map(|record| LogPosition(record.position.get())),
+            acked: received
+                .map(|record| record.acked)
+                .or(own_acked)
+                .map(U64::get),
+        }
+    }
+}
+
+/// The note that a primary stores in the superblock of its log when a session ends.
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(super) struct SessionEndNote {
+    pub session: U64,
+    pub acked: U64,
 }
 
 const FILE: &str = "peer-position";
-const MAGIC: [u8; 8] = *b"uspeerp1";
+const MAGIC: [u8; 8] = *b"uspeerp2";
 
 /// The content of [`FILE`]. It lies within one sector, so an overwrite cannot tear it.
-#[derive(FromBytes, IntoBytes, Immutable)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 struct Record {
     magic: [u8; 8],
     session: U64,
     position: U32,
+    acked: U64,
 }
 
 impl Record {
-    fn store(file: &OwnedFd, session: u64, position: LogPosition) -> Result<(), Errno> {
-        let record = Record {
-            magic: MAGIC,
-            session: session.into(),
-            position: position.0.into(),
-        };
-        pwrite(file, record.as_bytes(), 0).map(drop)
+    fn load(meta_dir: &OwnedFd) -> Option<Record> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = openat(meta_dir, FILE, flags, Mode::empty()).ok()?;
+        let mut record = Record::new_zeroed();
+        let length = pread(file, record.as_mut_bytes(), 0).ok()?;
+        (length == size_of::<Record>() && record.magic == MAGIC).then_some(record)
     }
 }
 
 /// The secondary's record of the primary's log position in one session.
 ///
-/// A failure to write it is only logged. The data is unaffected, and a full disk must not prevent
-/// the resync that frees space.
+/// An error must end the session. Later operations would leave no evidence against an image.
 pub struct PeerPosition {
-    file: OwnedFd,
+    meta_dir: OwnedFd,
+    /// Opened by the first write.
+    file: OnceLock<OwnedFd>,
     session: u64,
     written: AtomicU32,
     flushed: AtomicU32,
-    /// Makes concurrent callers share a flush.
-    flush_lock: Mutex<()>,
+    /// The result of the last flush. An error persists, because the kernel reports it only once. The
+    /// lock makes concurrent callers share a flush.
+    flush_result: Mutex<Sys<()>>,
     is_flush_scheduled: AtomicBool,
-    has_warned: AtomicBool,
 }
 
 impl PeerPosition {
-    /// Durably starts the record for `session`. The identity must already have that number, because
-    /// the record of the previous session is overwritten.
-    pub fn create(meta_dir: &OwnedFd, session: u64) -> Option<PeerPosition> {
-        let create = || {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let file = openat(meta_dir, FILE, flags, Mode::RUSR | Mode::WUSR)?;
-            disable_copy_on_write(&file);
-            Record::store(&file, session, LogPosition::NEW)?;
-            fdatasync(&file)?;
-            fsync(meta_dir).map(|()| file)
-        };
-        Some(PeerPosition {
-            file: retry_with_reserve(meta_dir, create).map_err(warn).ok()?,
+    /// Prepares the record for `session`. The identity must already have that number, because the
+    /// record of the previous session is overwritten.
+    pub fn new(meta_dir: OwnedFd, session: u64) -> PeerPosition {
+        PeerPosition {
+            meta_dir,
+            file: OnceLock::new(),
             session,
             written: AtomicU32::default(),
             flushed: AtomicU32::default(),
-            flush_lock: Mutex::default(),
+            flush_result: Mutex::new(Ok(())),
             is_flush_scheduled: AtomicBool::default(),
-            has_warned: AtomicBool::default(),
-        })
+        }
     }
 
-    /// Reads the position that was recorded in `session`. A missing or unknown record is `None`.
-    pub(super) fn load(meta_dir: &OwnedFd, session: u64) -> Option<LogPosition> {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = openat(meta_dir, FILE, flags, Mode::empty()).ok()?;
-        let mut record = Record::new_zeroed();
-        let length = pread(file, record.as_mut_bytes(), 0).ok()?;
-        (length == size_of::<Record>() && record.magic == MAGIC && record.session == session)
-            .then_some(LogPosition(record.position.get()))
+    fn open(&self) -> Sys<&OwnedFd> {
+        if let Some(file) = self.file.get() {
+            return Ok(file);
+        }
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = openat(&self.meta_dir, FILE, flags, Mode::RUSR | Mode::WUSR)?;
+        if fstat(&file)?.st_size == 0 {
+            disable_copy_on_write(&file);
+            fsync(&self.meta_dir)?;
+        }
+        Ok(self.file.get_or_init(|| file))
     }
 
-    /// Writes `position` to the page cache. Call this before applying the operation that carried it.
+    /// Writes the record to the page cache. See [`LogPositions::acked`] for `acked`.
+    pub fn write(&self, position: LogPosition, acked: Seq) -> Sys<()> {
+        let record = Record {
+            magic: MAGIC,
+            session: self.session.into(),
+            position: position.0.into(),
+            acked: acked.into(),
+        };
+        retry_with_reserve(&self.meta_dir, || {
+            let length = pwrite(self.open()?, record.as_bytes(), 0)?;
+            (length == size_of::<Record>())
+                .then_some(())
+                .ok_or(Errno::IO)
+        })?;
+        self.written.store(position.0, SeqCst);
+        Ok(())
+    }
+
+    /// Writes `position` if it is new. Call this before applying the operation that carried it.
     ///
     /// `schedule_flush` must arrange a call of [`PeerPosition::run_scheduled_flush`] in another
     /// thread, or return false.
-    pub fn record(&self, position: LogPosition, schedule_flush: impl FnOnce() -> bool) {
-        if self.written.load(SeqCst) == position.0 {
-            return;
+    pub fn record(
+        &self,
+        position: LogPosition,
+        acked: Seq,
+        schedule_flush: impl FnOnce() -> bool,
+    ) -> Sys<()> {
+        if self.position() == position && self.file.get().is_some() {
+            return Ok(());
         }
-        self.warn_once(Record::store(&self.file, self.session, position));
-        self.written.store(position.0, SeqCst);
+        inject_disk_fault_at("peer-position")?;
+        self.write(position, acked)?;
         if !self.is_flush_scheduled.swap(true, SeqCst) && !schedule_flush() {
             self.is_flush_scheduled.store(false, SeqCst);
         }
+        Ok(())
     }
 
     /// Flushes until the record stops changing, so that it occupies at most one thread.
-    pub fn run_scheduled_flush(&self) {
+    pub fn run_scheduled_flush(&self) -> Sys<()> {
         loop {
             let flushed = self.position();
-            self.flush_through(flushed);
+            self.flush_through(flushed)?;
             self.is_flush_scheduled.store(false, SeqCst);
             if self.position() == flushed || self.is_flush_scheduled.swap(true, SeqCst) {
-                return;
+                return Ok(());
             }
         }
     }
@@ -149,37 +206,23 @@ impl PeerPosition {
     }
 
     /// Waits until at least `position` is on disk.
-    pub fn flush_through(&self, position: LogPosition) {
+    pub fn flush_through(&self, position: LogPosition) -> Sys<()> {
         let is_missing = |flushed: LogPosition| flushed != position && !position.is_behind(flushed);
         if is_missing(self.flushed_position()) {
-            let _guard = self.flush_lock.lock();
+            let mut result = self.flush_result.lock();
             if is_missing(self.flushed_position()) {
                 let written = self.position();
-                self.warn_once(fdatasync(&self.file));
+                *result = result.and_then(|()| fdatasync(self.open()?));
+                (*result)?;
                 self.flushed.store(written.0, SeqCst);
             }
         }
+        Ok(())
     }
 
     fn flushed_position(&self) -> LogPosition {
         LogPosition(self.flushed.load(SeqCst))
     }
-
-    fn warn_once(&self, result: Result<(), Errno>) {
-        if let Err(err) = result
-            && !self.has_warned.swap(true, SeqCst)
-        {
-            warn(err);
-        }
-    }
-}
-
-fn warn(err: Errno) {
-    tracing::warn!(
-        %err,
-        "failed to write .understudy/{FILE}; if a node is restored from a disk image, run \
-         `understudy resync --full`"
-    );
 }
 
 #[cfg(test)]
@@ -199,15 +242,28 @@ mod tests {
     fn record_applies_only_to_its_session_and_only_if_complete() {
         let dir = tempfile::tempdir().unwrap();
         let meta_dir = OwnedFd::from(std::fs::File::open(dir.path()).unwrap());
-        assert_eq!(PeerPosition::load(&meta_dir, 7), None);
-        let record = PeerPosition::create(&meta_dir, 7).unwrap();
-        record.record(LogPosition(3), || true);
-        record.record(LogPosition(4), || panic!("a flush is already scheduled"));
-        record.run_scheduled_flush();
+        let note = SessionEndNote {
+            session: 6.into(),
+            acked: 10.into(),
+        };
+        let load = |session| {
+            let found = LogPositions::load(&meta_dir, session, LogPosition::NEW, note.as_bytes());
+            (found.received, found.acked)
+        };
+        assert_eq!(load(7), (None, None));
+        let record = PeerPosition::new(meta_dir.try_clone().unwrap(), 7);
+        record.record(LogPosition(3), 20, || true).unwrap();
+        record
+            .record(LogPosition(4), 21, || {
+                panic!("a flush is already scheduled")
+            })
+            .unwrap();
+        record.run_scheduled_flush().unwrap();
         assert_eq!(record.flushed_position(), LogPosition(4));
-        assert_eq!(PeerPosition::load(&meta_dir, 7), Some(LogPosition(4)));
-        assert_eq!(PeerPosition::load(&meta_dir, 8), None);
-        rustix::fs::ftruncate(&record.file, 19).unwrap();
-        assert_eq!(PeerPosition::load(&meta_dir, 7), None);
+        assert_eq!(load(6), (None, Some(10)));
+        assert_eq!(load(7), (Some(LogPosition(4)), Some(21)));
+        assert_eq!(load(8), (None, None));
+        rustix::fs::ftruncate(record.open().unwrap(), 27).unwrap();
+        assert_eq!(load(7), (None, None));
     }
 }

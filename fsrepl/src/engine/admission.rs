@@ -338,13 +338,17 @@ impl Progress {
         }
     }
 
-    /// Returns true if this node lacks something that it had recorded durably before `peer` learned
-    /// of it in the same session: a log position as the primary, or a checkpoint as the secondary.
-    /// No crash has that effect.
+    /// Returns true if this node lacks progress that it has reported to `peer` in the same session: a
+    /// log position or an acknowledgement as the primary, or a checkpoint as the secondary. No crash
+    /// has that effect.
     fn is_rolled_back(self, peer: Progress) -> bool {
+        let (local, remote) = (self.log_positions, peer.log_positions);
         self.session == peer.session
-            && match (self.log_positions.received, peer.log_positions.received) {
-                (None, Some(received)) => self.log_positions.own.is_behind(received),
+            && match (local.received, remote.received) {
+                (None, Some(received)) => {
+                    local.own.is_behind(received)
+                        || local.acked.is_some() && local.acked < remote.acked
+                }
                 (Some(_), None) => self.checkpoint < peer.checkpoint,
                 _ => false,
             }
@@ -875,22 +879,26 @@ mod tests {
     #[test]
     fn image_within_a_checkpoint_is_distinguished_from_a_crash() {
         use crate::activity_log::LogPosition;
-        // The secondary has received position 5, and the primary has checkpoint 1.
-        for (position, secondary_checkpoint, image) in [
-            (5, 1, None),
-            (6, 2, None),
-            (0, 1, None),
-            (4, 1, Some(0)),
-            (5, 0, Some(1)),
+        // The secondary has recorded position 5 and acknowledgement 20. The primary has checkpoint 1.
+        for (position, acked, secondary_checkpoint, image) in [
+            (5, None, 1, None),
+            (6, Some(21), 2, None),
+            (0, Some(20), 1, None),
+            (4, None, 1, Some(0)),
+            // An image with memory, whose position has caught up.
+            (6, Some(19), 1, Some(0)),
+            (5, None, 0, Some(1)),
         ] {
             for source in [0, 1] {
                 let mut nodes: [Identity; 2] = create_in_sync_pair().into();
                 (nodes[0].checkpoint, nodes[1].checkpoint) = (1, secondary_checkpoint);
-                let positions =
-                    [(position, None), (9, Some(5))].map(|(own, received)| LogPositions {
+                let positions = [(position, None, acked), (9, Some(5), Some(20))].map(
+                    |(own, received, acked)| LogPositions {
+                        acked,
                         own: LogPosition(own),
                         received: received.map(LogPosition),
-                    });
+                    },
+                );
                 continue_degraded(&mut nodes[source]);
                 let sender = Sender {
                     identity: &nodes[source],

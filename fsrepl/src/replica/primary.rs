@@ -568,7 +568,7 @@ impl Primary {
         let Some(queue) = stream.queue.clone().filter(|queue| queue.is_idle()) else {
             return;
         };
-        let mut ping = Header::new(kind::PING);
+        let mut ping = Header::new(kind::PING).with_sequence(0, self.acks.acked());
         if self.append_frame(&mut stream, &mut ping, &[], &[]).is_ok() {
             drop(stream);
             self.traffic.record_send();

@@ -194,7 +194,7 @@ enum FlushScope {
     /// Writes and flushes the probe file of every directory. No request waits for it.
     Probe,
     /// Flushes the record of the primary's log position. No request waits for it.
-    Position(Arc<PeerPosition>),
+    Position,
     Objects(FlushSet),
     /// Flushes all directories. The list holds the ID high-water mark of each.
     All(Barrier, Vec<ObjectId>),
@@ -229,25 +229,19 @@ pub struct SessionDirectory {
     pub exclude: Exclude,
     /// Records the regions in which this node may have diverged from the primary.
     pub activity_log: Option<Arc<ActivityLog>>,
-    /// The record of the primary's log position, or `None` if it could not be created.
-    pub peer_position: Option<Arc<PeerPosition>>,
+    /// The record of the primary's log position.
+    pub peer_position: PeerPosition,
 }
 
 impl SessionDirectory {
     /// Flushes `objects`, and the log position that covers their changes. Another thread has
     /// usually flushed the position in the meantime.
     fn flush_objects(&self, objects: &[Arc<OpenObject>], data_only: bool) -> sys::Sys<()> {
-        let position = self
-            .peer_position
-            .as_ref()
-            .map(|record| (record, record.position()));
+        let position = self.peer_position.position();
         for object in objects.iter().filter(|object| object.is_flushable()) {
             flush_object(object, data_only)?;
         }
-        if let Some((record, position)) = position {
-            record.flush_through(position);
-        }
-        Ok(())
+        self.peer_position.flush_through(position)
     }
 
     fn begin_resync(&self) -> Result<ResyncTarget, ApplyError> {
@@ -594,6 +588,7 @@ impl Session {
             directory: 0,
             open: None,
             first: true,
+            peer_acked: 0,
             pending_flushes: Vec::new(),
             no_waiter_ops: 0,
             inline_flush: InlineFlushPolicy::new(self),
@@ -603,6 +598,7 @@ impl Session {
             targets,
             flushes,
             directory: index,
+            peer_acked,
             ..
         } = applier;
         let directory = &self.directories[index];
@@ -656,6 +652,10 @@ impl Session {
         }
         for directory in &self.directories {
             directory.objects.write_pending_mtimes(0);
+            let record = &directory.peer_position;
+            if let Err(err) = record.write(record.position(), peer_acked) {
+                tracing::warn!(%err, "failed to write .understudy/peer-position");
+            }
         }
         ended
     }
@@ -716,8 +716,10 @@ impl Session {
                 let _ = sys::start_writeback(&**object, *end_flag);
             } else if matches!(job.scope, FlushScope::Probe) {
                 self.perform_probe();
-            } else if let FlushScope::Position(record) = &job.scope {
-                record.run_scheduled_flush();
+            } else if matches!(job.scope, FlushScope::Position) {
+                if self.flush_or_close(&job).is_err() {
+                    break;
+                }
             } else if self.flush_and_acknowledge(&job).is_err() {
                 break;
             }
@@ -745,7 +747,16 @@ impl Session {
     fn flush_and_acknowledge(&self, job: &Flush) -> Result<(), SessionEnd> {
         let began = Instant::now();
         crate::faults::delay_flush(&self.directories[job.directory].name);
-        if let Err(err) = self.perform_flush(job) {
+        self.flush_or_close(job)?;
+        self.flush_us
+            .store(began.elapsed().as_micros() as u64, SeqCst);
+        let sent = self.send_frame(kind::ACK, &job.seq.to_le_bytes());
+        Ok(sent.inspect_err(|_| self.close())?)
+    }
+
+    /// Performs a flush. If it fails, notifies the primary and closes the connection.
+    fn flush_or_close(&self, job: &Flush) -> Result<(), SessionEnd> {
+        self.perform_flush(job).map_err(|err| {
             tracing::error!(reason = %err, "failed to flush the local disk");
             let reason = format!("the secondary failed to flush its disk: {err}");
             match err {
@@ -756,21 +767,22 @@ impl Session {
                 _ => self.report_store_failure(&reason, job.directory, None),
             }
             self.close();
-            return Err(SessionEnd::FlushFailed);
-        }
-        self.flush_us
-            .store(began.elapsed().as_micros() as u64, SeqCst);
-        let sent = self.send_frame(kind::ACK, &job.seq.to_le_bytes());
-        Ok(sent.inspect_err(|_| self.close())?)
+            SessionEnd::FlushFailed
+        })
     }
 
     fn perform_flush(&self, job: &Flush) -> Result<(), FlushError> {
         let (barrier, high_water) = match &job.scope {
             FlushScope::Objects(FlushSet::Nothing)
             | FlushScope::StartWriteback(..)
-            | FlushScope::Position(_)
             | FlushScope::Probe => {
                 return Ok(());
+            }
+            FlushScope::Position => {
+                let flushed = self.directories[job.directory]
+                    .peer_position
+                    .run_scheduled_flush();
+                return flushed.map_err(|err| self.record_flush_failure(job.directory, err));
             }
             FlushScope::Objects(FlushSet::Objects(objects)) => {
                 return self.flush_counters[job.directory]
@@ -849,6 +861,8 @@ struct Applier<'a> {
     open: Option<Seq>,
     /// True until the first operation, which may have any sequence number.
     first: bool,
+    /// The highest acknowledgement that the primary is known to have received.
+    peer_acked: Seq,
     /// The flushes requested by the current batch.
     pending_flushes: Vec<Flush>,
     /// The number of operations in the current batch for which no request waits.
@@ -993,26 +1007,26 @@ impl Applier<'_> {
         }
     }
 
-    fn record_log_position(&self, position: LogPosition) {
-        let Some(record) = &self.session.directories[self.directory].peer_position else {
-            return;
-        };
-        record.record(position, || {
+    fn record_log_position(&self, position: LogPosition) -> Result<(), ApplyError> {
+        let record = &self.session.directories[self.directory].peer_position;
+        let recorded = record.record(position, self.peer_acked, || {
             let flush = Flush {
                 seq: 0,
                 directory: self.directory,
                 data_only: true,
-                scope: FlushScope::Position(record.clone()),
+                scope: FlushScope::Position,
             };
             // If the queue is full, the flushes in it include the position.
             self.flushes.directories[self.directory]
                 .try_send(flush)
                 .is_ok()
         });
+        with_context("writing .understudy/peer-position", recorded)
     }
 
     fn process_frame(&mut self, frame: &Frame<'_>) -> Result<(), SessionEnd> {
         let header = frame.header;
+        self.peer_acked = header.after.get().max(self.peer_acked);
         if header.kind == kind::PING {
             return Ok(());
         }
@@ -1048,7 +1062,7 @@ impl Applier<'_> {
             body: frame.body,
             payload: frame.payload,
         };
-        self.record_log_position(LogPosition(header.aux2.get()));
+        self.record_log_position(LogPosition(header.aux2.get()))?;
         let scope = self.apply_frame(&op).inspect_err(|ended| {
             // A failing resync is retried repeatedly, and the reason for the end of its session is
             // logged once elsewhere.

@@ -8,6 +8,7 @@ use crate::sockets::{
     send_and_shut_down,
 };
 use fsrepl::activity_log::DirtySet;
+use fsrepl::activity_log::PeerPosition;
 use fsrepl::apply::Exclude;
 use fsrepl::id::ObjectId;
 use fsrepl_types::identity::Identity;
@@ -293,10 +294,10 @@ fn fuzz_secondary_session(input: &[u8]) -> bool {
         let directory = SessionDirectory {
             name: "data".into(),
             objects: objects.clone(),
+            peer_position: PeerPosition::new(meta_dir.try_clone().expect("duplicate"), 1),
             meta_dir,
             exclude: Exclude::default(),
             activity_log: None,
-            peer_position: None,
         };
         let session = Session::new(
             vec![directory],

@@ -4,7 +4,9 @@
 use crate::LIMIT;
 use crate::conflict_blocks::{MIB, Site, fill};
 use std::fs::{self, File};
-use tests::lab::run_scenario;
+use std::sync::Arc;
+use tests::engine::OutputEvent;
+use tests::lab::{Lab, run_scenario};
 
 const PRIMARY: usize = 0;
 const SECONDARY: usize = 1;
@@ -33,17 +35,21 @@ const POWER_CUT: Case = Case {
     stops_cleanly: false,
 };
 
+fn start_site(lab: &Arc<Lab>, ack: &str) -> Site {
+    Site::start_with_ack(
+        lab,
+        128,
+        ack,
+        |_| (),
+        |dir| fill(&dir.join("db"), 0, 24 * MIB, 1),
+    )
+}
+
 /// Restores a node and starts `source` as the primary. The copies must become equal, and the write
 /// must survive in them or in a conflict copy.
 fn check(name: &str, case: Case, source: usize) {
     run_scenario(&format!("image-{name}-{source}"), LIMIT, move |lab| {
-        let mut site = Site::start_with_ack(
-            lab,
-            128,
-            case.ack,
-            |_| (),
-            |dir| fill(&dir.join("db"), 0, 24 * MIB, 1),
-        );
+        let mut site = start_site(lab, case.ack);
         let live = site.pair.mount_path().join("db");
         fill(&live, DIRTY, 4096, 2);
         let host = [&site.pair.a, &site.pair.b][case.restored];
@@ -132,4 +138,56 @@ fn secondary_that_is_restored_after_a_clean_stop_is_compared_in_either_role() {
     };
     check("secondary", case, PRIMARY);
     check("secondary", case, SECONDARY);
+}
+
+/// A process cannot be restored with its memory, so the secondary's record is advanced instead.
+#[test]
+fn primary_that_has_lost_acknowledgements_is_compared() {
+    /// The position of the acknowledgement in the record, from `docs/formats.md`.
+    const ACKED: std::ops::Range<usize> = 20..28;
+    run_scenario("image-memory", LIMIT, |lab| {
+        let mut site = start_site(lab, "memory");
+        let pair = &mut site.pair;
+        let path = pair.replica_path().join(".understudy/peer-position");
+        let read_acked = || {
+            let record = fs::read(&path).expect("read");
+            u64::from_le_bytes(record[ACKED].try_into().expect("eight bytes"))
+        };
+        let before = read_acked();
+        // Only the first write moves the position.
+        for value in 2..12 {
+            fill(&pair.mount_path().join("db"), DIRTY, 4096, value);
+        }
+        pair.secondary.take().expect("a secondary").stop();
+        assert!(read_acked() >= before + 9);
+
+        let mut record = fs::read(&path).expect("read");
+        record[ACKED].copy_from_slice(&(read_acked() + 100).to_le_bytes());
+        fs::write(&path, record).expect("write");
+        pair.primary.take().expect("a primary").stop();
+        site.start_primary();
+        site.pair.restart_secondary();
+        assert!(site.run_kept(&[])["kept"][0]["id"].is_string());
+        site.pair.stop_and_compare();
+    });
+}
+
+#[test]
+fn secondary_that_cannot_record_the_position_is_disconnected() {
+    run_scenario("image-unrecorded", LIMIT, |lab| {
+        let mut site = start_site(lab, "memory");
+        let pair = &mut site.pair;
+        pair.secondary.take().expect("a secondary").stop();
+        let receive = pair.secondary_engine_command();
+        pair.secondary = Some(
+            receive
+                .env("UNDERSTUDY_TEST_STEP", "peer-position:1:eio")
+                .spawn(),
+        );
+        pair.secondary()
+            .wait_for_event_since(0, "the second resync", LIMIT, |event| {
+                matches!(event, OutputEvent::State { data, .. } if data == "uptodate")
+                    && pair.primary().stderr().contains("peer-position")
+            });
+    });
 }

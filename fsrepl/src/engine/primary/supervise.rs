@@ -454,6 +454,18 @@ impl PrimaryShared {
         }
     }
 
+    /// Records how far `session` got, before this node continues alone or steps down (ADR 115).
+    fn record_session_end(&self, session: u64) {
+        self.set_activity_logs_connected(false);
+        let acked = self.primary.last_acked_seq();
+        map_in_parallel(&self.directories, |directory| {
+            // After a failure, the log looks as if the engine had crashed.
+            if let Err(err) = directory.activity_log.record_session_end(session, acked) {
+                tracing::warn!(%err, "failed to record the end of the session in the activity log");
+            }
+        });
+    }
+
     fn build_handshake_info(&self, sizes: Vec<Space>) -> RunInfo {
         let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
             HELLO_DIRTY_REGIONS_EXACT
@@ -617,6 +629,8 @@ impl Supervisor {
                 Err(ConnectError::Refused(refusal)) => self.handle_refusal(refusal)?,
                 Err(ConnectError::Local(failure)) => return Err(failure),
             }
+            // A session can also fail between its handshake and its start.
+            self.shared.set_activity_logs_connected(false);
             // Retry a stalled resync once immediately. After that, the operator has been notified,
             // so back off.
             let backoff = if self.stalled_resyncs > 1 {
@@ -748,7 +762,7 @@ impl Supervisor {
         let Ok(lost) = self.losses.recv() else {
             return Ok(());
         };
-        shared.set_activity_logs_connected(false);
+        shared.record_session_end(connected.welcome.session);
         self.handle_peer_loss(&shared, lost.clone(), resync_activity)?;
         // This resolves a path and may block on the disk, so suspended requests are completed
         // first.

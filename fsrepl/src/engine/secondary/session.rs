@@ -459,8 +459,7 @@ impl Secondary {
                 meta_dir: directory.meta_dir.try_clone()?,
                 exclude: admitted.exclude.clone(),
                 activity_log: Some(directory.activity_log.clone()),
-                peer_position: PeerPosition::create(&directory.meta_dir, session_number)
-                    .map(Arc::new),
+                peer_position: PeerPosition::new(directory.meta_dir.try_clone()?, session_number),
             });
         }
         let session = Session::new(directories, link, established.sealer, self.clone());
