@@ -39,17 +39,17 @@ fn is_btrfs(fd: BorrowedFd<'_>) -> bool {
 }
 
 /// An error that can mean a full file system.
-pub(crate) trait SpaceError {
+pub(crate) trait DiskError {
     fn is_out_of_space(&self) -> bool;
 }
 
-impl SpaceError for Errno {
+impl DiskError for Errno {
     fn is_out_of_space(&self) -> bool {
         matches!(*self, Errno::NOSPC | Errno::DQUOT)
     }
 }
 
-impl SpaceError for io::Error {
+impl DiskError for io::Error {
     fn is_out_of_space(&self) -> bool {
         sys::to_errno(self).is_out_of_space()
     }
@@ -57,7 +57,7 @@ impl SpaceError for io::Error {
 
 /// Runs `step`. If it lacks space, repeats it once while the reserve is released. Calls must not be
 /// nested.
-pub(crate) fn retry_with_reserve<T, E: SpaceError>(
+pub(crate) fn retry_with_reserve<T, E: DiskError>(
     meta_dir: impl AsFd,
     mut step: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {

@@ -5,7 +5,7 @@ use super::volume::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::DIRECTORY_BUFFER;
 use crate::objects::RESTORE_DIR;
-use crate::objects::{DirCursor, DirEntry, OpenObject};
+use crate::objects::{DirEntry, OpenObject, ReaddirCursor};
 use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{RawDir, Stat};
@@ -71,7 +71,7 @@ pub fn read_directory(open_dir: &OpenObject) -> Sys<Vec<DirEntry>> {
 /// readers share the descriptor.
 fn read_next_chunk(
     open_dir: &OpenObject,
-    cursor: &mut DirCursor,
+    cursor: &mut ReaddirCursor,
     offset: u64,
 ) -> Sys<VecDeque<DirEntry>> {
     let mut entries = Vec::new();

@@ -46,19 +46,19 @@ pub struct OpenObject {
     known_no_sync_flag: AtomicBool,
     pub flushes: FlushState,
     /// Serialises directory reads, which share the position of the descriptor.
-    pub position: Mutex<DirCursor>,
+    pub position: Mutex<ReaddirCursor>,
 }
 
 /// The position of a directory's shared descriptor, and the entries that were read but did not fit
 /// into the last reply.
 #[derive(Default)]
-pub struct DirCursor {
+pub struct ReaddirCursor {
     position: Option<u64>,
     buffered_from: u64,
     buffered: VecDeque<DirEntry>,
 }
 
-impl DirCursor {
+impl ReaddirCursor {
     /// Removes and returns the buffered entries if they follow `offset`.
     pub fn take_buffered(&mut self, offset: u64) -> Option<VecDeque<DirEntry>> {
         (!self.buffered.is_empty() && self.buffered_from == offset && offset != 0)

@@ -21,7 +21,7 @@ pub use copy_before_write::SnapshotWriter;
 pub use ctime_check::MODIFIED_OUT_OF_BAND;
 pub use entry::{Entry, Kind};
 pub use excluded_names::ExcludedNames;
-pub use fd_cache::{DirCursor, DirEntry, OpenObject};
+pub use fd_cache::{DirEntry, OpenObject, ReaddirCursor};
 pub use flush_state::FlushKind;
 pub use locks::{LockGuard, Locks};
 pub use table::Table;
