@@ -351,10 +351,10 @@ fn open_files_can_exceed_engine_descriptor_limit() {
         let host = lab.start_host("a");
         let dir = host.dir.join("data");
         fs::create_dir(&dir).unwrap();
-        let mut builder =
-            EngineBuilder::new(&host, "mount", &dir).args(["--passthrough", "--insecure"]);
-        limit_descriptors(&mut builder.command, 300);
-        let mut engine = builder.spawn();
+        let wrapper = ["prlimit", "--nofile=300"].map(String::from);
+        let mut engine = EngineBuilder::with_wrapper(&host, &wrapper, "mount", &dir)
+            .args(["--passthrough", "--insecure"])
+            .spawn();
         engine.wait_ready();
         let script = format!(
             "cd {}; perl -e 'for (1..900) {{ open my $f, \"+>\", \"f$_\" or die; syswrite $f, \
@@ -366,19 +366,4 @@ fn open_files_can_exceed_engine_descriptor_limit() {
         host.run(["bash", "-c", &script]);
         engine.stop();
     });
-}
-
-/// Wraps a command in `prlimit` to limit its number of open files.
-fn limit_descriptors(command: &mut std::process::Command, limit: u32) {
-    let mut limited = std::process::Command::new("prlimit");
-    limited
-        .arg(format!("--nofile={limit}"))
-        .arg(command.get_program())
-        .args(command.get_args());
-    limited.envs(
-        command
-            .get_envs()
-            .filter_map(|(key, value)| Some((key, value?))),
-    );
-    *command = limited;
 }

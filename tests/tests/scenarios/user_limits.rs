@@ -5,27 +5,19 @@ use rustix::fs::{Mode, OFlags, mkdirat, openat};
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use tests::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, poll_until_some};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 
-/// Starts an engine that cannot open more than 400 files.
-fn spawn_limited(mut builder: EngineBuilder) -> Engine {
-    let command = &builder.command;
-    let mut limited = std::process::Command::new("prlimit");
-    limited
-        .args(["--nofile=400", "setpriv", "--bounding-set=-sys_resource"])
-        .arg(command.get_program())
-        .args(command.get_args())
-        .envs(
-            command
-                .get_envs()
-                .filter_map(|(key, value)| Some((key, value?))),
-        );
-    builder.command = limited;
-    let engine = builder.spawn();
-    engine.wait_ready();
-    engine
+/// Keeps the engines that are started from now on from opening more than 400 files.
+fn limit_open_files(pair: &mut Pair) {
+    let wrapper = [
+        "prlimit",
+        "--nofile=400",
+        "setpriv",
+        "--bounding-set=-sys_resource",
+    ];
+    pair.wrapper = wrapper.map(String::from).into();
 }
 
 /// Regression test: each directory kept a descriptor, and other requests failed with `EMFILE`.
@@ -33,9 +25,8 @@ fn spawn_limited(mut builder: EngineBuilder) -> Engine {
 fn removed_directories_that_stay_open_do_not_affect_other_files() {
     run_scenario("open-removed", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
-        pair.secondary = Some(spawn_limited(pair.secondary_engine_command()));
-        pair.primary = Some(spawn_limited(pair.primary_engine_command()));
-        pair.wait_in_sync();
+        limit_open_files(&mut pair);
+        pair.start();
         let script = "
 import sys
 from os import *
@@ -90,7 +81,9 @@ fn deep_tree_is_scanned_with_bounded_resources() {
         let innermost = open_deep_directory(&pair.replica_path());
         mkdirat(innermost, "canary", Mode::RWXU).expect("modify the replica");
 
-        let mut engine = spawn_limited(pair.secondary_engine_command());
+        limit_open_files(&mut pair);
+        let mut engine = pair.secondary_engine_command().spawn();
+        engine.wait_ready();
         let found = poll_until_some(DEFAULT_TIMEOUT, || engine.stderr().find("/canary"));
         assert!(found.is_some(), "{}", engine.stderr());
         let status = fs::read_to_string(format!("/proc/{}/status", engine.pid())).expect("status");
