@@ -61,7 +61,10 @@ pub(crate) fn sanitize_path(path: &Path) -> String {
         c.is_control()
             || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
     };
-    let name = path.to_string_lossy();
+    // A path can have any length, and a character has at most four bytes.
+    let bytes = path.as_os_str().as_encoded_bytes();
+    let name =
+        String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(4 * (NEWEST_PATH_CHARS + 1))..]);
     let cut = name.chars().count().saturating_sub(NEWEST_PATH_CHARS);
     (cut > 0)
         .then_some('…')
