@@ -236,7 +236,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             "{module} is running on {node}{since}{before}. A replicated directory is unavailable \
              on {peer}: {why}.",
             "{lost}",
-            "There is no second copy. Mount or repair that disk on {peer}, which then \
+            "There is no second copy. Make that directory available on {peer}, which then \
              resynchronises automatically.",
         ),
         Case::ResyncBlocked => (
@@ -464,7 +464,7 @@ pub fn health_message_template_for(case: Case) -> MessageTemplate {
             HealthCode::DirectoryUnavailable,
             "{module} is down: {down}. A replicated directory is unavailable on {node}: {why}.",
             "Whether data is lost is unknown until the disk is back.",
-            "Mount or repair that disk. {module} starts automatically on {node} when the disk is \
+            "Make that directory available. {module} starts automatically on {node} when it is \
              back. To continue without it, shut {node} down and run `understudy promote {module} \
              --node {peer}`, which shows what may be lost.",
         ),
