@@ -5,6 +5,7 @@ use crate::args::Global;
 use crate::engine::{self, Request};
 use crate::node;
 use cluster::api::{EngineRequest, EngineResponse};
+use fsrepl::engine::mount::mountinfo::canonicalize_mount_point;
 use fsrepl_types::report::{Failure, FailureKind};
 use serde::de::DeserializeOwned;
 use std::io;
@@ -107,6 +108,7 @@ pub fn canonicalize_directory(dir: &Path) -> Result<PathBuf, Failure> {
     canonicalize_mount_point(dir).map_err(|error| {
         let hint = match error.kind() {
             io::ErrorKind::NotFound => "create the directory, or correct the path",
+            io::ErrorKind::InvalidInput => "specify the directory without that link",
             _ => "specify a directory that this user can access",
         };
         Failure::new(
@@ -116,20 +118,6 @@ pub fn canonicalize_directory(dir: &Path) -> Result<PathBuf, Failure> {
             hint,
         )
     })
-}
-
-/// Canonicalises `dir`. If it is the dead mount of a killed engine, only its parent is resolved.
-fn canonicalize_mount_point(dir: &Path) -> io::Result<PathBuf> {
-    match dir.canonicalize() {
-        Err(error) if error.kind() == io::ErrorKind::NotConnected => {
-            let absolute = std::path::absolute(dir)?;
-            match (absolute.parent(), absolute.file_name()) {
-                (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
-                _ => Err(error),
-            }
-        }
-        other => other,
-    }
 }
 
 /// Returns the name of a replica: `given`, or else its directory.

@@ -12,8 +12,8 @@ mod location;
 mod store;
 
 pub use crate::objects::META_DIR;
-pub(crate) use file::{FILE, parse_directory_id, parse_identity};
-pub use file::{Record, create_meta_dir};
+pub(crate) use file::{FILE, parse_directory_id, parse_identity, read_identity_file};
+pub use file::{Record, create_meta_dir, open_meta_dir};
 pub use location::Location;
 pub use store::IdentityStore;
 

@@ -30,6 +30,7 @@ mod parallel;
 mod probe_file;
 pub mod replica;
 mod reserve;
+pub mod resolved_dir;
 pub mod restore;
 pub mod resync;
 pub mod snapshot;

@@ -199,6 +199,11 @@ pub const MAX_LISTED_HOLDERS: usize = 32;
 pub const HOLDER_DESCRIPTORS: usize = 65_536;
 /// Maximum bytes read from the memory map of one process.
 pub const HOLDER_MAPPINGS: u64 = 8 * 1024 * 1024;
+/// The number of paths to one directory that are examined in a mount namespace.
+pub const HOLDER_PATHS: usize = 256;
+/// After this time, the search that precedes a takeover examines only the processes of root. Other
+/// users can create any number of descriptors and mounts.
+pub const HOLDER_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum overlays and loop devices through which a nested mount is traced to its storage.
 pub const MOUNT_LAYER_DEPTH: usize = 4;
 /// Maximum stale mounts of killed engines that are removed from one directory at startup.
@@ -545,3 +550,10 @@ pub const VIEW_RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 pub const VIEW_SCRATCH_BYTES: u64 = 4 << 30;
 /// How long a backup command may take to exit after SIGTERM, before it is killed.
 pub const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long root keeps killing the processes of other users that obstruct the access to a replica.
+pub const EVICTION_TIMEOUT: Duration = Duration::from_millis(600);
+/// The pause between two searches for such processes, and the time that they get to release a lease.
+pub const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of directory levels that a restore merges with excluded files.
+pub const RESTORE_MERGE_DEPTH: usize = 256;

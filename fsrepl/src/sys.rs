@@ -4,6 +4,11 @@
 //! This module is the only place in this crate where unsafe code is allowed.
 #![allow(unsafe_code)]
 
+mod eviction;
+
+pub(crate) use eviction::{is_root_process, kill_unless_root, list_other_pids};
+
+use eviction::open_leased_file;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString, OsStr};
@@ -148,11 +153,16 @@ const ENOMEM_RETRIES: u32 = 200;
 /// While the number of a deleted inode is being reused, the kernel finds a half-initialised inode
 /// (`iget_locked`) and reports `ENOMEM`. That condition lasts microseconds, so the call is retried.
 /// A persistent `ENOMEM` is returned.
+///
+/// With `O_NONBLOCK`, a process that does not release its lease on the file is killed.
 pub fn open_by_handle(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_int) -> Sys<OwnedFd> {
     for attempt in 0..ENOMEM_RETRIES {
         match open_by_handle_once(mount, handle, flags) {
             Err(Errno::NOMEM) if attempt < ENOMEM_RETRIES / 2 => std::thread::yield_now(),
             Err(Errno::NOMEM) => std::thread::sleep(std::time::Duration::from_millis(1)),
+            Err(Errno::WOULDBLOCK) => {
+                return open_leased_file(open_by_handle_once(mount, handle, libc::O_PATH)?, flags);
+            }
             other => return other,
         }
     }
@@ -453,8 +463,21 @@ pub fn chmod(fd: BorrowedFd<'_>, mode: u32) -> Sys<()> {
     int_result_or_errno(unsafe { libc::chmod(path.as_ptr().cast(), mode) }).map(drop)
 }
 
-/// Reopens the object behind an `O_PATH` descriptor with different flags.
+/// Returns a path that refers to the open file in this process, even after a rename or an unmount.
+pub fn fd_path(fd: &impl AsRawFd) -> std::path::PathBuf {
+    format!("/proc/self/fd/{}", fd.as_raw_fd()).into()
+}
+
+/// Reopens the object behind an `O_PATH` descriptor with different flags. A lease is treated as in
+/// [`open_by_handle`].
 pub fn reopen(fd: BorrowedFd<'_>, flags: libc::c_int) -> Sys<OwnedFd> {
+    match reopen_once(fd, flags) {
+        Err(Errno::WOULDBLOCK) => open_leased_file(reopen_once(fd, libc::O_PATH)?, flags),
+        other => other,
+    }
+}
+
+fn reopen_once(fd: BorrowedFd<'_>, flags: libc::c_int) -> Sys<OwnedFd> {
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated.
     let new =
@@ -982,7 +1005,9 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "content").unwrap();
         run_in_private_mount_namespace(|| {
-            let tree = PrivateTree::open(temp.path()).unwrap();
+            let tree =
+                PrivateTree::open(&crate::resolved_dir::ResolvedDir::resolve(temp.path()).unwrap())
+                    .unwrap();
             rustix::mount::mount(
                 "none",
                 temp.path(),

@@ -235,7 +235,7 @@ impl Inspector {
         let readers = environment
             .directories
             .iter()
-            .flat_map(|directory| find_processes_by_access(directory, MountAccess::ReadOnly));
+            .flat_map(|directory| find_processes_by_access(directory, MountAccess::ReadOnly, None));
         for reader in readers.filter(|reader| reader.pid != 1) {
             if let Some(process) = ProcessIdentity::from_pid(reader.pid) {
                 tracing::warn!(

@@ -8,9 +8,9 @@
 use super::channel::{Channel, Instruction, Report};
 use crate::engine::volume::view::VolumeView;
 use crate::limits::{BACKUP_STOP_TIMEOUT, VIEW_CHECK_INTERVAL};
+use crate::resolved_dir::ResolvedDir;
 use crate::sys;
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::CWD;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, mount, move_mount};
 use rustix::process::{
@@ -131,9 +131,10 @@ fn mount_view(channel: &Channel, volumes: &mut Vec<VolumeView>) -> Result<OwnedF
             // The mount goes on top of the engine's read-only mounts. It stays on top when those
             // are replaced at a promotion, so the command never sees the live tree.
             Instruction::Directory { path } => {
-                move_mount(fd, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(
-                    describe_failure(format!("mount the view on {}", path.display()), ""),
-                )?;
+                attach_view(fd, &path).map_err(describe_failure(
+                    format!("mount the view on {}", path.display()),
+                    "",
+                ))?;
             }
             Instruction::Volume { node, options } => {
                 let hint = "check `dmesg`, and that loop devices work (`modprobe loop`)";
@@ -147,6 +148,12 @@ fn mount_view(channel: &Channel, volumes: &mut Vec<VolumeView>) -> Result<OwnedF
             }
         }
     }
+}
+
+fn attach_view(view: OwnedFd, path: &Path) -> io::Result<()> {
+    let target = ResolvedDir::resolve(path)?.open_for_mount()?;
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(view, "", target, "", flags)?)
 }
 
 /// Mounts a tmpfs on the directory of the device `node`, so that the node exists only in this

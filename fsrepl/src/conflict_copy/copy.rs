@@ -308,7 +308,7 @@ impl<'a, H: CopyHooks> TreeCopier<'a, H> {
     }
 }
 
-/// Reopens a regular file or a directory, without waiting for the holder of a lease.
+/// Reopens a regular file or a directory. See [`sys::reopen`] for the treatment of a lease.
 pub(super) fn open_for_reading(object: BorrowedFd<'_>) -> Sys<OwnedFd> {
     sys::reopen(object, libc::O_RDONLY | libc::O_NONBLOCK)
 }

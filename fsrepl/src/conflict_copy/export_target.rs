@@ -2,21 +2,17 @@
 //! until the export is complete.
 
 use super::copy::LOST_FOUND;
-use crate::objects::Kind;
-use crate::objects::trees::{list_names, open_directory, open_entry, remove_tree};
+use crate::objects::trees::{list_names, open_directory, remove_tree};
+use crate::resolved_dir::open_configured_dir;
 use crate::sys::{Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{CWD, Gid, Mode, Stat, Uid, fchmod, fchown, fstat, mkdirat, readlinkat};
+use rustix::fs::{Gid, Mode, Stat, Uid, fchmod, fchown, fstat, mkdirat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
-use std::ffi::{CString, OsStr};
+use std::ffi::CString;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-
-/// The kernel's limit on symbolic links in one path.
-const MAX_SYMLINKS: u32 = 40;
 
 /// An empty directory that only root can access.
 pub struct ExportTarget {
@@ -31,7 +27,7 @@ impl ExportTarget {
     /// Creates the directory `path`, or takes over an empty one.
     pub fn claim(path: &Path) -> io::Result<ExportTarget> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
-        let parent = resolve_trusted_path(open_entry(CWD, "/")?, parent, &mut 0)?;
+        let parent = open_configured_dir(parent)?;
         let is_created = match mkdirat(&parent, name, Mode::RWXU) {
             Err(Errno::EXIST) => false,
             other => other.map(|()| true)?,
@@ -92,31 +88,4 @@ impl ExportTarget {
         fchown(&self.dir, Some(uid), Some(gid))?;
         fchmod(&self.dir, Mode::from_raw_mode(mode))
     }
-}
-
-/// Opens `path` relative to `dir`, following only the symbolic links that root owns. `links` counts
-/// them, which bounds the recursion.
-fn resolve_trusted_path(mut dir: OwnedFd, path: &Path, links: &mut u32) -> io::Result<OwnedFd> {
-    for name in path {
-        let entry = open_entry(&dir, name)?;
-        let stat = fstat(&entry)?;
-        if Kind::from_mode(stat.st_mode) != Kind::Symlink {
-            dir = entry;
-            continue;
-        }
-        if stat.st_uid != 0 {
-            let reason = format!(
-                "{} is a symbolic link that root does not own",
-                name.display()
-            );
-            return Err(io::Error::other(reason));
-        }
-        *links += 1;
-        if *links > MAX_SYMLINKS {
-            return Err(Errno::LOOP.into());
-        }
-        let link = readlinkat(entry, c"", Vec::new())?;
-        dir = resolve_trusted_path(dir, OsStr::from_bytes(link.as_bytes()).as_ref(), links)?;
-    }
-    Ok(dir)
 }

@@ -3,13 +3,14 @@
 
 use super::mount;
 use super::mount::mountinfo::{canonicalize_mount_point, fuse_device_mounted_on};
-use super::mount::private::PrivateTree;
+use super::mount::private::{PrivateTree, resolve_replicated_dir};
 use super::options::DirectoryOptions;
 use super::records::registry::Registry;
 use crate::conflict_copy::{self, copy};
 use crate::faults::inject_disk_fault_at;
 use crate::identity::{self, IdentityStore, Location, META_DIR, boot_id};
 use crate::objects::trees::remove_tree;
+use crate::resolved_dir::ResolvedDir;
 use fsrepl_types::identity::{Identity, IdentityChange};
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{AtFlags, fsync, renameat, statat};
@@ -45,7 +46,10 @@ impl OfflineReplica {
         let registry = Registry::new(state);
         let (mut trees, mut results) = (Vec::new(), Vec::new());
         for directory @ DirectoryOptions { path, .. } in directories {
-            let cleaned = mount::remove_mounts_above_covers(path).map(drop);
+            let dir = resolve_replicated_dir(path);
+            let cleaned = dir
+                .iter()
+                .try_for_each(|dir| mount::remove_mounts_above_covers(dir).map(drop));
             if let Err(
                 failure @ Failure {
                     kind: FailureKind::Refused,
@@ -57,7 +61,7 @@ impl OfflineReplica {
             }
             mount::volume::remove_stale_mount(directory);
             results.push(cleaned.and_then(|()| {
-                let tree = PrivateTree::open(path)?;
+                let tree = PrivateTree::open(&dir?)?;
                 let root = tree
                     .duplicate_root_fd()
                     .map_err(|err| mount::replication_failure(path, err))?;
@@ -96,9 +100,9 @@ impl OfflineReplica {
         let registry = Registry::new(state);
         let read = |directory: &DirectoryOptions| {
             let failure = |err| mount::replication_failure(&directory.path, err);
-            let path = directory.path.canonicalize().map_err(failure)?;
-            let root = std::fs::File::open(&path).map_err(failure)?;
-            mount::read_replica_metadata_in_directory(directory, &path, root.into(), &registry)
+            let dir = ResolvedDir::resolve(&directory.path).map_err(failure)?;
+            let root = dir.open().map_err(failure)?;
+            mount::read_replica_metadata_in_directory(directory, dir.path(), root.into(), &registry)
         };
         let (locations, mut failures) =
             collect_locations(directories, directories.iter().map(read));
@@ -218,7 +222,7 @@ impl ReleasableDirectory {
     /// An engine is running, the directory's disk is not mounted, or its identity cannot be read.
     pub fn open(dir: &Path, state: &Path) -> Result<ReleasableDirectory, Failure> {
         remove_stale_mounts(dir)?;
-        let tree = PrivateTree::open(dir)?;
+        let tree = PrivateTree::open(&resolve_replicated_dir(dir)?)?;
         let root = tree
             .duplicate_root_fd()
             .map_err(|err| mount::replication_failure(dir, err))?;

@@ -5,6 +5,7 @@
 //! unpacked. The record that is needed to detect and repair this is therefore in the state directory.
 
 use super::admission::contains_application_data;
+use super::mount::mountinfo::canonicalize_mount_point;
 use super::offline::OfflineReplica;
 use super::options::DirectoryOptions;
 use super::out_of_band::ctime_scan::{ctime, period_from_unix_epoch_to_now};
@@ -12,12 +13,13 @@ use super::out_of_band::markers::{Marker, Span};
 use super::records::registry::Registry;
 use crate::durable;
 use crate::id::Timestamp;
-use crate::identity::{self, META_DIR, create_meta_dir};
+use crate::identity::{self, META_DIR, create_meta_dir, open_meta_dir};
 use crate::objects::trees::{list_names, remove_tree, walk_tree};
+use crate::resolved_dir::open_configured_dir;
 use fsrepl_types::identity::{ConflictScope, Identity, LeaseHolder};
 use fsrepl_types::report::Failure;
-use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, fstat, fstatvfs, statat};
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{AtFlags, fstat, fstatvfs, renameat, statat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -76,9 +78,10 @@ impl EditRecord {
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let read = |DirectoryOptions { path, .. }: &DirectoryOptions| {
+            let root = open_configured_dir(path).ok()?;
             Some(DirectoryRecord {
-                identity: read_identity_text(path)?,
-                filesystem: rustix::fs::statvfs(path).ok()?.f_fsid,
+                identity: read_identity_text(&root)?,
+                filesystem: fstatvfs(&root).ok()?.f_fsid,
                 path: path.clone(),
             })
         };
@@ -123,7 +126,9 @@ impl EditRecord {
         let find_new_path = |identity: &str| {
             let id = identity::parse_directory_id(identity.as_bytes())?;
             let has_id = |path: &&PathBuf| {
-                read_identity_text(path)
+                open_configured_dir(path)
+                    .ok()
+                    .and_then(|root| read_identity_text(&root))
                     .is_some_and(|text| identity::parse_directory_id(text.as_bytes()) == Some(id))
             };
             (directories.iter().map(|one| &one.path))
@@ -133,7 +138,7 @@ impl EditRecord {
         record.directories.retain_mut(|directory| {
             let path = &mut directory.path;
             if directories.iter().any(|one| one.path == *path) {
-                let canonical = path.canonicalize().unwrap_or_else(|_| path.clone());
+                let canonical = canonicalize_mount_point(path).unwrap_or_else(|_| path.clone());
                 return !matches!(registry.lookup(&canonical), Ok(None));
             }
             (find_new_path(&directory.identity).map(|new| path.clone_from(new))).is_some()
@@ -183,11 +188,11 @@ impl EditRecord {
         directory: &DirectoryRecord,
         deadline: Instant,
     ) -> io::Result<Edits> {
-        let root = File::open(&directory.path)?;
+        let root = open_configured_dir(&directory.path)?;
         let found = |below: &Path| Edits::Found {
             path: directory.path.join(below).display().to_string(),
         };
-        if read_identity_text(&directory.path).is_none()
+        if read_identity_text(&root).is_none()
             && (is_empty(&root)? || fstatvfs(&root)?.f_fsid != directory.filesystem)
         {
             let reason = format!(
@@ -215,7 +220,8 @@ impl EditRecord {
             return Ok(edits);
         }
         walked?;
-        let is_edited = ctime(&fstat(&root)?) > self.since() || !self.is_metadata_intact(directory);
+        let is_edited =
+            ctime(&fstat(&root)?) > self.since() || !self.is_metadata_intact(directory, &root);
         Ok(if is_edited {
             found("".as_ref())
         } else {
@@ -224,13 +230,13 @@ impl EditRecord {
     }
 
     /// Returns true if only the daemon has written to the metadata, which it does to record consent.
-    fn is_metadata_intact(&self, directory: &DirectoryRecord) -> bool {
+    fn is_metadata_intact(&self, directory: &DirectoryRecord, root: &File) -> bool {
         let position = |text: &str| {
             identity::parse_identity(text.as_bytes())
                 .map(|one| (one.node, one.current, one.session, one.checkpoint))
         };
         let check = || -> io::Result<bool> {
-            let meta_dir = File::open(directory.path.join(META_DIR))?;
+            let meta_dir = open_meta_dir(root)?;
             for name in list_names(&meta_dir)? {
                 let is_exempt = name.to_bytes().starts_with(identity::FILE.as_bytes())
                     || name.to_bytes() == CONFLICT_COPIES.as_bytes();
@@ -242,17 +248,15 @@ impl EditRecord {
             }
             Ok(true)
         };
-        read_identity_text(&directory.path).and_then(|text| position(&text))
-            == position(&directory.identity)
+        read_identity_text(root).and_then(|text| position(&text)) == position(&directory.identity)
             && check().unwrap_or(false)
     }
 
     /// Returns the recorded identity if the one on disk has been replaced or removed.
     pub fn find_lost_identity(&self) -> Option<Identity> {
-        let damaged = self
-            .directories
-            .iter()
-            .find(|one| !self.is_metadata_intact(one))?;
+        let damaged = self.directories.iter().find(|one| {
+            !open_configured_dir(&one.path).is_ok_and(|root| self.is_metadata_intact(one, &root))
+        })?;
         identity::parse_identity(damaged.identity.as_bytes())
     }
 
@@ -262,21 +266,19 @@ impl EditRecord {
         let mut is_recreated = false;
         for directory in &self.directories {
             // An empty mount point must not become a replica.
-            let Some(root) = File::open(&directory.path).ok().filter(|root| {
+            let Some(root) = open_configured_dir(&directory.path).ok().filter(|root| {
                 is_empty(root).is_ok_and(|is_empty| !is_empty)
-                    || directory.path.join(META_DIR).exists()
+                    || statat(root, META_DIR, AtFlags::SYMLINK_NOFOLLOW).is_ok()
             }) else {
                 continue;
             };
-            let is_intact = self.is_metadata_intact(directory);
-            let meta_dir = create_meta_dir(&root)?;
+            let is_intact = self.is_metadata_intact(directory, &root);
+            let meta_dir = if is_intact {
+                open_meta_dir(&root)?
+            } else {
+                reset_meta_dir(&root, &directory.path)?
+            };
             if !is_intact {
-                for name in list_names(&meta_dir)?
-                    .iter()
-                    .filter(|name| name.to_bytes() != CONFLICT_COPIES.as_bytes())
-                {
-                    remove_tree(&meta_dir, name, &AtomicBool::new(false))?;
-                }
                 // Without the object table, no file can be shown to be unmodified.
                 let everything = period_from_unix_epoch_to_now(&meta_dir)?;
                 if is_source {
@@ -303,9 +305,40 @@ impl EditRecord {
     }
 }
 
-fn read_identity_text(directory: &Path) -> Option<String> {
-    let file = File::open(directory.join(META_DIR).join(identity::FILE)).ok()?;
-    io::read_to_string(io::Read::take(file, crate::limits::IDENTITY_FILE)).ok()
+/// Returns a metadata directory for `root` that holds nothing but conflict copies.
+///
+/// The old one is set aside if another user could modify it, as after `chown -R`, because its conflict
+/// copies may be forged. So is anything else that a user has given its name.
+fn reset_meta_dir(root: &File, path: &Path) -> io::Result<OwnedFd> {
+    let is_genuine = |dir: &OwnedFd| {
+        [identity::FILE, CONFLICT_COPIES]
+            .into_iter()
+            .any(|name| statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).is_ok())
+    };
+    if let Some(meta_dir) = open_meta_dir(root).ok().filter(is_genuine) {
+        for name in list_names(&meta_dir)? {
+            if !name.to_bytes().starts_with(CONFLICT_COPIES.as_bytes()) {
+                remove_tree(&meta_dir, &name, &AtomicBool::new(false))?;
+            }
+        }
+        return Ok(meta_dir);
+    }
+    let aside = format!("{CONFLICT_COPIES}.{}", Uuid::new_v4().simple());
+    match renameat(root, META_DIR, root, &aside) {
+        Err(Errno::NOENT) => return create_meta_dir(root),
+        renamed => renamed?,
+    }
+    let meta_dir = create_meta_dir(root)?;
+    renameat(root, &aside, &meta_dir, &aside)?;
+    tracing::warn!(
+        "moved the old {META_DIR} to {}, because another user could modify or replace it",
+        path.join(META_DIR).join(aside).display()
+    );
+    Ok(meta_dir)
+}
+
+fn read_identity_text(root: &File) -> Option<String> {
+    String::from_utf8(identity::read_identity_file(root).ok()?).ok()
 }
 
 fn is_empty(root: &File) -> io::Result<bool> {

@@ -3,12 +3,12 @@
 use super::Bridge;
 use super::device::Device;
 use crate::apply::ReplicatedDir;
-use crate::block_device::format_device_of_file;
 use crate::limits::FUSE_THREADS_EXTRA;
+use crate::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
 use crate::sys::{self, Sys};
 use fuser::{Config, MountOption, Session, SessionACL};
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, openat, statx};
+use rustix::fs::{CWD, Mode, OFlags, StatVfsMountFlags, openat};
 use rustix::io::Errno;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, UnmountFlags, fsconfig_create, fsmount,
@@ -17,14 +17,14 @@ use rustix::mount::{
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// A handle to the FUSE mount of a replicated directory.
 pub struct FuseMount {
-    dir: PathBuf,
+    dir: ResolvedDir,
     device: String,
     /// The connection's directory in `fusectl`.
     control: Sys<OwnedFd>,
@@ -38,24 +38,32 @@ fn request_thread_count() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from) + FUSE_THREADS_EXTRA
 }
 
-/// Mounts `replicated_dir` over `dir` and starts serving requests. `idmap` allows idmapped mounts
-/// of the new mount.
-pub fn mount(replicated_dir: Arc<ReplicatedDir>, dir: &Path, idmap: bool) -> io::Result<FuseMount> {
+/// Mounts `replicated_dir` over its own backing directory `dir`, and starts serving requests.
+/// `idmap` allows idmapped mounts of the new mount.
+pub fn mount(
+    replicated_dir: Arc<ReplicatedDir>,
+    dir: &ResolvedDir,
+    idmap: bool,
+) -> io::Result<FuseMount> {
     let bridge = Arc::new(Bridge {
         replicated_dir,
         idmap,
         notifier: OnceLock::new(),
     });
     let root = bridge.replicated_dir.objects.root();
+    let target = dir.open_for_mount()?;
+    if !MountedInode::look_up(&target, "")?.is_same_inode(&MountedInode::look_up(root, "")?) {
+        return Err(build_moved_error());
+    }
     let connection = mount_new_fuse_connection(
-        dir,
+        &sys::fd_path(&target),
         inherited_mount_flags(root)?,
         &selinux_mount_option(root),
     )?;
     start_fuse_session(bridge, connection, dir).inspect_err(|_| {
         // Without request threads the mount is unusable, so it must not keep covering the
         // directory.
-        let _ = rustix::mount::unmount(dir, UnmountFlags::DETACH);
+        let _ = dir.unmount(UnmountFlags::DETACH);
     })
 }
 
@@ -63,12 +71,11 @@ pub fn mount(replicated_dir: Arc<ReplicatedDir>, dir: &Path, idmap: bool) -> io:
 fn start_fuse_session(
     bridge: Arc<Bridge>,
     connection: OwnedFd,
-    dir: &Path,
+    dir: &ResolvedDir,
 ) -> io::Result<FuseMount> {
-    // `STATX_DONT_SYNC` avoids a FUSE request, which no thread could serve yet.
-    let root_stat = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
-    let device = format_device_of_file(&root_stat);
-    let control = open_fusectl_directory(root_stat.stx_dev_minor);
+    let root = dir.look_up()?;
+    let device = root.format_device();
+    let control = open_fusectl_directory(root.device.1);
     let abort = open_fusectl_file(&control, "abort", OFlags::WRONLY);
     sys::set_malloc_mmap_threshold();
     let mut config = Config::default();
@@ -85,7 +92,7 @@ fn start_fuse_session(
         .name("fuse".into())
         .spawn(move || session.run())?;
     Ok(FuseMount {
-        dir: dir.to_path_buf(),
+        dir: dir.clone(),
         device,
         control,
         abort,
@@ -208,8 +215,14 @@ impl FuseMount {
         } else {
             UnmountFlags::empty()
         };
-        rustix::mount::unmount(&self.dir, flags)?;
-        Ok(())
+        self.dir.unmount(flags)
+    }
+
+    /// Returns true if this is the topmost mount on its directory, wherever that has been moved.
+    pub fn is_topmost(&self) -> bool {
+        self.dir
+            .look_up()
+            .is_ok_and(|top| top.format_device() == self.device)
     }
 
     /// Waits until the last request has completed after [`FuseMount::unmount`].
@@ -310,7 +323,7 @@ mod tests {
                         Objects::new(root).unwrap(),
                         Default::default(),
                     )),
-                    temp.path(),
+                    &ResolvedDir::resolve(temp.path()).unwrap(),
                     false,
                 )
                 .unwrap()

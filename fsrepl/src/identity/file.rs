@@ -3,6 +3,7 @@
 use super::{META_DIR, boot_id, cache_marker, flags};
 use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};
 use crate::reserve::{self, retry_with_reserve};
+use crate::resolved_dir::is_trusted;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
@@ -67,11 +68,22 @@ pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failur
         Ok(bytes) => bytes,
         Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(err) => {
+            let (kind, hint) = match err.kind() {
+                io::ErrorKind::InvalidData => (
+                    FailureKind::Refused,
+                    "move it out of the directory; or, if you changed it and trust that user, run \
+                     `chown -R root` and `chmod 700` on it",
+                ),
+                _ => (
+                    FailureKind::Failed,
+                    "check the file system that holds the directory",
+                ),
+            };
             return Err(Failure::new(
-                FailureKind::Failed,
+                kind,
                 format!("cannot read {META_DIR}/{FILE} of the replica"),
                 err.to_string(),
-                "check the file system that holds the directory",
+                hint,
             ));
         }
     };
@@ -123,12 +135,28 @@ pub fn create_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
     open_meta_dir(root)
 }
 
-fn open_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
+/// Opens the metadata directory of `root`.
+///
+/// # Errors
+/// `InvalidData` if another user can modify it. Its content includes file handles, through which
+/// root would read and write any file on the disk.
+pub fn open_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(openat(root, META_DIR, flags, Mode::empty())?)
+    let refuse = |reason| {
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("{META_DIR} {reason}"),
+        ))
+    };
+    match openat(root, META_DIR, flags, Mode::empty()) {
+        Ok(dir) if is_trusted(&dir)? => Ok(dir),
+        Ok(_) => refuse("can be modified by a user other than root"),
+        Err(Errno::NOTDIR) => refuse("is not a directory"),
+        Err(err) => Err(err.into()),
+    }
 }
 
-fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
+pub(crate) fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
     let meta_dir = open_meta_dir(root)?;
     let file = File::from(openat(
         &meta_dir,

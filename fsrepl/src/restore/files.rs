@@ -3,9 +3,10 @@
 use super::{RESERVED_NAMES, RESTORE_DIR};
 use crate::apply::Exclude;
 use crate::conflict_copy::copy::{Attributes, copy_attributes, open_or_create_directory};
+use crate::limits::RESTORE_MERGE_DEPTH;
 use crate::objects::trees::{remove_tree, walk_tree};
-use crate::sys::to_cstring;
-use rustix::fd::{AsFd, AsRawFd};
+use crate::sys::{fd_path, to_cstring};
+use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, fremovexattr, mkdirat, openat, statat};
 use rustix::io::Errno;
 use std::ffi::{CString, OsStr};
@@ -13,7 +14,7 @@ use std::fs::{self, File, FileTimes};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 /// Returns a function that adds the failed operation and its object to an error.
@@ -25,22 +26,25 @@ pub(super) fn add_path_to_error(
     move |err| io::Error::new(err.kind(), format!("{operation}: {err}"))
 }
 
-/// Returns a path that refers to the open directory, even after a rename or an unmount.
-pub(super) fn fd_path(directory: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
-}
-
 pub(super) fn open_subdirectory(parent: &File, name: &OsStr) -> io::Result<File> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(parent, name, flags, Mode::empty())?.into())
 }
 
 /// Opens or creates the work area of `root`.
-pub(super) fn open_work_area(root: &File) -> io::Result<File> {
+pub(super) fn create_work_area(root: &File) -> io::Result<File> {
     match mkdirat(root, RESTORE_DIR, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(err) => return Err(err.into()),
     }
+    let work = open_work_area(root)?;
+    // The copies must not inherit an ACL. An error means that there is none.
+    let _ = fremovexattr(&work, "system.posix_acl_default");
+    Ok(work)
+}
+
+/// Opens the work area of `root`, unless another user can access it.
+pub(super) fn open_work_area(root: &File) -> io::Result<File> {
     let work = open_subdirectory(root, RESTORE_DIR.as_ref())?;
     let metadata = work.metadata()?;
     // Any user who can write to `root` could have prepared it.
@@ -49,8 +53,6 @@ pub(super) fn open_work_area(root: &File) -> io::Result<File> {
             "other users can access it; check its content, and give it to root with mode 0700",
         ));
     }
-    // The copies must not inherit an ACL. An error means that there is none.
-    let _ = fremovexattr(&work, "system.posix_acl_default");
     Ok(work)
 }
 
@@ -107,8 +109,7 @@ impl Mover<'_> {
                 .iter()
                 .any(|reserved| path == Path::new(reserved))
             {
-                self.move_entry((from, name), (to, name), &path)
-                    .map_err(add_path_to_error("move", name.as_ref()))?;
+                self.move_entry((from, name), (to, name), &path)?;
             }
         }
         Ok(())
@@ -128,15 +129,16 @@ impl Mover<'_> {
             metadata => metadata?,
         };
         if !metadata.is_dir() || !self.exclude.may_exclude_below(path) {
-            return fs::rename(source, destination);
+            return fs::rename(source, destination).map_err(add_path_to_error("move", path));
         }
+        ensure_within_depth_limit(path)?;
         match mkdirat(to.0, to.1, Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(err) => return Err(err.into()),
         }
         let (from, to) = (
             open_subdirectory(from.0, from.1)?,
-            open_subdirectory(to.0, to.1)?,
+            open_subdirectory(to.0, to.1).map_err(add_path_to_error("move", path))?,
         );
         if !self.copies_attributes {
             return self.move_entries(&from, &to, path);
@@ -144,7 +146,8 @@ impl Mover<'_> {
         // The attributes come first, so that a repetition finds either them or no moved file.
         let attributes = Attributes::read(from.as_fd())?;
         if !attributes.has_same_access(&Attributes::read(to.as_fd())?) {
-            self.ensure_vacated(&to, path)?;
+            self.ensure_vacated(&to, path)
+                .map_err(add_path_to_error("move", path))?;
         }
         attributes.apply_to(to.as_fd())?;
         self.move_entries(&from, &to, path)?;
@@ -163,6 +166,18 @@ impl Mover<'_> {
         }
         Ok(())
     }
+}
+
+/// Fails if a [`Mover`] must not descend into the directory `path`. Each level takes two descriptors.
+pub(super) fn ensure_within_depth_limit(path: &Path) -> io::Result<()> {
+    if path.iter().count() <= RESTORE_MERGE_DEPTH {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "{} has more than {RESTORE_MERGE_DEPTH} levels of directories that may contain excluded \
+         files; delete them, or narrow the exclude patterns",
+        path.iter().next().unwrap_or_default().display()
+    )))
 }
 
 /// Returns true if the tree at `path` exists and has an entry that is not a directory.

@@ -2,6 +2,7 @@
 
 use super::RESTORE_DIR;
 use crate::durable;
+use crate::resolved_dir::open_configured_dir;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
@@ -144,7 +145,7 @@ impl Journal {
 
     /// Reads the journal of the module whose first directory is `root`, without locking it.
     pub fn peek(root: &Path) -> io::Result<Journal> {
-        Journal::read_from(&File::open(root.join(RESTORE_DIR))?)
+        Journal::read_from(&super::files::open_work_area(&open_configured_dir(root)?)?)
     }
 
     pub(super) fn read_from(work_area: &File) -> io::Result<Journal> {

@@ -28,7 +28,9 @@ pub use source::{SourceSize, locate_in_source, measure_source};
 
 use crate::apply::Exclude;
 use crate::conflict_copy::copy::{Choice, CopyHooks, TreeCopier, copy_attributes};
-use files::{Mover, add_path_to_error, fd_path};
+use crate::resolved_dir::open_configured_dir;
+use crate::sys::fd_path;
+use files::{Mover, add_path_to_error};
 use rustix::fd::AsFd;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -110,8 +112,8 @@ impl Restorer {
         find_exclusions: impl Fn(&Path) -> Exclude,
     ) -> io::Result<Restorer> {
         let open_area = |path: &PathBuf| {
-            let root = File::open(path).map_err(add_path_to_error("open", path))?;
-            let work = files::open_work_area(&root)
+            let root = open_configured_dir(path).map_err(add_path_to_error("open", path))?;
+            let work = files::create_work_area(&root)
                 .map_err(add_path_to_error("use", &path.join(RESTORE_DIR)))?;
             Ok((
                 path.clone(),

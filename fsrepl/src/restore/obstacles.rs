@@ -74,6 +74,7 @@ pub fn find_obstacle(
         } else if !exclude.may_exclude_below(&path) {
             // The current entry is preserved as a whole.
         } else if metadata.is_dir() {
+            super::files::ensure_within_depth_limit(&path)?;
             for entry in fs::read_dir(&stored)? {
                 let name = entry?.file_name();
                 if !(is_root && RESERVED_NAMES.iter().any(|reserved| name == *reserved)) {

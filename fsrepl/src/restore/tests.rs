@@ -317,3 +317,20 @@ fn links_and_foreign_work_areas_are_refused() {
         );
     }
 }
+
+/// Regression test: the recursion ran out of descriptors or stack, and could not be reversed.
+#[test]
+fn deep_tree_that_may_contain_excluded_files_is_refused() {
+    for root in ["a", "backup$PWD/a"] {
+        let fixture = Fixture::new();
+        fixture.run_script(&format!("mkdir -p {root}/{}", "d/".repeat(600)));
+        let exclude = |_: &Path| Exclude::new(&["/**/local".into()]).unwrap();
+        let mut restorer = Restorer::open(&fixture.roots, exclude).unwrap();
+        let (targets, host) = (fixture.find_targets(&["a"]), &mut FailingHost(RELIABLE));
+        restorer
+            .stage_restore(&fixture.source, &targets, host)
+            .unwrap();
+        assert_abandoned(restorer.replace_files(host).map(drop), "256 levels");
+        fixture.run_script("grep -q live a/dir/file; [ -f a/created ]");
+    }
+}

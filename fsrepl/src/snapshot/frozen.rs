@@ -17,7 +17,6 @@ use crate::apply::read_xattrs;
 use crate::limits::VIEW_RECORD_TIMEOUT;
 use crate::objects::META_DIR;
 use crate::objects::RESTORE_DIR;
-use crate::objects::trees::open_directory;
 use crate::op::Bytes;
 use crate::sys::{self, Handle};
 use parking_lot::{Mutex, MutexGuard};
@@ -147,7 +146,7 @@ pub struct FrozenTree {
 impl FrozenTree {
     /// Opens view `id` of the backing directory `root_dir`, which must be open for reading.
     pub fn open(root_dir: OwnedFd, id: Uuid) -> io::Result<FrozenTree> {
-        let meta_dir = open_directory(&root_dir, &CString::new(META_DIR)?)?;
+        let meta_dir = crate::identity::open_meta_dir(&root_dir)?;
         Ok(FrozenTree {
             log: LogReader::open(&open_view_dir(meta_dir, id)?)?,
             root: identify(root_dir.as_fd())?,

@@ -396,8 +396,12 @@ impl Rollback<'_> {
                 let seen = links.entry(stat.st_ino).or_insert(0);
                 *seen += 1;
                 if kind == Kind::File && *seen == stat.st_nlink {
-                    let flags = OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-                    // An immutable file keeps its space until it is removed.
+                    let flags = OFlags::WRONLY
+                        | OFlags::TRUNC
+                        | OFlags::NONBLOCK
+                        | OFlags::NOFOLLOW
+                        | OFlags::CLOEXEC;
+                    // An immutable or leased file keeps its space until it is removed.
                     if openat(dir, name, flags, Mode::empty()).is_ok() {
                         emptied.insert(stat.st_ino);
                     }

@@ -114,17 +114,35 @@ fn unmounted_directory_cannot_be_deleted() {
 fn unmount_by_the_stop_script_does_not_fail_a_swap() {
     run_scenario("c-unmount-stop", SCENARIO_TIMEOUT, |lab| {
         let options = lab.dir.join("options");
+        // The script runs for long enough that the engine notices the unmount before its stop.
         let cleanup = format!(
-            "umount $(cat {}) \"${{dir:?}}\" && rm -rf \"$dir\"",
+            "umount $(cat {}) \"${{dir:?}}\" && rm -rf \"$dir\"; sleep 2",
             options.display()
         );
         let site = start_with_stop_script(lab, &cleanup);
         fs::write(site.nodes[0].mounted_dir().join("canary"), "text").expect("write a file");
-        for (option, primary) in [("", 1), ("--lazy", 0), ("--lazy --force", 1)] {
+        for (option, primary) in [
+            ("", 1),
+            ("--lazy", 0),
+            ("--lazy --force", 1),
+            ("--force", 0),
+        ] {
             fs::write(&options, option).expect("write a file");
             site.nodes[0].run_cli(["swap", MODULE]);
             site.wait_in_sync_with_primary(primary);
             site.nodes.iter().for_each(assert_canary_is_intact);
         }
+    });
+}
+
+/// Regression test: Redis refused to exit without saving, which delayed the handover by `stop_timeout`.
+#[test]
+fn forced_unmount_does_not_wait_for_the_application() {
+    run_scenario("c-unmount-force", SCENARIO_TIMEOUT, |lab| {
+        let site = start_with_stop_script(lab, "[ \"$UNDERSTUDY_FORCE\" = 1 ] || sleep 600");
+        let a = &site.nodes[0];
+        a.host
+            .try_run(["umount", "--force", &a.data[0].to_string_lossy()]);
+        site.wait_in_sync_with_primary(1);
     });
 }

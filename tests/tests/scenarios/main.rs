@@ -18,6 +18,7 @@ mod directory_times;
 mod disk_full_primary;
 mod disk_full_secondary;
 mod exchange;
+mod exchanged_parent;
 mod excluded_names;
 mod file_handles;
 mod first_checkpoint;

@@ -2,6 +2,7 @@
 
 use super::module::ModuleControl;
 use crate::render::format_count;
+use fsrepl::engine::mount::mountinfo::canonicalize_mount_point;
 use fsrepl::engine::options::EngineResult;
 use fsrepl::restore::{
     Incoming, Operation, RESTORE_DIR, SourceSize, Target, locate_in_source, measure_source,
@@ -68,8 +69,15 @@ impl Plan {
             ),
         };
         let unusable = |reason: String| control.refuse(&reason, &hint);
-        let source = (source.canonicalize())
-            .map_err(|err| unusable(format!("failed to open {}: {err}", source.display())))?;
+        let source = canonicalize_mount_point(source).map_err(|err| {
+            let reason = format!("failed to open {}: {err}", source.display());
+            match err.kind() {
+                std::io::ErrorKind::InvalidInput => {
+                    control.refuse(&reason, "specify the link's target")
+                }
+                _ => unusable(reason),
+            }
+        })?;
         // The journal stores these paths as JSON.
         if let Some(path) = (paths.iter().chain([&source])).find(|path| path.to_str().is_none()) {
             let reason = format!("the path {} is not valid UTF-8", path.display());

@@ -15,6 +15,8 @@ pub struct EngineReport {
     pub serving: bool,
     /// The path of a directory or volume that another program has unmounted (primary only).
     pub unmounted: Option<String>,
+    /// True if that unmount was forced, so that even open files fail.
+    pub is_mount_disconnected: bool,
     /// True if the engine is connected to the peer's engine.
     pub session: bool,
     /// True if both copies are in sync.
@@ -76,6 +78,15 @@ impl Controller {
         }
         if let (Some(path), None) = (&report.unmounted, &previous.unmounted) {
             self.dispatch_to_state_machine(Event::Unmounted(path.clone()));
+        }
+        // An application that cannot save its state may refuse to exit. If a stop was already in
+        // progress, its script has probably forced the unmount, and is left to finish.
+        if report.is_mount_disconnected
+            && !previous.is_mount_disconnected
+            && matches!(self.machine.phase(), Phase::HandStop | Phase::StopApp)
+            && self.machine.reason_and_code().1 == ReasonCode::Unmounted
+        {
+            self.kill_application_now();
         }
         if previous.exit_cause.is_none() {
             self.handle_exit_cause_in_primary_report(report);

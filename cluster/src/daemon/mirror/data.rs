@@ -22,10 +22,10 @@ use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::mount;
 use fsrepl::engine::mount::guard::ReadOnlyCover;
 use fsrepl::engine::mount::holders::{Holder, find_processes_using_device};
-use fsrepl::engine::mount::mountinfo::fuse_device_mounted_on;
+use fsrepl::engine::mount::mountinfo::{canonicalize_mount_point, fuse_device_mounted_on};
 use fsrepl::engine::offline::OfflineReplica;
 use fsrepl::engine::options::DirectoryOptions;
-use fsrepl::identity::META_DIR;
+use fsrepl::resolved_dir::ResolvedDir;
 use fsrepl::snapshot::RollbackReport;
 use fsrepl_types::identity::{Identity, IdentityChange, LeaseHolder};
 use fsrepl_types::report::{DataState, Failure, FailureKind};
@@ -111,18 +111,11 @@ fn open_offline_replica(
     let leftovers = VolumeLeftovers::find(module, directories);
     let replica = OfflineReplica::open(directories, state);
     for DirectoryOptions { path, .. } in directories {
-        if mount::has_protective_read_only_mount(path)
-            && !has_metadata(path)
-            && let Err(failure) = mount::remove_stale_mounts(path)
-        {
+        if let Err(failure) = mount::uncover_unless_replica(path) {
             tracing::debug!(module, %failure, "failed to uncover a directory without a replica");
         }
     }
     replica.inspect(|_| leftovers.remove())
-}
-
-fn has_metadata(directory: &Path) -> bool {
-    directory.join(META_DIR).join("identity").exists()
 }
 
 impl LocalReplica {
@@ -370,11 +363,15 @@ impl LocalReplica {
             }
             // Consult the mount table first, so that neither a protected disk nor the mount of an
             // unresponsive engine is accessed.
-            let path = &directory.path;
+            let Ok(dir) = ResolvedDir::resolve(&directory.path) else {
+                continue;
+            };
+            let path = dir.path();
             let protected = if mount::has_engine_mount(path) {
                 Ok(())
-            } else if mount::has_protective_read_only_mount(path) || has_metadata(path) {
-                ReadOnlyCover::attach_missing(path)
+            } else if mount::has_protective_read_only_mount(path) || mount::has_identity_file(&dir)
+            {
+                ReadOnlyCover::attach_missing(&dir)
             } else {
                 continue;
             };
@@ -601,7 +598,7 @@ impl Mirror {
             .module
             .replicate
             .iter()
-            .map(|replicate| replicate.directory.clone());
+            .filter_map(|replicate| canonicalize_mount_point(&replicate.directory).ok());
         let mounted = directories
             .filter_map(|directory| {
                 fuse_device_mounted_on(&directory).map(|device| (directory, device))

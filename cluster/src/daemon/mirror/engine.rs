@@ -363,6 +363,7 @@ fn to_engine_report(view: &EngineView) -> EngineReport {
         primary: view.is_primary(),
         serving: view.serving,
         unmounted: view.unmounted.clone(),
+        is_mount_disconnected: view.is_mount_disconnected,
         session: view.session,
         in_sync: view.in_sync,
         alone: view.state == State::Alone,

@@ -27,7 +27,7 @@ use crate::module::process::{
 };
 use cluster_config::Launch;
 use crossbeam::channel::{Sender, bounded, unbounded};
-use fsrepl::engine::mount::holders::{HeldBy, Holder, find_processes_using_dir};
+use fsrepl::engine::mount::holders::{HeldBy, Holder, find_processes_to_kill};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -359,7 +359,7 @@ fn kill_app_and_directory_users_once(
     };
     for holder in directories
         .iter()
-        .flat_map(|directory| find_processes_using_dir(directory))
+        .flat_map(|directory| find_processes_to_kill(directory))
         .filter(is_killable)
     {
         // A process that has already exited no longer uses the directories.

@@ -300,6 +300,9 @@ pub struct EngineView {
     /// replicating until it is stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unmounted: Option<String>,
+    /// True if that unmount was forced, so that even open files fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_mount_disconnected: bool,
     /// Whether the engine is connected to its peer.
     pub session: bool,
     /// The transport of the replication stream; `None` while disconnected.

@@ -13,6 +13,7 @@ use crate::free_space::measure_free_bytes;
 use crate::identity::{IdentityStore, Location};
 use crate::limits::{IMAGE_COPY_MIN_FREE, LARGE_FILE_COUNT, MAX_REPORTED_CONFLICT_COPIES};
 use crate::objects::credentials;
+use crate::resolved_dir::open_configured_dir;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind, hint_for_io_error};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -235,7 +236,7 @@ pub fn list_copies_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
         });
     };
     // An unreadable metadata file is reported elsewhere and must not hide the conflict copies.
-    let identity = std::fs::File::open(dir).ok().and_then(|root| {
+    let identity = open_configured_dir(dir).ok().and_then(|root| {
         let location = Location::read("", dir.to_owned(), root.into()).ok()?;
         IdentityStore::open(vec![location]).ok()?.1
     });
@@ -275,7 +276,7 @@ pub fn list_readable_copies_offline(directories: &[DirectoryOptions]) -> Conflic
 /// reason to do so.
 pub(crate) fn measure_data_at_risk(dir: &Path) -> Option<DataAtRisk> {
     credentials::switch_to_root();
-    let (total, newest_files) = std::fs::File::open(dir)
+    let (total, newest_files) = open_configured_dir(dir)
         .and_then(|root| {
             conflict_copy::measure_tree(root.as_fd(), conflict_copy::Budget::with_limit(u64::MAX))
         })
@@ -385,9 +386,15 @@ pub fn handle_offline_request(
 }
 
 fn open_meta_dir(dir: &Path) -> Result<Option<OwnedFd>, Failure> {
-    match rustix::fs::open(dir.join(META_DIR), DIRECTORY_FLAGS, Mode::empty()) {
-        Err(Errno::NOENT) => Ok(None),
-        other => other.map(Some).map_err(|err| access_failure(&err.into())),
+    match open_configured_dir(dir).and_then(crate::identity::open_meta_dir) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(err) if err.kind() == io::ErrorKind::InvalidData => Err(Failure::new(
+            FailureKind::Refused,
+            format!("cannot access the conflict copies in {}", dir.display()),
+            err.to_string(),
+            "see \"Local users\" in the manual's chapter on security",
+        )),
+        other => other.map(Some).map_err(|err| access_failure(&err)),
     }
 }
 
@@ -400,8 +407,8 @@ pub(crate) fn export_copy(
     to: &Path,
 ) -> Result<ExportResponse, Failure> {
     let refused = |err: String| {
-        let hint =
-            "specify a directory that is empty or does not exist, outside the replicated directory";
+        let hint = "specify a directory that is empty or does not exist, outside the replicated \
+                    directory and without symbolic links";
         Failure::new(
             FailureKind::Refused,
             format!("cannot export conflict copy {id} to {}", to.display()),

@@ -9,11 +9,9 @@ use super::mountinfo;
 use crate::block_device::{read_backing_file, sysfs_path};
 use crate::engine::options::DirectoryOptions;
 use fsrepl_types::volume::IMAGE_FILE;
-use rustix::fs::{Mode, OFlags};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -70,12 +68,9 @@ pub fn list_devices(directory: &DirectoryOptions) -> Vec<String> {
         .collect()
 }
 
-/// Returns the canonical form of `path`, or `path` itself if it cannot be opened. realpath(3) may
-/// check the access to a directory, which would wait for an engine that is stopped.
+/// Returns the canonical form of `path`, or `path` itself if it cannot be resolved.
 fn resolve_path(path: &Path) -> PathBuf {
-    (rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok())
-        .and_then(|opened| fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd())).ok())
-        .unwrap_or_else(|| path.to_owned())
+    mountinfo::canonicalize_mount_point(path).unwrap_or_else(|_| path.to_owned())
 }
 
 /// Returns the image directory of the volume that is the topmost mount on `mount_point`, if any.

@@ -10,27 +10,27 @@
 //! does not expose it), and on the primary the replica.
 
 use super::holders::{Holder, find_processes_using_dir};
-
 use super::mountinfo::{self, Mount};
 use super::pin::MountPin;
-use super::private::clone_mount_at;
+use super::private::{clone_mount, clone_mount_with_flags};
 use super::scratch::is_scratch_layer;
 use super::writable;
 use crate::limits::{
     LOG_RATE_LIMIT_INTERVAL, MAX_RELOCATED_MOUNTS, MOUNT_CHECK_INTERVAL, REMOUNT_BACKOFF,
     STALE_MOUNTS,
 };
+use crate::resolved_dir::{MountedInode, ResolvedDir};
 use crate::sys::{MountAttributes, set_mount_attributes};
 use crate::wakeup::align_delay;
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, statvfs, statx};
+use rustix::fs::{CWD, StatVfsMountFlags, fstatvfs};
 use rustix::io::retry_on_intr;
-use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, unmount};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ const COVERS: usize = 2;
 /// Maintains the mounts that an engine has placed on its directory.
 #[derive(Debug)]
 pub struct MountGuard {
-    dir: PathBuf,
+    dir: ResolvedDir,
     /// The device of the backing directory, and its path within that file system.
     backing_location: (String, PathBuf),
     /// The mounts that existed before the engine started, except the covers.
@@ -56,7 +56,7 @@ pub struct MountGuard {
 struct GuardState {
     replica: Option<Replica>,
     /// The result of looking up the directory when the mounts were last correct.
-    last_good: Option<LookupResult>,
+    last_good: Option<MountedInode>,
     /// Keeps the top mount busy.
     pin: Option<MountPin>,
     /// The ID of the replica's mount, once it has been removed. Open files keep working through it.
@@ -71,9 +71,6 @@ struct Replica {
     must_be_writable: bool,
     mount_id: u64,
 }
-
-/// The result of a path lookup: mount ID, device and inode.
-type LookupResult = (u64, (u32, u32), u64);
 
 /// The problems that were found and repaired.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -112,17 +109,21 @@ enum MountStep {
 impl MountGuard {
     /// Protects `dir` from writes with read-only bind mounts of `dir` over itself. Foreign mounts
     /// that appear on it later are moved to `relocation_path`, which need not exist.
-    pub fn install(dir: &Path, relocation_path: PathBuf) -> Result<MountGuard, Failure> {
+    pub fn install(
+        resolved: &ResolvedDir,
+        relocation_path: PathBuf,
+    ) -> Result<MountGuard, Failure> {
+        let dir = resolved.path();
         let attempt = || {
             let table = mountinfo::list_mounts()?;
-            let stack = mountinfo::mounts_stacked_on(&table, dir)?;
+            let stack = mountinfo::find_mount_stack(&table, resolved)?;
             let covers = mountinfo::count_covers(&table, &stack, dir);
             let preexisting = stack[..stack.len() - covers]
                 .iter()
                 .map(|mount| mount.id)
                 .collect();
             let guard = MountGuard {
-                dir: dir.to_owned(),
+                dir: resolved.clone(),
                 backing_location: mountinfo::resolve_device_and_path(&table, dir)?,
                 preexisting,
                 relocation_path,
@@ -141,7 +142,7 @@ impl MountGuard {
     pub fn keep_replica_mounted(&self, device: &str) -> Result<(), Failure> {
         let attempt = || {
             let table = mountinfo::list_mounts()?;
-            let stack = mountinfo::mounts_stacked_on(&table, &self.dir)?;
+            let stack = mountinfo::find_mount_stack(&table, &self.dir)?;
             let unmounted = || io::Error::other("it was unmounted right after mounting");
             let top = stack
                 .last()
@@ -163,7 +164,7 @@ impl MountGuard {
             *self.state.lock() = Some(state);
             Ok(())
         };
-        attempt().map_err(|err: io::Error| build_mount_restore_error(&self.dir, &err))
+        attempt().map_err(|err: io::Error| build_mount_restore_error(self.dir.path(), &err))
     }
 
     /// Starts a thread that restores the mounts whenever they change and calls `notify` with each
@@ -172,15 +173,16 @@ impl MountGuard {
         self: &Arc<MountGuard>,
         notify: impl Fn(Result<MountRepair, Failure>) + Send + 'static,
     ) -> io::Result<()> {
-        self.spawn_watcher_with_interval(MOUNT_CHECK_INTERVAL, notify)
+        self.spawn_watcher_with(MOUNT_CHECK_INTERVAL, || Ok(()), notify)
     }
 
     /// Like [`MountGuard::spawn_watcher`]. The mounts are also checked after `interval` without an
     /// event, because the kernel reports neither a change of the superblock from another mount
-    /// namespace nor the renaming of a parent directory.
-    fn spawn_watcher_with_interval(
+    /// namespace nor the renaming of a parent directory. `check_also` follows each check.
+    pub fn spawn_watcher_with(
         self: &Arc<MountGuard>,
         interval: Duration,
+        check_also: impl Fn() -> Result<(), Failure> + Send + 'static,
         notify: impl Fn(Result<MountRepair, Failure>) + Send + 'static,
     ) -> io::Result<()> {
         // The new thread shares this thread's mount namespace.
@@ -197,8 +199,11 @@ impl MountGuard {
                         // A failed disk says nothing about the mounts. The disk probe reports it.
                         Err(err) if is_periodic && err.raw_os_error() == Some(libc::EIO) => {}
                         Err(err) => {
-                            return notify(Err(build_mount_restore_error(&guard.dir, &err)));
+                            return notify(Err(build_mount_restore_error(guard.dir.path(), &err)));
                         }
+                    }
+                    if let Err(failure) = check_also() {
+                        return notify(Err(failure));
                     }
                     let timeout = Timespec::try_from(align_delay(interval)).ok();
                     // This returns immediately if the table has changed since the last poll.
@@ -220,8 +225,9 @@ impl MountGuard {
         let state = self.state.lock().take()?;
         // The watcher may not have seen the latest change yet.
         let is_detached = |replica: &Replica| {
-            self.look_up_directory()
-                .is_ok_and(|(_, (major, minor), _)| format!("{major}:{minor}") != replica.fs_device)
+            self.dir
+                .look_up()
+                .is_ok_and(|found| found.format_device() != replica.fs_device)
         };
         state.detached.or(state
             .replica
@@ -247,11 +253,7 @@ impl MountGuard {
                 let state = state.as_mut()?;
                 // Skip reading the mount table if the directory still resolves as before. Every
                 // mount change on this host wakes all of its engines, possibly hundreds.
-                if self
-                    .look_up_directory()
-                    .is_ok_and(|lookup_result| state.last_good == Some(lookup_result))
-                    && self.has_expected_write_access(state)
-                {
+                if self.is_unchanged(state).unwrap_or(false) {
                     return Some(Ok(found));
                 }
                 match self.repair_mounts(state, &mut found) {
@@ -266,41 +268,27 @@ impl MountGuard {
         }
     }
 
-    /// Looks up the directory without sending a request to any engine.
-    fn look_up_directory(&self) -> io::Result<LookupResult> {
-        let at = statx(
-            CWD,
-            &self.dir,
-            AtFlags::STATX_DONT_SYNC,
-            StatxFlags::MNT_ID | StatxFlags::INO,
-        )?;
-        Ok((
-            at.stx_mnt_id,
-            (at.stx_dev_major, at.stx_dev_minor),
-            at.stx_ino,
-        ))
-    }
-
-    /// Returns true if the top mount is known to be read-only or writable, as the role requires.
-    fn has_expected_write_access(&self, state: &GuardState) -> bool {
-        match &state.replica {
-            Some(replica) => !replica.must_be_writable || writable::is_known_writable(&self.dir),
-            None => self.is_read_only(),
-        }
-    }
-
-    fn is_read_only(&self) -> bool {
-        statvfs(&self.dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
+    /// Returns true if the path still leads to the same mount, and that is known to be read-only or
+    /// writable, as the role requires. No request is sent to any engine.
+    fn is_unchanged(&self, state: &GuardState) -> io::Result<bool> {
+        let top = self.dir.resolve_again()?.open_for_mount()?;
+        Ok(state.last_good == Some(MountedInode::look_up(&top, "")?)
+            && match &state.replica {
+                Some(replica) => !replica.must_be_writable || writable::is_known_writable(&top),
+                None => fstatvfs(&top)?.f_flag.contains(StatVfsMountFlags::RDONLY),
+            })
     }
 
     fn repair_mounts(&self, state: &mut GuardState, found: &mut MountRepair) -> io::Result<()> {
         let mut has_added_cover = false;
         for _ in 0..STALE_MOUNTS {
+            // If a parent was unmounted, the directory that has appeared needs the covers.
+            let dir = &self.dir.resolve_again()?;
             // Look up the directory before reading the mount table, so that a change in between
             // triggers another check.
-            let lookup_result = self.look_up_directory()?;
+            let lookup_result = dir.look_up()?;
             let table = mountinfo::list_mounts()?;
-            let stack = mountinfo::mounts_stacked_on(&table, &self.dir)?;
+            let stack = mountinfo::find_mount_stack(&table, dir)?;
             match self.plan_next_repair_step(
                 &table,
                 &stack,
@@ -316,12 +304,11 @@ impl MountGuard {
                         && (top.read_only || top.superblock_read_only)
                     {
                         found.replica_made_writable = true;
-                        writable::make_writable_if_topmost(&self.dir, top)?;
+                        writable::make_writable_if_topmost(dir, top)?;
                         continue;
                     }
                     if let Some(top) = stack.last().filter(|top| !is_scratch_layer(top)) {
-                        let Some(root) = mountinfo::open_mount_if_topmost(&self.dir, top.id)?
-                        else {
+                        let Some(root) = mountinfo::open_mount_if_topmost(dir, top.id)? else {
                             continue;
                         };
                         state.pin = Some(MountPin::new(root.as_fd())?);
@@ -330,7 +317,7 @@ impl MountGuard {
                     return Ok(());
                 }
                 MountStep::Cover { is_exposed } => {
-                    let is_backing_dir = mountinfo::resolve_device_and_path(&table, &self.dir)?
+                    let is_backing_dir = mountinfo::resolve_device_and_path(&table, dir.path())?
                         == self.backing_location;
                     found.cover_restored |= !is_exposed;
                     // If one more cover is needed, the last one may have been unmounted between the
@@ -338,7 +325,7 @@ impl MountGuard {
                     let is_exposed = std::mem::replace(&mut has_added_cover, true) || is_exposed;
                     found.was_exposed |= is_exposed && is_backing_dir;
                     found.other_dir_exposed |= is_exposed && !is_backing_dir;
-                    ReadOnlyCover::attach_to_canonical_path(self.dir.clone())?;
+                    ReadOnlyCover::attach(dir)?;
                 }
                 MountStep::AbandonReplica => {
                     found.is_replica_unmounted = true;
@@ -346,14 +333,14 @@ impl MountGuard {
                 }
                 MountStep::Unmount(mount) => {
                     found.was_exposed = true;
-                    mountinfo::lazy_unmount_if_topmost(&self.dir, mount)?;
+                    mountinfo::lazy_unmount_if_topmost(dir, mount)?;
                 }
                 MountStep::Relocate(mount) => {
                     let kind = stack
                         .last()
                         .map(|top| top.fs_type.clone())
                         .unwrap_or_default();
-                    if let Some(target) = self.relocate_foreign_mount(mount)? {
+                    if let Some(target) = self.relocate_foreign_mount(dir, mount)? {
                         found.relocated.push((kind, target));
                     }
                 }
@@ -383,7 +370,7 @@ impl MountGuard {
         let is_self_bind = |mount: &Mount| {
             table.iter().any(|below| {
                 below.id == mount.parent
-                    && mountinfo::is_bind_mount_onto_itself(mount, below, &self.dir)
+                    && mountinfo::is_bind_mount_onto_itself(mount, below, self.dir.path())
             })
         };
         let is_cover = |mount: &Mount| mount.read_only && is_self_bind(mount);
@@ -418,15 +405,11 @@ impl MountGuard {
 
     /// Moves a mount and its submounts elsewhere, because it may contain needed data. Returns the
     /// new location, or `None` if the mount is gone.
-    fn relocate_foreign_mount(&self, mount: u64) -> io::Result<Option<PathBuf>> {
-        let Some(top) = mountinfo::open_mount_if_topmost(&self.dir, mount)? else {
+    fn relocate_foreign_mount(&self, dir: &ResolvedDir, mount: u64) -> io::Result<Option<PathBuf>> {
+        let Some(top) = mountinfo::open_mount_if_topmost(dir, mount)? else {
             return Ok(None);
         };
-        let tree = clone_mount_at(
-            &top,
-            Path::new(""),
-            OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE,
-        )?;
+        let tree = clone_mount_with_flags(&top, OpenTreeFlags::AT_RECURSIVE)?;
         drop(top);
         let candidates = (1..=MAX_RELOCATED_MOUNTS)
             .map(|number| PathBuf::from(format!("{}.{number}", self.relocation_path.display())));
@@ -453,7 +436,7 @@ impl MountGuard {
             &target,
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
         )?;
-        mountinfo::lazy_unmount_if_topmost(&self.dir, mount)?;
+        mountinfo::lazy_unmount_if_topmost(dir, mount)?;
         Ok(Some(target))
     }
 }
@@ -536,7 +519,10 @@ fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
         io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => {
             "Linux 5.12 or newer and CAP_SYS_ADMIN are required".to_owned()
         }
-        _ => format!("inspect its mounts with `findmnt {}`", dir.display()),
+        _ => format!(
+            "check the path, and its mounts with `findmnt {}`",
+            dir.display()
+        ),
     };
     Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
 }
@@ -550,7 +536,7 @@ fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
 /// A read-only bind mount of a directory over itself.
 #[derive(Debug)]
 pub struct ReadOnlyCover {
-    dir: PathBuf,
+    dir: ResolvedDir,
     id: u64,
 }
 
@@ -561,39 +547,9 @@ impl ReadOnlyCover {
     /// # Errors
     /// Fails if `dir` is missing, the kernel is older than 5.12, or the process lacks
     /// `CAP_SYS_ADMIN`.
-    pub fn attach(dir: &Path) -> Result<ReadOnlyCover, Failure> {
-        let attempt = || {
-            mountinfo::reject_untrusted_symlink(dir)?;
-            ReadOnlyCover::attach_to_canonical_path(fs::canonicalize(dir)?)
-        };
-        attempt().map_err(|error| {
-            let operation = format!("cannot protect {} with a read-only mount", dir.display());
-            let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
-            Failure::new(FailureKind::Failed, operation, error.to_string(), hint)
-        })
-    }
-
-    /// Adds the covers that `dir` lacks. If none is missing, only the mount table is read.
-    pub fn attach_missing(dir: &Path) -> Result<(), Failure> {
-        let table = mountinfo::list_mounts_or_fail()?;
-        let present = mountinfo::canonicalize_mount_point(dir).and_then(|dir| {
-            let stack = mountinfo::mounts_stacked_on(&table, &dir)?;
-            Ok(mountinfo::count_covers(&table, &stack, &dir))
-        });
-        (present.unwrap_or(0)..COVERS).try_for_each(|_| ReadOnlyCover::attach(dir).map(drop))
-    }
-
-    /// Fails if `dir` now leads through a symbolic link. The owner of a parent directory could
-    /// otherwise redirect the mount to any other directory.
-    fn attach_to_canonical_path(dir: PathBuf) -> io::Result<ReadOnlyCover> {
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let target = rustix::fs::open(&dir, flags, Mode::empty())?;
-        if fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd()))? != dir {
-            return Err(io::Error::other(
-                "a part of the path has become a symbolic link",
-            ));
-        }
-        let cover = clone_mount_at(&target, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH)?;
+    pub(super) fn attach(dir: &ResolvedDir) -> io::Result<ReadOnlyCover> {
+        let target = dir.open_for_mount()?;
+        let cover = clone_mount(&target)?;
         let attributes = MountAttributes {
             // A running program would make every write to its file fail with `ETXTBSY`.
             set: libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOEXEC,
@@ -604,18 +560,38 @@ impl ReadOnlyCover {
         let flags =
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
         move_mount(&cover, "", &target, "", flags)?;
-        let id = mountinfo::mount_id_of(&dir)?;
-        Ok(ReadOnlyCover { dir, id })
+        let id = mountinfo::mount_id_of_fd(&cover)?;
+        Ok(ReadOnlyCover {
+            dir: dir.clone(),
+            id,
+        })
+    }
+
+    /// Adds the covers that `dir` lacks. If none is missing, only the mount table is read.
+    pub fn attach_missing(dir: &ResolvedDir) -> Result<(), Failure> {
+        let attempt = || {
+            let table = mountinfo::list_mounts()?;
+            let stack = mountinfo::find_mount_stack(&table, dir)?;
+            let present = mountinfo::count_covers(&table, &stack, dir.path());
+            (present..COVERS).try_for_each(|_| ReadOnlyCover::attach(dir).map(drop))
+        };
+        attempt().map_err(|err| Failure {
+            operation: format!(
+                "cannot protect {} with a read-only mount",
+                dir.path().display()
+            ),
+            ..build_mount_restore_error(dir.path(), &err)
+        })
     }
 
     /// Removes all read-only covers (bind mounts of `dir` over itself) from `dir`, and no other
     /// mounts. Returns the processes that still read through them.
-    pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
+    pub fn remove_all(dir: &ResolvedDir) -> Result<Vec<Holder>, Failure> {
         let mut readers = Vec::new();
-        while let Some(id) = super::find_protective_read_only_mount_id(dir)? {
+        while let Some(id) = super::find_protective_read_only_mount_id(dir.path())? {
             readers.extend(
                 ReadOnlyCover {
-                    dir: dir.to_owned(),
+                    dir: dir.clone(),
                     id,
                 }
                 .remove()?,
@@ -627,15 +603,15 @@ impl ReadOnlyCover {
     /// Removes the read-only mount and returns the processes that still read through it. They keep
     /// their open files, and new lookups reach the directory itself.
     pub fn remove(self) -> Result<Vec<Holder>, Failure> {
-        if mountinfo::mount_id_of(&self.dir).ok() != Some(self.id) {
+        if self.dir.look_up().map(|top| top.mount) != Ok(self.id) {
             return Err(self.removal_failure(
                 "it was already unmounted, or another file system is mounted over it",
             ));
         }
-        match unmount(&self.dir, UnmountFlags::NOFOLLOW) {
+        match self.dir.unmount(UnmountFlags::empty()) {
             Ok(()) => Ok(Vec::new()),
             Err(rustix::io::Errno::BUSY) => {
-                let readers = find_processes_using_dir(&self.dir);
+                let readers = find_processes_using_dir(self.dir.path());
                 // Finding the readers takes time, so another process may have removed the read-only
                 // mount by now.
                 mountinfo::lazy_unmount_if_topmost(&self.dir, self.id)
@@ -649,13 +625,13 @@ impl ReadOnlyCover {
     fn removal_failure(&self, reason: &str) -> Failure {
         let operation = format!(
             "cannot remove the read-only mount from {}",
-            self.dir.display()
+            self.dir.path().display()
         );
         Failure::new(
             FailureKind::Failed,
             operation,
             reason,
-            format!("inspect it with `findmnt {}`", self.dir.display()),
+            format!("inspect it with `findmnt {}`", self.dir.path().display()),
         )
     }
 }
@@ -671,6 +647,10 @@ mod tests {
     use std::fs;
     use std::process::Command;
     use std::sync::mpsc;
+
+    fn resolve(dir: &Path) -> ResolvedDir {
+        ResolvedDir::resolve(dir).unwrap()
+    }
 
     fn lazy_unmount(dir: &Path) {
         unmount(dir, UnmountFlags::DETACH).unwrap();
@@ -689,14 +669,12 @@ mod tests {
             let dir = fs::canonicalize(temp.path()).unwrap().join("data");
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join("file"), "ours").unwrap();
-            let guard = MountGuard::install(&dir, temp.path().join("run.aside")).unwrap();
+            let guard = MountGuard::install(&resolve(&dir), temp.path().join("run.aside")).unwrap();
             assert!(is_write_refused(&dir));
             test(&dir, &guard);
         });
     }
 
-    /// Regression test: the removal of the read-only mount went unnoticed, which left the secondary
-    /// writable.
     /// Regression test: every attempt to repair the mounts covered the link's target once more.
     #[test]
     fn symlink_in_place_of_a_parent_does_not_redirect_the_cover() {
@@ -706,7 +684,7 @@ mod tests {
             for name in ["app/data", "victim/data"] {
                 fs::create_dir_all(path(name)).unwrap();
             }
-            let guard = MountGuard::install(&path("app/data"), path("aside")).unwrap();
+            let guard = MountGuard::install(&resolve(&path("app/data")), path("aside")).unwrap();
             fs::rename(path("app"), path("old")).unwrap();
             std::os::unix::fs::symlink("victim", path("app")).unwrap();
             assert!(guard.check_and_repair().unwrap().is_err());
@@ -714,6 +692,8 @@ mod tests {
         });
     }
 
+    /// Regression test: the removal of the read-only mount went unnoticed, which left the secondary
+    /// writable.
     #[test]
     fn write_protection_survives_external_unmount() {
         with_write_protected_dir(|dir, guard| {
@@ -739,7 +719,7 @@ mod tests {
             );
             guard.stop_guarding();
             assert!(guard.check_and_repair().is_none());
-            assert_eq!(ReadOnlyCover::remove_all(dir).unwrap(), []);
+            assert_eq!(ReadOnlyCover::remove_all(&resolve(dir)).unwrap(), []);
             assert!(!is_write_refused(dir));
         });
     }
@@ -763,7 +743,7 @@ mod tests {
             assert!(is_write_refused(dir) && is_busy());
             assert!(guard.stop_guarding().is_some());
             drop(engine);
-            ReadOnlyCover::remove_all(dir).unwrap();
+            ReadOnlyCover::remove_all(&resolve(dir)).unwrap();
             assert!(!is_write_refused(dir));
         });
     }
@@ -825,13 +805,18 @@ mod tests {
         run_in_private_mount_namespace(|| {
             let dir = fs::canonicalize(temp.path()).unwrap().join("parent/data");
             fs::create_dir_all(&dir).unwrap();
-            let guard = Arc::new(MountGuard::install(&dir, temp.path().join("aside")).unwrap());
+            let guard =
+                Arc::new(MountGuard::install(&resolve(&dir), temp.path().join("aside")).unwrap());
             let engine = mount_unresponsive_fuse_file_system(&dir);
             let device = mountinfo::fuse_device_mounted_on(&dir).unwrap();
             guard.keep_replica_mounted(&device).unwrap();
             let (sender, receiver) = mpsc::channel();
             guard
-                .spawn_watcher_with_interval(INTERVAL, move |found| sender.send(found).unwrap())
+                .spawn_watcher_with(
+                    INTERVAL,
+                    || Ok(()),
+                    move |found| sender.send(found).unwrap(),
+                )
                 .unwrap();
             // Let the initial check pass, so that only a periodic one can find the change.
             std::thread::sleep(5 * INTERVAL);
@@ -925,7 +910,7 @@ mod tests {
             mount("none", &dir, "tmpfs", MountFlags::empty(), None).unwrap();
             mount_bind(&dir, &dir).unwrap();
             fs::write(dir.join("file"), "ours").unwrap();
-            let guard = MountGuard::install(&dir, dir.join("aside")).unwrap();
+            let guard = MountGuard::install(&resolve(&dir), dir.join("aside")).unwrap();
             let (sender, receiver) = mpsc::channel();
             let guard = Arc::new(guard);
             guard
@@ -934,7 +919,7 @@ mod tests {
             lazy_unmount(&dir);
             assert!(receiver.recv().unwrap().cover_restored);
             guard.stop_guarding();
-            ReadOnlyCover::remove_all(&dir).unwrap();
+            ReadOnlyCover::remove_all(&resolve(&dir)).unwrap();
             assert_eq!(fs::read(dir.join("file")).unwrap(), b"ours");
             fs::write(dir.join("new"), "x").unwrap();
         });
@@ -945,8 +930,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("old"), "x").unwrap();
-            let tree = PrivateTree::open(temp.path()).unwrap();
-            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            let tree = PrivateTree::open(&resolve(temp.path())).unwrap();
+            let cover = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
             let refused = fs::write(temp.path().join("new"), "").unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::ReadOnlyFilesystem);
             openat(
@@ -967,7 +952,7 @@ mod tests {
     fn read_only_mount_is_removed_despite_readers_and_reports_them() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
-            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            let cover = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
             let mut reader = Command::new("cat")
                 .current_dir(temp.path())
                 .stdin(std::process::Stdio::piped())
@@ -1001,7 +986,7 @@ mod tests {
             )
             .unwrap();
             fs::write(temp.path().join("data"), "x").unwrap();
-            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            let cover = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
             for _ in 0..2 {
                 mountinfo::lazy_unmount_if_topmost(&cover.dir, cover.id).unwrap();
                 assert_eq!(fs::read(temp.path().join("data")).unwrap(), b"x");
@@ -1014,7 +999,7 @@ mod tests {
     fn removing_read_only_mount_leaves_foreign_mounts_alone() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
-            let cover = ReadOnlyCover::attach(temp.path()).unwrap();
+            let cover = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
             rustix::mount::mount(
                 "none",
                 temp.path(),

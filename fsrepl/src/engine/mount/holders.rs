@@ -3,9 +3,12 @@
 //!
 //! The information is read from `/proc`. Processes that exit during the scan are ignored.
 
+use super::attachments::find_image_directory;
 use super::mountinfo::{self, Mount, is_within};
 use crate::block_device::format_device_of_file;
-use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, MAX_LISTED_HOLDERS};
+use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, HOLDER_PATHS, MAX_LISTED_HOLDERS};
+use crate::resolved_dir::is_movable_by_others;
+use crate::sys::{is_root_process, list_other_pids};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, fstatvfs, statx};
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
@@ -15,6 +18,7 @@ use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 /// The way in which a process uses a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,6 +113,25 @@ pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
     Scan::new(dir).find_processes()
 }
 
+/// Like [`find_processes_using_dir`], for a caller that kills them. If another user could have moved
+/// an unrelated directory to `dir`, only the users of a replica or a volume on it are returned.
+pub fn find_processes_to_kill(dir: &Path) -> Vec<Holder> {
+    let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
+    if !is_movable_by_others(&dir) {
+        return Scan::new(dir).find_processes();
+    }
+    let mounts = mountinfo::list_mounts().unwrap_or_default();
+    mountinfo::mounts_stacked_on(&mounts, &dir)
+        .iter()
+        .flatten()
+        .filter(|mount| {
+            mount.fs_type == mountinfo::FUSE_FS_TYPE
+                || find_image_directory(&mount.device).is_some()
+        })
+        .flat_map(|mount| find_processes_using_device(&mount.device, &dir))
+        .collect()
+}
+
 /// Whether a process can modify a directory through the mount by which it has reached it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MountAccess {
@@ -118,9 +141,21 @@ pub enum MountAccess {
     Writable,
 }
 
-/// Like [`find_processes_using_dir`], for the uses through a mount with the given `access`.
-pub fn find_processes_by_access(dir: &Path, access: MountAccess) -> Vec<Holder> {
+/// Like [`find_processes_using_dir`], for the uses through a mount with the given `access`. After
+/// `deadline`, only the processes of root are examined.
+pub fn find_processes_by_access(
+    dir: &Path,
+    access: MountAccess,
+    deadline: Option<Instant>,
+) -> Vec<Holder> {
     let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let own_namespace = fs::read_link("/proc/thread-self/ns/mnt").ok();
+    // In a chroot, the table may lack the mount that contains the directory.
+    let own_mounts: HashSet<u64> = mountinfo::list_mounts()
+        .iter()
+        .flatten()
+        .flat_map(|mount| [mount.id, mount.parent])
+        .collect();
     let mut scan = Scan::new(dir);
     let program = scan.program.clone();
     let inspect = |pid: u32| {
@@ -128,7 +163,11 @@ pub fn find_processes_by_access(dir: &Path, access: MountAccess) -> Vec<Holder> 
         let prefixes = scan.path_prefixes_for_process(&process)?;
         let matching_target = |link: PathBuf| {
             let (path, found) = inspect_link(&link, prefixes)?;
-            (found == access).then_some(path)
+            // A user can mount anything on the same path in another namespace, and run a setuid
+            // program of this namespace there.
+            let is_elsewhere = fs::read_link(process.join("ns/mnt")).ok() == own_namespace
+                && mountinfo::mount_id_of(&link).is_ok_and(|id| !own_mounts.contains(&id));
+            (found == access && !is_elsewhere).then_some(path)
         };
         let how = find_first_use(&process, program.as_deref(), matching_target, |maps| {
             // `maps` is faster to search, but does not identify the mount.
@@ -141,6 +180,7 @@ pub fn find_processes_by_access(dir: &Path, access: MountAccess) -> Vec<Holder> 
         Some(Holder::from_pid(pid, how))
     };
     list_other_pids()
+        .filter(|pid| deadline.is_none_or(|end| Instant::now() < end) || is_root_process(*pid))
         .filter_map(inspect)
         .take(MAX_LISTED_HOLDERS)
         .collect()
@@ -215,13 +255,6 @@ pub fn find_processes_using_detached_mount(device: &str, id: Option<u64>) -> Vec
         .filter_map(uses)
         .take(MAX_LISTED_HOLDERS)
         .collect()
-}
-
-pub(super) fn list_other_pids() -> impl Iterator<Item = u32> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|pid| *pid != std::process::id())
 }
 
 /// Returns the `/proc` directory of one process in each mount namespace, starting with this thread.
@@ -319,11 +352,13 @@ fn resolve_device_paths(dir: &Path) -> io::Result<Vec<DevicePath>> {
         directories
             .extend(base.and_then(|m| Some((m.device.clone(), mountinfo::path_in_fs(m, dir)?))));
     }
+    directories.dedup();
     Ok(directories)
 }
 
-/// Returns every path at which the given directory, or a part of it, is visible in a mount table.
+/// Returns the paths at which the given directory, or a part of it, is visible in a mount table.
 fn find_visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
+    let mount_points: HashSet<_> = mounts.iter().map(|m| (m.parent, &*m.mount_point)).collect();
     let of_device = mounts.iter().filter(|m| m.device == *device);
     of_device
         .filter_map(|mount| {
@@ -336,11 +371,12 @@ fn find_visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<Path
                     .starts_with(root)
                     .then(|| mount.mount_point.clone())?,
             };
-            let hidden = mounts
-                .iter()
-                .any(|m| m.parent == mount.id && path.starts_with(&m.mount_point));
+            let hidden = path
+                .ancestors()
+                .any(|dir| mount_points.contains(&(mount.id, dir)));
             (!hidden).then_some(path)
         })
+        .take(HOLDER_PATHS)
         .collect()
 }
 
@@ -641,5 +677,18 @@ mod tests {
             "bash (pid 812: working directory /data/x, user alice)"
         );
         assert_eq!(Holder::from_pid(1, HeldBy::Root("/".into())).user, "root");
+    }
+
+    /// Regression test: a user's mount table delayed a takeover by a quadratic search.
+    #[test]
+    fn paths_in_a_large_mount_table_are_limited() {
+        let bind = |id| format!("{id} 1 8:0 /data /mnt/{id} rw - ext4 none rw");
+        let table: Vec<Mount> = (2..50_000)
+            .filter_map(|id| mountinfo::parse_line(bind(id).as_bytes()))
+            .collect();
+        assert_eq!(
+            find_visible_paths(&("8:0".into(), "/data".into()), &table).len(),
+            HOLDER_PATHS
+        );
     }
 }

@@ -20,28 +20,34 @@ use super::records::registry::Registry;
 use super::stop::StopSignal;
 use crate::apply::{Exclude, ReplicatedDir};
 use crate::fuse::{self, FuseMount};
-use crate::identity::{IdentityStore, Location, Record, create_meta_dir};
+use crate::identity::{self, IdentityStore, Location, META_DIR, Record, create_meta_dir};
 use crate::limits::{
-    FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT, LEAVE_TIMEOUT, MAX_DIRECTORIES,
-    STALE_MOUNTS, STALE_PROBE, UNMOUNT_BACKOFF,
+    EVICTION_INTERVAL, EVICTION_TIMEOUT, FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT,
+    HOLDER_SEARCH_TIMEOUT, LEAVE_TIMEOUT, MAX_DIRECTORIES, STALE_MOUNTS, STALE_PROBE,
+    UNMOUNT_BACKOFF,
 };
 use crate::objects::Objects;
+use crate::resolved_dir::ResolvedDir;
+use crate::sys;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
+use guard::ReadOnlyCover;
 use mountinfo::FUSE_FS_TYPE;
-use private::PrivateTree;
+use private::{PrivateTree, resolve_replicated_dir};
 use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, StatxFlags, statat, statx};
 use rustix::io::Errno;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc;
+use std::time::Instant;
 use writeback::Writeback;
 
 /// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
 /// ensures that no process uses the directories, and opens each through a private mount that later
-/// mounts cannot hide.
+/// mounts cannot hide. In a cluster, [`cover_backing_dirs`] handles the users of an existing replica.
 pub(super) fn open_backing_dirs(
     directories: &[DirectoryOptions],
+    is_clustered: bool,
     report: &Reporter,
 ) -> Result<Vec<PrivateTree>, Failure> {
     if !(1..=MAX_DIRECTORIES).contains(&directories.len()) {
@@ -54,21 +60,33 @@ pub(super) fn open_backing_dirs(
     }
     privilege::check_prerequisites(true)?;
     let open = |directory: &DirectoryOptions| {
-        for removed in remove_mounts_above_covers(&directory.path)? {
+        let dir = resolve_replicated_dir(&directory.path)?;
+        for removed in remove_mounts_above_covers(&dir)? {
             report(EngineEvent::Notice(removed));
         }
         volume::remove_stale_mount(directory);
-        ensure_not_in_use(&directory.path)?;
-        PrivateTree::open(&directory.path)
+        PrivateTree::open(&dir)
     };
     let trees: Vec<PrivateTree> = directories.iter().map(open).collect::<Result<_, _>>()?;
-    let paths: Vec<&Path> = directories
-        .iter()
-        .map(|directory| directory.path.as_path())
-        .collect();
-    ensure_no_overlap(&paths)?;
+    ensure_no_overlap(&trees.iter().map(PrivateTree::path).collect::<Vec<_>>())?;
+    for tree in &trees {
+        // Before the first start, the user is probably the application, which must not be disturbed.
+        if !is_clustered || !has_identity_file(tree.mount_point()) {
+            ensure_not_in_use(tree.path(), &find_writable_users(tree.path(), None))?;
+        }
+    }
     privilege::raise_fd_limit_and_protect_from_oom();
     Ok(trees)
+}
+
+/// Locks other users out of the directories of a cluster's engine. Call this when their identity has
+/// been checked, and before anything is written. If the start fails, the daemon uncovers a directory
+/// that has not become a replica.
+pub(super) fn cover_backing_dirs(trees: &[PrivateTree], report: &Reporter) -> EngineResult {
+    trees.iter().try_for_each(|tree| {
+        ReadOnlyCover::attach_missing(tree.mount_point())?;
+        ensure_not_in_use(tree.path(), &evict_unprivileged_users(tree.path(), report))
+    })
 }
 
 /// Refuses directories of which one is, or contains, another, even through a symbolic link or a
@@ -77,8 +95,7 @@ fn ensure_no_overlap(dirs: &[&Path]) -> Result<(), Failure> {
     let mounts = mountinfo::list_mounts_or_fail()?;
     let mut resolved = Vec::new();
     for dir in dirs {
-        let path = dir
-            .canonicalize()
+        let path = mountinfo::canonicalize_mount_point(dir)
             .map_err(|err| replication_failure(dir, err))?;
         // In a chroot, the mount table may lack the mount that contains the directory.
         let source = mountinfo::resolve_device_and_path(&mounts, &path).ok();
@@ -163,14 +180,17 @@ pub fn read_metadata_of_volume_source(
     registry: &Registry,
 ) -> Result<Option<Record>, Failure> {
     let source = (directory.volume.as_ref()).and_then(|volume| volume.copy_from.as_ref());
-    let Some(path) = source.and_then(|source| source.canonicalize().ok()) else {
+    let Some(source) = source.and_then(|source| ResolvedDir::resolve(source).ok()) else {
         return Ok(None);
     };
-    if registry.lookup(&path)?.is_none() {
+    let path = source.path();
+    if registry.lookup(path)?.is_none() {
         return Ok(None);
     }
-    let root = std::fs::File::open(&path).map_err(|err| replication_failure(&path, err))?;
-    Ok(read_registered_location(&directory.name, &path, root.into(), registry)?.record)
+    let root = source
+        .open()
+        .map_err(|err| replication_failure(path, err))?;
+    Ok(read_registered_location(&directory.name, path, root.into(), registry)?.record)
 }
 
 fn read_registered_location(
@@ -206,16 +226,46 @@ fn is_supervisor(pid: u32) -> bool {
         && program_of(pid).is_some_and(|program| Some(program) == program_of(std::process::id()))
 }
 
-fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
+fn find_writable_users(dir: &Path, deadline: Option<Instant>) -> Vec<holders::Holder> {
     // A reader of the cover can change nothing, and must not be able to prevent a takeover.
-    let mut holders = holders::find_processes_by_access(dir, holders::MountAccess::Writable);
+    let mut holders =
+        holders::find_processes_by_access(dir, holders::MountAccess::Writable, deadline);
     // The supervisor may be reading a conflict copy for an operator. It never writes the
     // application's files, so nothing that it has open can escape replication.
     holders.retain(|holder| !is_supervisor(holder.pid));
+    holders
+}
+
+/// Kills the processes of other users that reach `dir` below its covers, and returns those of root.
+///
+/// Users can start such processes faster than they are killed, for example in a mount namespace that
+/// is older than the covers. That must not prevent a takeover, so the wait is limited.
+fn evict_unprivileged_users(dir: &Path, report: &Reporter) -> Vec<holders::Holder> {
+    let (began, mut is_reported) = (Instant::now(), false);
+    loop {
+        let (killed, spared): (Vec<_>, Vec<_>) =
+            find_writable_users(dir, Some(began + HOLDER_SEARCH_TIMEOUT))
+                .into_iter()
+                .partition(|user| sys::kill_unless_root(user.pid));
+        if killed.is_empty() || began.elapsed() > EVICTION_TIMEOUT {
+            return spared;
+        }
+        if !std::mem::replace(&mut is_reported, true) {
+            report(EngineEvent::Notice(format!(
+                "killed processes that could modify {} without replication: {}",
+                dir.display(),
+                holders::describe_processes(&killed)
+            )));
+        }
+        std::thread::sleep(EVICTION_INTERVAL);
+    }
+}
+
+fn ensure_not_in_use(dir: &Path, holders: &[holders::Holder]) -> Result<(), Failure> {
     if holders.is_empty() {
         return Ok(());
     }
-    let reason = format!("it is in use by {}", holders::describe_processes(&holders));
+    let reason = format!("it is in use by {}", holders::describe_processes(holders));
     let hint = "stop these processes first, because files that they have open would not be \
         replicated (for a service, run `systemctl disable --now` on both nodes)";
     Err(Failure::new(
@@ -275,12 +325,10 @@ pub(super) fn unmount(
     report: &Reporter,
 ) -> Result<Option<Failure>, Failure> {
     let mut reported = String::new();
-    let device = fuse_mount.device().to_owned();
-    // Unmount only our own mount, not the one under it or one that was mounted over it.
-    let is_mounted = || mountinfo::fuse_device_mounted_on(dir).as_ref() == Some(&device);
     let mut pause = UNMOUNT_BACKOFF.0;
     let users = loop {
-        if !is_mounted() {
+        // Unmount only our own mount, not the one under it or one that was mounted over it.
+        if !fuse_mount.is_topmost() {
             break disconnect_fuse_in_other_namespaces(
                 fuse_mount,
                 writeback,
@@ -314,7 +362,7 @@ pub(super) fn unmount(
         }
         if stop.wait_for_force_stop_signal(pause) {
             let users = holders::find_processes_using_dir(dir);
-            if is_mounted() {
+            if fuse_mount.is_topmost() {
                 fuse_mount
                     .unmount(true)
                     .map_err(|err| replication_failure(dir, err))?;
@@ -445,37 +493,50 @@ pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
 /// # Errors
 /// An engine is still alive, a mount cannot be removed, or there are more than [`STALE_MOUNTS`].
 pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
-    remove_stale_mounts_while(dir, |_| true)
+    // A path that does not resolve has no stale mounts.
+    ResolvedDir::resolve(dir).map_or(Ok(Vec::new()), |dir| {
+        remove_stale_mounts_while(&dir, |_| true)
+    })
+}
+
+/// Returns true if `dir` has an identity file, which need not be usable.
+pub fn has_identity_file(dir: &ResolvedDir) -> bool {
+    let file = Path::new(META_DIR).join(identity::FILE);
+    dir.open_for_mount()
+        .is_ok_and(|root| statat(root, file, AtFlags::SYMLINK_NOFOLLOW).is_ok())
+}
+
+/// Removes the covers of `path` if it has not become a replica.
+pub fn uncover_unless_replica(path: &Path) -> Result<(), Failure> {
+    let dir = resolve_replicated_dir(path)?;
+    if find_protective_read_only_mount_id(dir.path())?.is_some() && !has_identity_file(&dir) {
+        remove_stale_mounts_while(&dir, |_| true)?;
+    }
+    Ok(())
 }
 
 /// Like [`remove_stale_mounts`], but leaves the directory write-protected.
-pub(super) fn remove_mounts_above_covers(dir: &Path) -> Result<Vec<String>, Failure> {
+pub(super) fn remove_mounts_above_covers(dir: &ResolvedDir) -> Result<Vec<String>, Failure> {
     remove_stale_mounts_while(dir, |kind| kind != StaleMountKind::Cover)
 }
 
 fn remove_stale_mounts_while(
-    dir: &Path,
+    resolved: &ResolvedDir,
     should_remove: impl Fn(StaleMountKind) -> bool,
 ) -> Result<Vec<String>, Failure> {
-    // A path that does not resolve has no stale mounts. `PrivateTree::open` reports the problem.
-    let Some(dir) = mountinfo::canonicalize_mount_point(dir)
-        .ok()
-        .filter(|_| mountinfo::find_untrusted_symlink(dir).is_none())
-    else {
-        return Ok(Vec::new());
-    };
+    let dir = resolved.path();
     let mut removed = Vec::new();
     while removed.len() < STALE_MOUNTS {
-        let top = find_topmost_stale_mount(&dir)?;
+        let top = find_topmost_stale_mount(dir)?;
         let Some((leftover, mount)) = top.filter(|(kind, _)| should_remove(*kind)) else {
             return Ok(removed);
         };
         if leftover == StaleMountKind::Engine {
-            ensure_engine_is_dead(&dir)?;
+            ensure_engine_is_dead(resolved)?;
         }
-        mountinfo::lazy_unmount_if_topmost(&dir, mount).map_err(|error| {
+        mountinfo::lazy_unmount_if_topmost(resolved, mount).map_err(|error| {
             cleanup_failure(
-                &dir,
+                dir,
                 format!("failed to unmount {} ({error})", leftover.description()),
             )
         })?;
@@ -486,7 +547,7 @@ fn remove_stale_mounts_while(
         ));
     }
     Err(cleanup_failure(
-        &dir,
+        dir,
         format!("it has more than {STALE_MOUNTS} stale mounts"),
     ))
 }
@@ -501,8 +562,7 @@ pub fn has_protective_read_only_mount(dir: &Path) -> bool {
 /// Returns true if the topmost mount on `dir` is the file system of an engine, whether or not that
 /// engine is alive. No request is sent to it.
 pub fn has_engine_mount(dir: &Path) -> bool {
-    mountinfo::canonicalize_mount_point(dir)
-        .is_ok_and(|dir| mountinfo::fuse_device_mounted_on(&dir).is_some())
+    mountinfo::fuse_device_mounted_on(dir).is_some()
 }
 
 /// Returns the ID of the topmost mount on `dir` if it is a read-only bind mount of `dir` over
@@ -548,18 +608,21 @@ fn find_topmost_stale_mount(dir: &Path) -> Result<Option<(StaleMountKind, u64)>,
 
 /// Fails if the engine behind the FUSE mount on `dir` is still alive. The probe runs in its own
 /// thread, because a stopped engine never replies and the request cannot be cancelled.
-fn ensure_engine_is_dead(dir: &Path) -> Result<(), Failure> {
+fn ensure_engine_is_dead(resolved: &ResolvedDir) -> Result<(), Failure> {
     let (sender, receiver) = mpsc::channel();
-    let path: PathBuf = dir.to_path_buf();
+    let dir = resolved.path();
+    let root = resolved
+        .open_for_mount()
+        .map_err(|error| cleanup_failure(dir, error.to_string()))?;
     std::thread::Builder::new()
         .name("stale-probe".to_owned())
         .spawn(move || {
             // Bypass the kernel's cached attributes, which may still be valid after the engine has
             // died.
             let result = statx(
-                CWD,
-                &path,
-                AtFlags::STATX_FORCE_SYNC,
+                root,
+                "",
+                AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC,
                 StatxFlags::BASIC_STATS,
             );
             let _ = sender.send(result.map(drop));
@@ -604,6 +667,10 @@ mod tests {
     use rustix::mount::{MountFlags, mount, mount_bind};
     use std::fs;
 
+    fn resolve(dir: &Path) -> ResolvedDir {
+        ResolvedDir::resolve(dir).unwrap()
+    }
+
     /// Regression test: only the configured paths were compared.
     #[test]
     fn overlap_through_a_bind_mount_or_symlink_is_refused() {
@@ -633,7 +700,7 @@ mod tests {
     fn mount_table_watch_reports_each_change_once() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
-            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            let _ = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
             let watch = mountinfo::MountTableWatch::open().unwrap();
             assert!(!watch.has_changed());
             remove_stale_mounts(temp.path()).unwrap();
@@ -675,8 +742,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("data"), "").unwrap();
-            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
-            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            let _ = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
+            let _ = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
             drop(fuse(temp.path()));
             let removed = remove_stale_mounts(temp.path()).unwrap();
             assert_eq!(removed.len(), 3, "{removed:?}");
@@ -694,7 +761,7 @@ mod tests {
         run_in_private_mount_namespace(|| {
             mount("none", temp.path(), "tmpfs", MountFlags::empty(), None).unwrap();
             fs::write(temp.path().join("data"), "").unwrap();
-            let _ = ReadOnlyCover::attach(temp.path()).unwrap();
+            let _ = ReadOnlyCover::attach(&resolve(temp.path())).unwrap();
             assert_eq!(remove_stale_mounts(temp.path()).unwrap().len(), 1);
             fs::write(temp.path().join("data"), "again").unwrap();
         });

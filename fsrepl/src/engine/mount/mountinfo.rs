@@ -1,12 +1,14 @@
 //! The mount table of the calling thread, and the stack of mounts on a directory.
 
+use crate::resolved_dir::{ResolvedDir, build_moved_error};
+use crate::sys::fd_path;
 use fsrepl_types::report::{Failure, FailureKind};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::mount::UnmountFlags;
 use std::ffi::OsString;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
@@ -239,6 +241,16 @@ pub fn mounts_stacked_on<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<
     Ok(stack)
 }
 
+/// Like [`mounts_stacked_on`], but fails if `mounts` lists them under another path. A directory whose
+/// parent is briefly renamed would otherwise appear to have lost its mounts.
+pub fn find_mount_stack<'a>(mounts: &'a [Mount], dir: &ResolvedDir) -> io::Result<Vec<&'a Mount>> {
+    let stack = mounts_stacked_on(mounts, dir.path())?;
+    if stack.is_empty() && dir.is_mount_point()? {
+        return Err(build_moved_error());
+    }
+    Ok(stack)
+}
+
 /// Returns the topmost mount that contains `path`, judging by the mount table alone. Symbolic links
 /// are not followed, and a relative path is in no mount.
 pub fn find_containing_mount<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
@@ -261,29 +273,22 @@ pub fn find_containing_mount<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a
 ///
 /// Unmounting by path could race with another process and remove the mount below, which may be the
 /// data disk itself.
-pub fn lazy_unmount_if_topmost(dir: &Path, id: u64) -> io::Result<()> {
+pub fn lazy_unmount_if_topmost(dir: &ResolvedDir, id: u64) -> io::Result<()> {
     match open_mount_if_topmost(dir, id)? {
-        Some(top) => Ok(rustix::mount::unmount(
-            format!("/proc/self/fd/{}", top.as_raw_fd()),
-            UnmountFlags::DETACH,
-        )?),
+        Some(top) => Ok(rustix::mount::unmount(fd_path(&top), UnmountFlags::DETACH)?),
         None => Ok(()),
     }
 }
 
-/// Opens the root of mount `id`. Returns `None` if `dir` does not resolve to that mount.
-pub fn open_mount_if_topmost(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
-    let top = rustix::fs::open(
-        dir,
-        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
+/// Opens the root of mount `id`. Returns `None` if it is not the topmost mount on `dir`.
+pub fn open_mount_if_topmost(dir: &ResolvedDir, id: u64) -> io::Result<Option<OwnedFd>> {
+    let top = dir.open_for_mount()?;
     Ok((mount_id_of_fd(&top)? == id).then_some(top))
 }
 
 /// Like [`mount_id_of`], for an open file.
 pub fn mount_id_of_fd(file: &OwnedFd) -> io::Result<u64> {
-    mount_id_of(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))
+    mount_id_of(&fd_path(file))
 }
 
 /// Returns the device to which `dir` resolves, and the path within that file system.
@@ -311,6 +316,16 @@ pub fn find_covered_mount<'a>(mounts: &'a [Mount], mount: &Mount, dir: &Path) ->
         .then_some(lower)
 }
 
+/// Returns the first mount below `top` that is not a cover, or `None` if `top` is no cover.
+pub fn find_mount_below_covers<'a>(mounts: &'a [Mount], top: &'a Mount) -> Option<&'a Mount> {
+    std::iter::successors(Some(top), |mount| {
+        find_covered_mount(mounts, mount, &top.mount_point)
+    })
+    .take(mounts.len())
+    .skip(1)
+    .last()
+}
+
 /// Returns the number of covers at the top of `stack`, the mounts on `dir`.
 pub fn count_covers(mounts: &[Mount], stack: &[&Mount], dir: &Path) -> usize {
     stack
@@ -323,7 +338,7 @@ pub fn count_covers(mounts: &[Mount], stack: &[&Mount], dir: &Path) -> usize {
 /// Returns the device of the engine's file system on `dir`, or `None` if that is not the top mount.
 pub fn fuse_device_mounted_on(dir: &Path) -> Option<String> {
     let mounts = list_mounts().ok()?;
-    mounts_stacked_on(&mounts, dir)
+    mounts_stacked_on(&mounts, &canonicalize_mount_point(dir).ok()?)
         .ok()?
         .last()
         .filter(|top| top.fs_type == FUSE_FS_TYPE)
@@ -341,85 +356,10 @@ pub fn path_in_fs(mount: &Mount, dir: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Canonicalises `dir`, even if a dead FUSE mount is on it.
-///
-/// # Errors
-/// Those of realpath(3), except the errors that a dead mount on `dir` itself returns.
+/// Canonicalises `dir` for a comparison with the mount table. See [`ResolvedDir::resolve`].
 pub fn canonicalize_mount_point(dir: &Path) -> io::Result<PathBuf> {
-    std::fs::canonicalize(dir).or_else(|error| {
-        let is_dead_mount = matches!(
-            error.raw_os_error(),
-            Some(libc::ENOTCONN | libc::EIO | libc::ECONNABORTED)
-        );
-        match (is_dead_mount, dir.parent(), dir.file_name()) {
-            (true, Some(parent), Some(name)) => {
-                let parent = if parent.as_os_str().is_empty() {
-                    Path::new(".")
-                } else {
-                    parent
-                };
-                Ok(std::fs::canonicalize(parent)?.join(name))
-            }
-            _ => Err(error),
-        }
-    })
+    ResolvedDir::resolve(dir).map(|dir| dir.path().to_owned())
 }
-
-/// Returns the first symbolic link in the path to `dir` that is owned by neither root nor the
-/// current user.
-///
-/// Distributions often give the application's user a parent of the replicated directory. That user
-/// could use such a link to make root write anywhere.
-pub fn find_untrusted_symlink(dir: &Path) -> Option<PathBuf> {
-    let mut resolved = std::path::absolute(dir).ok()?;
-    let mut remaining = Vec::new();
-    // The components are kept on a stack, so that a link's target can replace the link.
-    let parts = |path: &Path| {
-        path.components()
-            .rev()
-            .map(|part| part.as_os_str().to_owned())
-            .collect::<Vec<_>>()
-    };
-    remaining.extend(parts(&resolved));
-    let mut links = 0;
-    resolved.clear();
-    while let Some(part) = remaining.pop() {
-        if part == ".." {
-            resolved.pop();
-            continue;
-        }
-        let next = resolved.join(&part);
-        // Use cached attributes, because a stopped engine that is mounted here would never reply.
-        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
-        let found = statx(CWD, &next, flags, StatxFlags::TYPE | StatxFlags::UID).ok()?;
-        if FileType::from_raw_mode(found.stx_mode.into()) != FileType::Symlink {
-            resolved = next;
-            continue;
-        }
-        links += 1;
-        if found.stx_uid != 0 && found.stx_uid != rustix::process::geteuid().as_raw()
-            || links > MAX_SYMLINKS
-        {
-            return Some(next);
-        }
-        remaining.extend(parts(&std::fs::read_link(&next).ok()?));
-    }
-    None
-}
-
-/// Fails if [`find_untrusted_symlink`] finds a link in `path`.
-pub fn reject_untrusted_symlink(path: &Path) -> io::Result<()> {
-    find_untrusted_symlink(path).map_or(Ok(()), |link| {
-        let reason = format!(
-            "{} is a symbolic link that root does not own",
-            link.display()
-        );
-        Err(io::Error::other(reason))
-    })
-}
-
-/// The kernel's limit on symbolic links in one path.
-const MAX_SYMLINKS: u32 = 40;
 
 /// Returns true if `path` is `dir` or below it.
 pub fn is_within(path: &[u8], dir: &Path) -> bool {

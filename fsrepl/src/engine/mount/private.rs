@@ -2,12 +2,13 @@
 //! anything mounted over the directory later.
 
 use super::mountinfo::{self, Mount};
-use crate::sys::{MountAttributes, set_mount_attributes};
+use crate::resolved_dir::ResolvedDir;
+use crate::sys::{MountAttributes, fd_path, set_mount_attributes};
 use fsrepl_types::report::{Failure, FailureKind};
-use rustix::fs::{CWD, Mode, OFlags, openat};
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 /// A detached, private clone of the mount that contains a directory, rooted at that directory.
@@ -16,55 +17,32 @@ pub struct PrivateTree {
     root: OwnedFd,
     /// The cloned mount. The kernel dissolves it when this descriptor is closed.
     _mount: OwnedFd,
-    path: PathBuf,
+    dir: ResolvedDir,
 }
 
 impl PrivateTree {
     /// Opens `dir` as it would be without its read-only covers, which stay in place (ADR 117). Remove
     /// the mount of a killed engine before this call.
-    pub fn open(dir: &Path) -> Result<PrivateTree, Failure> {
-        if let Some(link) = mountinfo::find_untrusted_symlink(dir) {
-            let reason = format!(
-                "{} is a symbolic link that root does not own, so its owner could redirect \
-                 root's writes",
-                link.display()
-            );
-            return Err(refusal_failure(
-                dir,
-                reason,
-                "specify the directory itself, or create the link as root",
-            ));
-        }
-        let path = std::fs::canonicalize(dir).map_err(|error| access_failure(dir, &error))?;
-        let metadata = std::fs::metadata(&path).map_err(|error| access_failure(dir, &error))?;
-        if !metadata.is_dir() {
-            return Err(refusal_failure(
-                dir,
-                "it is not a directory",
-                "specify a directory",
-            ));
-        }
-        if path == Path::new("/") {
+    pub fn open(resolved: &ResolvedDir) -> Result<PrivateTree, Failure> {
+        let dir = resolved.path();
+        if dir == Path::new("/") {
             return Err(refusal_failure(
                 dir,
                 "it is the root directory",
                 "specify a subdirectory",
             ));
         }
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let visible = openat(CWD, &path, flags, Mode::empty())
-            .map_err(|error| access_failure(dir, &error.into()))?;
+        let visible = resolved
+            .open_for_mount()
+            .map_err(|error| access_failure(dir, &error))?;
         let id =
             mountinfo::mount_id_of_fd(&visible).map_err(|error| access_failure(dir, &error))?;
         let mounts = mountinfo::list_mounts_or_fail()?;
         let top = mounts.iter().find(|mount| mount.id == id);
-        let covered = std::iter::successors(top, |mount| {
-            mountinfo::find_covered_mount(&mounts, mount, &path)
-        })
-        .take(mounts.len())
-        .skip(1)
-        .last();
-        refuse_mounts_inside(dir, &path, &mounts, covered.map_or(id, |mount| mount.id))?;
+        let covered = top
+            .filter(|top| top.mount_point == dir)
+            .and_then(|top| mountinfo::find_mount_below_covers(&mounts, top));
+        refuse_mounts_inside(dir, &mounts, covered.map_or(id, |mount| mount.id))?;
         let (mount, root) =
             clone_mount_and_open_root(&visible, top.zip(covered)).map_err(|error| {
                 let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
@@ -78,19 +56,29 @@ impl PrivateTree {
         Ok(PrivateTree {
             root,
             _mount: mount,
-            path,
+            dir: resolved.clone(),
         })
     }
 
     /// Returns the canonical path of the directory, as other processes see it.
     pub fn path(&self) -> &Path {
-        &self.path
+        self.dir.path()
+    }
+
+    /// Returns the place where other processes see the directory, and where its mounts belong.
+    pub fn mount_point(&self) -> &ResolvedDir {
+        &self.dir
     }
 
     /// Duplicates the root descriptor. The copy is usable as long as the tree exists.
     pub fn duplicate_root_fd(&self) -> io::Result<OwnedFd> {
         self.root.try_clone()
     }
+}
+
+/// Resolves the path of a replicated directory, with the error converted for the operator.
+pub fn resolve_replicated_dir(dir: &Path) -> Result<ResolvedDir, Failure> {
+    ResolvedDir::resolve(dir).map_err(|error| access_failure(dir, &error))
 }
 
 impl AsFd for PrivateTree {
@@ -121,7 +109,7 @@ impl DetachedView {
             false => Ok(()),
         };
         ensure_no_engine_mount()?;
-        let mount = clone_mount(dir)?;
+        let mount = clone_mount(ResolvedDir::resolve(dir)?.open_for_mount()?)?;
         // An engine may have mounted its file system since the first check.
         ensure_no_engine_mount()?;
         Ok(DetachedView { mount })
@@ -134,7 +122,7 @@ impl DetachedView {
 
     /// Returns a path to the directory, which is valid in this process while the view exists.
     pub fn path(&self) -> PathBuf {
-        PathBuf::from(format!("/proc/self/fd/{}", self.mount.as_raw_fd()))
+        fd_path(&self.mount)
     }
 }
 
@@ -145,7 +133,7 @@ fn clone_mount_and_open_root(
     visible: &OwnedFd,
     layers: Option<(&Mount, &Mount)>,
 ) -> io::Result<(OwnedFd, OwnedFd)> {
-    let mount = clone_mount_at(visible, Path::new(""), OpenTreeFlags::AT_EMPTY_PATH)?;
+    let mount = clone_mount(visible)?;
     if let Some((cover, covered)) = layers {
         let attributes = MountAttributes {
             set: covered.attributes,
@@ -159,21 +147,19 @@ fn clone_mount_and_open_root(
     Ok((mount, root))
 }
 
-/// Returns a detached clone of the mount visible at `path`. The clone is private, because newer
-/// kernels also propagate mounts into detached trees, so the engine's own mounts on `path` would
+/// Returns a detached clone of the mount of `dir`, rooted there. The clone is private, because newer
+/// kernels also propagate mounts into detached trees, so the engine's own mounts on `dir` would
 /// appear in it.
-pub(crate) fn clone_mount(path: &Path) -> io::Result<OwnedFd> {
-    clone_mount_at(CWD, path, OpenTreeFlags::empty())
+pub(crate) fn clone_mount(dir: impl AsFd) -> io::Result<OwnedFd> {
+    clone_mount_with_flags(dir, OpenTreeFlags::empty())
 }
 
-/// Like [`clone_mount`], with `path` relative to `dir_fd`.
-pub(crate) fn clone_mount_at(
-    dir_fd: impl AsFd,
-    path: &Path,
+pub(super) fn clone_mount_with_flags(
+    dir: impl AsFd,
     extra_flags: OpenTreeFlags,
 ) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let root = open_tree(dir_fd, path, flags | extra_flags)?;
+    let root = open_tree(dir, "", flags | OpenTreeFlags::AT_EMPTY_PATH | extra_flags)?;
     set_mount_attributes(
         root.as_fd(),
         MountAttributes {
@@ -184,14 +170,9 @@ pub(crate) fn clone_mount_at(
     Ok(root)
 }
 
-fn refuse_mounts_inside(
-    dir: &Path,
-    path: &Path,
-    mounts: &[Mount],
-    containing_id: u64,
-) -> Result<(), Failure> {
+fn refuse_mounts_inside(dir: &Path, mounts: &[Mount], containing_id: u64) -> Result<(), Failure> {
     let inside = mounts.iter().find(|m| {
-        m.parent == containing_id && m.mount_point != path && m.mount_point.starts_with(path)
+        m.parent == containing_id && m.mount_point != dir && m.mount_point.starts_with(dir)
     });
     match inside {
         None => Ok(()),
@@ -225,12 +206,17 @@ fn access_failure(dir: &Path, error: &io::Error) -> Failure {
         io::ErrorKind::NotFound => refusal_failure(
             dir,
             "it does not exist",
-            "create it, or mount the disk that contains it",
+            "mount the disk that contains it or move it back; for a new replica, create it",
         ),
         io::ErrorKind::NotADirectory => refusal_failure(
             dir,
-            "part of the path is not a directory",
+            "it or one of its parents is not a directory",
             "specify a directory",
+        ),
+        io::ErrorKind::InvalidInput => refusal_failure(
+            dir,
+            error.to_string(),
+            "if the directory was moved, move it back; otherwise specify it without that link",
         ),
         _ => refusal_failure(dir, error.to_string(), "make it accessible to root"),
     }
@@ -242,6 +228,10 @@ mod tests {
     use crate::sys::run_in_private_mount_namespace;
     use rustix::mount::{MountFlags, mount};
     use std::fs;
+
+    fn open_tree_at(dir: &Path) -> Result<PrivateTree, Failure> {
+        PrivateTree::open(&resolve_replicated_dir(dir)?)
+    }
 
     fn mount_tmpfs(at: &Path) {
         mount("none", at, "tmpfs", MountFlags::empty(), None).unwrap();
@@ -261,7 +251,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("below"), "x").unwrap();
-            let tree = PrivateTree::open(temp.path()).unwrap();
+            let tree = open_tree_at(temp.path()).unwrap();
             mount_tmpfs(temp.path());
             assert!(!temp.path().join("below").exists());
             create_file_in_tree(&tree, "new").unwrap();
@@ -279,7 +269,7 @@ mod tests {
             mount_change(temp.path(), MountPropagationFlags::SHARED).unwrap();
             let dir = temp.path().join("d");
             fs::create_dir_all(dir.join("sub")).unwrap();
-            let tree = PrivateTree::open(&dir).unwrap();
+            let tree = open_tree_at(&dir).unwrap();
             mount_tmpfs(&dir.join("sub"));
             fs::write(dir.join("sub/above"), "x").unwrap();
             assert!(openat(&tree, "sub/above", OFlags::RDONLY, Mode::empty()).is_err());
@@ -293,7 +283,7 @@ mod tests {
         let real = temp.path().join("real");
         fs::create_dir(&real).unwrap();
         std::os::unix::fs::symlink("real", temp.path().join("link")).unwrap();
-        let tree = PrivateTree::open(&temp.path().join("link")).unwrap();
+        let tree = open_tree_at(&temp.path().join("link")).unwrap();
         assert_eq!(tree.path(), fs::canonicalize(&real).unwrap());
     }
 
@@ -306,10 +296,10 @@ mod tests {
         std::fs::create_dir_all(temp.path().join("real/data")).unwrap();
         std::os::unix::fs::symlink("real", temp.path().join("15")).unwrap();
         let dir = temp.path().join("15/data");
-        assert_eq!(mountinfo::find_untrusted_symlink(&dir), None);
+        open_tree_at(&dir).unwrap();
         std::os::unix::fs::lchown(temp.path().join("15"), Some(65_534), None).unwrap();
         assert!(
-            PrivateTree::open(&dir)
+            open_tree_at(&dir)
                 .unwrap_err()
                 .to_string()
                 .contains("a symbolic link that root does not own")
@@ -325,7 +315,7 @@ mod tests {
             (&file, "not a directory"),
             (&temp.path().join("none"), "does not exist"),
         ] {
-            let failure = PrivateTree::open(path).unwrap_err();
+            let failure = open_tree_at(path).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
             assert!(failure.reason.contains(reason), "{failure}");
         }
@@ -338,10 +328,10 @@ mod tests {
             let inside = temp.path().join("a b");
             fs::create_dir(&inside).unwrap();
             mount_tmpfs(&inside);
-            let failure = PrivateTree::open(temp.path()).unwrap_err();
+            let failure = open_tree_at(temp.path()).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
             assert!(failure.reason.contains("a b"), "{failure}");
-            PrivateTree::open(&inside).expect("the directory itself may be a mount point");
+            open_tree_at(&inside).expect("the directory itself may be a mount point");
         });
     }
 }

@@ -6,10 +6,9 @@
 
 use super::mountinfo::{self, Mount};
 use crate::limits::STALE_MOUNTS;
+use crate::resolved_dir::ResolvedDir;
 use crate::sys::{enter_new_mount_namespace, run_in_disposable_thread};
-use rustix::fs::{
-    Mode, OFlags, StatVfsMountFlags, XattrFlags, fremovexattr, fsetxattr, fstatvfs, getxattr,
-};
+use rustix::fs::{StatVfsMountFlags, XattrFlags, fremovexattr, fsetxattr, fstatvfs, getxattr};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
 use std::ffi::CString;
@@ -30,11 +29,13 @@ pub(super) fn is_scratch_layer(mount: &Mount) -> bool {
     mount.fs_type == "overlay" && mount.source == Path::new(SOURCE)
 }
 
-/// Returns the canonical path of `dir` and the ID of its topmost mount, if that is a scratch layer.
-fn find(dir: &Path) -> Option<(PathBuf, u64)> {
-    let dir = mountinfo::canonicalize_mount_point(dir).ok()?;
+/// Resolves `dir`, and returns it with the ID of its topmost mount, if that is a scratch layer.
+fn find(dir: &Path) -> Option<(ResolvedDir, u64)> {
+    let dir = ResolvedDir::resolve(dir).ok()?;
     let table = mountinfo::list_mounts().ok()?;
-    let top = *mountinfo::mounts_stacked_on(&table, &dir).ok()?.last()?;
+    let top = *mountinfo::mounts_stacked_on(&table, dir.path())
+        .ok()?
+        .last()?;
     is_scratch_layer(top).then_some((dir, top.id))
 }
 
@@ -49,10 +50,8 @@ pub fn is_mounted(dir: &Path) -> bool {
 /// `dir` is not write-protected, or the file system of `storage` cannot hold an overlay or the
 /// ACLs of `dir`.
 pub fn attach(dir: &Path, storage: &Path) -> io::Result<()> {
-    mountinfo::reject_untrusted_symlink(dir)?;
     // Descriptors need no escaping in the options, and cannot be redirected after the check.
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let lower = rustix::fs::open(dir, flags, Mode::empty())?;
+    let lower = ResolvedDir::resolve(dir)?.open_for_mount()?;
     if !fstatvfs(&lower)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
         return Err(io::Error::other("the directory is not write-protected"));
     }

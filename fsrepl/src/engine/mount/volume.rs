@@ -5,10 +5,10 @@ use super::guard::ReadOnlyCover;
 use super::{attachments, holders, mountinfo, volume_users};
 use crate::block_device::{format_device_number, read_backing_file};
 use crate::engine::options::DirectoryOptions;
+use crate::resolved_dir::ResolvedDir;
 use crate::sys;
-use fsrepl_types::report::Failure;
+use fsrepl_types::report::{Failure, FailureKind};
 use rustix::fd::AsFd;
-use rustix::mount::{UnmountFlags, unmount};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::{self, File};
 use std::io;
@@ -65,9 +65,9 @@ fn unmount_in_namespace_of(
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?;
         rustix::process::fchdir(&root)?;
         rustix::process::chroot(".")?;
-        // The namespace may have no /proc in which this thread is visible.
-        rustix::process::fchdir(&proc)?;
         for path in paths {
+            // The namespace may have no /proc in which this thread is visible.
+            rustix::process::fchdir(&proc)?;
             // Only the mount table is consulted, because a failed XFS rejects even stat(2).
             let table = mountinfo::read_mountinfo(Path::new("thread-self/mountinfo"))?;
             let stack = mountinfo::mounts_stacked_on(&table, path).unwrap_or_default();
@@ -75,7 +75,7 @@ fn unmount_in_namespace_of(
                 .last()
                 .is_some_and(|top| devices.contains(&top.device))
             {
-                unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+                ResolvedDir::resolve(path)?.enter_parent_and_detach()?;
             }
         }
         Ok(())
@@ -105,26 +105,32 @@ pub fn protect_mount_point(directory: &DirectoryOptions) -> Result<(), Failure> 
     let Some(path) = directory.volume_mount_point() else {
         return Ok(());
     };
-    let is_covered = mountinfo::find_untrusted_symlink(path).is_none()
-        && super::has_protective_read_only_mount(path);
+    let is_covered = super::has_protective_read_only_mount(path);
     if is_covered || attachments::find_mounted_volume(path).is_some() {
         return Ok(());
     }
-    ReadOnlyCover::attach(&create_mount_point(path)?).map(drop)
+    ReadOnlyCover::attach_missing(&create_mount_point(path)?)
 }
 
-/// Creates the directory `path` if it is missing, and returns its canonical path.
+/// Repeats [`protect_mount_point`] if the mount point has been moved or removed.
+pub fn restore_mount_point(directory: &DirectoryOptions) -> Result<(), Failure> {
+    let is_intact =
+        |path| ResolvedDir::resolve(path).is_ok_and(|dir| dir.is_mount_point() != Ok(false));
+    if directory.volume_mount_point().is_none_or(is_intact) {
+        return Ok(());
+    }
+    protect_mount_point(directory)
+}
+
+/// Creates the directory `path` if it is missing, and resolves it.
 ///
 /// # Errors
-/// It cannot be created, or a user other than root could redirect it with a symbolic link.
-pub fn create_mount_point(path: &Path) -> Result<PathBuf, Failure> {
-    let create = || {
-        mountinfo::reject_untrusted_symlink(path)?;
-        fs::create_dir_all(path)?;
-        path.canonicalize()
-    };
-    create().map_err(|err| {
+/// It cannot be created, or a user other than root could redirect it.
+pub fn create_mount_point(path: &Path) -> Result<ResolvedDir, Failure> {
+    ResolvedDir::create(path).map_err(|err| {
         let operation = format!("cannot use {} as a mount point", path.display());
-        Failure::from_io(operation, &err, "specify a directory")
+        let hint = "if a parent was moved, move it back; otherwise create the parents, correct their \
+                    owners, or choose another `mount`";
+        Failure::new(FailureKind::Failed, operation, err.to_string(), hint)
     })
 }

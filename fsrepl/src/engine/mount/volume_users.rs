@@ -9,6 +9,7 @@ use super::holders::{self, Holder};
 use super::mountinfo::{self, Mount, OVERLAY_FS_TYPE};
 use crate::block_device::{format_device_number, format_device_of_file};
 use crate::limits::MAX_LISTED_HOLDERS;
+use crate::sys::{is_root_process, list_other_pids};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statvfs, statx};
 use rustix::io::Errno;
 use std::collections::HashSet;
@@ -23,8 +24,10 @@ pub(crate) const HELPER_PROCESS_NAME: &CStr = c"understudy-vol";
 /// (`major:minor`).
 pub fn find_users(device: &str, node: &Path) -> Vec<Holder> {
     let scan = UserScan::new(device);
-    let is_helper = |user: &Holder| user.command.as_bytes() == HELPER_PROCESS_NAME.to_bytes();
-    (holders::list_other_pids().filter_map(|pid| scan.inspect_process(pid)))
+    let is_helper = |user: &Holder| {
+        user.command.as_bytes() == HELPER_PROCESS_NAME.to_bytes() && is_root_process(user.pid)
+    };
+    (list_other_pids().filter_map(|pid| scan.inspect_process(pid)))
         .filter(|user| !is_helper(user))
         .take(MAX_LISTED_HOLDERS)
         .chain(holders::find_processes_using_dir(node))

@@ -3,21 +3,27 @@
 
 use super::mountinfo::{self, Mount};
 use crate::block_device::format_device_of_file;
+use crate::resolved_dir::ResolvedDir;
 use crate::sys;
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, StatxFlags, statx};
 use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fsconfig_set_flag, fspick};
 use std::io;
 use std::os::fd::AsFd;
-use std::path::Path;
 
 /// Requests the mount ID that statmount(2) takes.
 const STATX_MNT_ID_UNIQUE: u32 = 0x4000;
 
-/// Returns true if the mount to which `dir` resolves is known to be writable, without reading the
+/// Returns true if the mount of `root` is known to be writable, without reading the
 /// mount table. Always returns false before Linux 6.8.
-pub(super) fn is_known_writable(dir: &Path) -> bool {
+pub(super) fn is_known_writable(root: impl AsFd) -> bool {
     let mask = StatxFlags::from_bits_retain(STATX_MNT_ID_UNIQUE);
-    statx(CWD, dir, AtFlags::STATX_DONT_SYNC, mask).is_ok_and(|found| {
+    statx(
+        root,
+        "",
+        AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+        mask,
+    )
+    .is_ok_and(|found| {
         found.stx_mask & STATX_MNT_ID_UNIQUE != 0
             && sys::is_mount_read_only(found.stx_mnt_id) == Ok(false)
     })
@@ -27,7 +33,7 @@ pub(super) fn is_known_writable(dir: &Path) -> bool {
 /// resolves to that mount.
 ///
 /// Remounting by path could race with an unmount, and make the read-only cover below writable.
-pub(super) fn make_writable_if_topmost(dir: &Path, replica: &Mount) -> io::Result<()> {
+pub(super) fn make_writable_if_topmost(dir: &ResolvedDir, replica: &Mount) -> io::Result<()> {
     let Some(root) = mountinfo::open_mount_if_topmost(dir, replica.id)? else {
         return Ok(());
     };

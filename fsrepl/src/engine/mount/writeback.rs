@@ -8,18 +8,17 @@ pub mod helper;
 
 use super::private::clone_mount;
 use crate::apply::ReplicatedDir;
-use crate::block_device::format_device_of_file;
 use crate::engine::helper_command::build_helper_command;
 use crate::id::ObjectId;
 use crate::limits::{WRITEBACK_ERROR_BYTES, WRITEBACK_RESTART_BACKOFF};
+use crate::resolved_dir::{MountedInode, ResolvedDir};
 use crossbeam::channel::{RecvTimeoutError, bounded};
 use fsrepl_types::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, MemfdFlags, StatxFlags, memfd_create, statx};
+use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
-use std::path::Path;
 use std::process::{Child, ChildStdin, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,15 +42,13 @@ impl Writeback {
     /// `on_exit` receives a message whenever the helper has to be restarted.
     pub(crate) fn start(
         &self,
-        dir: &Path,
+        dir: &ResolvedDir,
         device: &str,
         volume: Arc<ReplicatedDir>,
         on_exit: impl Fn(String) + Send + 'static,
     ) -> io::Result<()> {
-        let mount = clone_mount(dir)?;
-        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-        let root = statx(&mount, "", flags, StatxFlags::TYPE)?;
-        if format_device_of_file(&root) != device {
+        let mount = clone_mount(dir.open_for_mount()?)?;
+        if MountedInode::look_up(&mount, "")?.format_device() != device {
             return Err(io::Error::other(
                 "the directory was unmounted during startup",
             ));

@@ -243,6 +243,7 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
         verifying: verify.is_some_and(|verify| verify.running),
         role: Role::Primary.into(),
         serving: shared.mounted.load(SeqCst),
+        is_mount_disconnected: shared.is_mount_disconnected.load(SeqCst),
         unmounted: shared.unmounted.get().cloned(),
         session: shared.primary.connected_session_epoch().is_some(),
         transport: shared.primary.transport(),

@@ -12,8 +12,8 @@ use super::mount::guard::{MountGuard, MountRepair, ReadOnlyCover};
 use super::mount::private::PrivateTree;
 use super::mount::writeback::Writeback;
 use super::mount::{
-    load_replica_metadata, open_backing_dirs, open_meta_dir, open_replicated_dir,
-    replication_failure, unmount,
+    cover_backing_dirs, load_replica_metadata, open_backing_dirs, open_meta_dir,
+    open_replicated_dir, replication_failure, unmount,
 };
 use super::options::{EngineResult, MountOptions};
 use super::out_of_band::ctime_scan;
@@ -27,6 +27,7 @@ use super::{control, privilege, startup_probe};
 use crate::activity_log::{self, ActivityLog, DirtySet};
 use crate::identity::{IdentityStore, boot_id};
 use crate::objects::image::Provisioning;
+use crate::resolved_dir::ResolvedDir;
 use fsrepl_types::identity::{Activity, Cache, Identity, Side};
 use supervise::{FirstContact, PrimaryDirectory, PrimaryShared, flush_directory};
 
@@ -57,7 +58,7 @@ use uuid::Uuid;
 
 /// Runs a primary until it is asked to stop.
 pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
-    let trees = open_backing_dirs(&options.directories, &report)?;
+    let trees = open_backing_dirs(&options.directories, options.clustered.is_some(), &report)?;
     let stop = StopSignal::install_handlers()
         .map_err(|err| replication_failure(options.first_path(), err))?;
     if let Err(err) = privilege::drop_cap_sys_resource() {
@@ -79,7 +80,7 @@ fn run_without_replication(
     report: &Reporter,
 ) -> EngineResult {
     let volume = Arc::new(open_replicated_dir(&options.directories[0], 1, tree, None)?);
-    let mut mounted = fuse::mount(volume.clone(), tree.path(), options.idmap)
+    let mut mounted = fuse::mount(volume.clone(), tree.mount_point(), options.idmap)
         .map_err(|err| replication_failure(options.first_path(), err))?;
     report(EngineEvent::Ready);
     while stop.wait(LAZY_MTIME_DELAY).is_none() && !mounted.has_exited() {
@@ -111,6 +112,9 @@ fn run_replicated(
     });
     let registry = Registry::new(&options.dirs.state);
     let (identity_store, found) = load_replica_metadata(&options.directories, trees, &registry)?;
+    if options.clustered.is_some() {
+        cover_backing_dirs(trees, &report)?;
+    }
     let is_first_start = found.is_none();
     let mut identity = ensure_data_is_usable_as_primary(options, &identity_store, found)?;
     // An engine that was killed may have left writes in the page cache. Flush them now to find out
@@ -179,6 +183,7 @@ fn run_replicated(
         checkpoint_due: EventFlag::default(),
         mounted: AtomicBool::new(false),
         unmounted: OnceLock::new(),
+        is_mount_disconnected: AtomicBool::new(false),
         serving: AtomicBool::new(options.alone || options.clustered.is_some()),
         retry: Default::default(),
         bulk: Mutex::default(),
@@ -257,8 +262,8 @@ fn run_replicated(
         let mount_point = directory
             .options
             .volume_mount_point()
-            .and_then(|path| path.canonicalize().ok());
-        let mut covered = std::iter::once(tree.path()).chain(mount_point.as_deref());
+            .and_then(|path| ResolvedDir::resolve(path).ok());
+        let mut covered = std::iter::once(tree.mount_point()).chain(&mount_point);
         if let Err(error) = covered.try_for_each(|path| ReadOnlyCover::remove_all(path).map(drop)) {
             tracing::warn!(
                 %error,
@@ -712,19 +717,37 @@ fn wait_for_stop(
                 // the daemon has stopped the application.
                 shared.fence();
             }
-            // `umount --lazy --force` also closes the connection, which must not abort the handover.
-            None if fatal.is_none() && shared.unmounted.get().is_none() => {
+            None if fatal.is_none() => {
                 if let Some(index) = mounts.iter().position(|mount| mount.fuse.has_exited()) {
-                    let path = &shared.directories[index].options.path;
-                    let cause = "the kernel's FUSE connection to the replication engine was closed";
-                    shared.fail_fatally(
-                        replication_failure(path, std::io::Error::other(cause)),
-                        &stop.sender(),
-                    );
+                    handle_closed_connection(shared, &shared.directories[index], stop);
                 }
             }
             None => {}
         }
+    }
+}
+
+/// Handles the end of a FUSE connection. `umount --force` causes it even if the mount is busy, which
+/// must not abort a handover. A volume has lost its cached writes, so its handover is not a clean one.
+fn handle_closed_connection(
+    shared: &PrimaryShared,
+    directory: &PrimaryDirectory,
+    stop: &StopSignal,
+) {
+    let path = &directory.options.path;
+    let can_hand_over = shared.options.clustered.is_some()
+        && directory.volume.is_none()
+        && !shared.fenced.load(SeqCst);
+    if !can_hand_over && shared.unmounted.get().is_none() {
+        let cause = "the kernel's FUSE connection to the replication engine was closed";
+        shared.fail_fatally(
+            replication_failure(path, std::io::Error::other(cause)),
+            &stop.sender(),
+        );
+    } else if !shared.is_mount_disconnected.load(SeqCst) {
+        report_unmount(shared, path, &stop.sender());
+        shared.is_mount_disconnected.store(true, SeqCst);
+        shared.status.notify_watchers();
     }
 }
 
@@ -751,11 +774,15 @@ fn mount_replica(
     );
     let failed = |err: std::io::Error| replication_failure(&directory.options.path, err);
     let guard = Arc::new(MountGuard::install(
-        &dir,
+        tree.mount_point(),
         options.dirs.relocation_path(&options.name, index),
     )?);
-    let mounted =
-        fuse::mount(directory.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
+    let mounted = fuse::mount(
+        directory.replicated_dir.clone(),
+        tree.mount_point(),
+        options.idmap,
+    )
+    .map_err(failed)?;
     guard.keep_replica_mounted(mounted.device())?;
     let reporting = shared.clone();
     let on_exit = move |text| {
@@ -766,7 +793,7 @@ fn mount_replica(
     directory
         .writeback
         .start(
-            &dir,
+            tree.mount_point(),
             mounted.device(),
             directory.replicated_dir.clone(),
             on_exit,
@@ -780,8 +807,10 @@ fn mount_replica(
     .map_err(failed)?;
     let exposed_at = Arc::new(OnceLock::new());
     let exposure = exposed_at.clone();
+    let was_unmounted = std::cell::Cell::new(false);
     let on_repair = move |found: Result<MountRepair, Failure>| match found {
-        Ok(mut found) if found.is_replica_unmounted || notify_shared.unmounted.get().is_some() => {
+        Ok(mut found) if found.is_replica_unmounted || was_unmounted.get() => {
+            was_unmounted.set(true);
             // A resync would repeat on the secondary whatever was deleted after the unmount.
             if found.was_exposed {
                 let at = *exposure.get_or_init(Instant::now);

@@ -271,6 +271,8 @@ pub(crate) struct PrimaryShared {
     pub mounted: AtomicBool,
     /// The first directory or volume that another program has unmounted.
     pub unmounted: std::sync::OnceLock<String>,
+    /// True if that unmount was forced, so that even open files fail.
+    pub is_mount_disconnected: AtomicBool,
     /// True once the application may use the directory. From then on, this node never waits for the
     /// secondary to connect.
     pub serving: AtomicBool,

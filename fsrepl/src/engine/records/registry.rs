@@ -2,6 +2,7 @@
 //! disk is not mounted is recognised as missing instead of being mistaken for an empty one.
 
 use crate::limits::IDENTITY_FILE;
+use crate::resolved_dir::ResolvedDir;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::VolumeOptions;
@@ -74,7 +75,8 @@ impl Registry {
         let Some(source) = &volume.copy_from else {
             return Ok(None);
         };
-        let dir = source.canonicalize().unwrap_or_else(|_| source.clone());
+        let dir = ResolvedDir::resolve(source)
+            .map_or_else(|_| source.clone(), |dir| dir.path().to_owned());
         let record = self.lookup(&dir)?.filter(|record| record.name == name);
         Ok(record.map(|record| (dir, record)))
     }
@@ -207,7 +209,8 @@ impl Registry {
                 record.name
             ),
             format!(
-                "mount the disk that contains it; if the replica was deleted on purpose, remove {}",
+                "mount the disk that contains it, or move it back; if the replica was deleted on \
+                 purpose, remove {}",
                 self.record_file_path(dir).display()
             ),
         ))

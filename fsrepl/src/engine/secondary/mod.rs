@@ -13,7 +13,7 @@ use super::control::conflict_commands::{self, CopyLocation};
 use super::control::responses;
 use super::disk_probe::DiskProbes;
 use super::mount::guard::{MountGuard, ReadOnlyCover};
-use super::mount::{load_replica_metadata, open_backing_dirs};
+use super::mount::{cover_backing_dirs, load_replica_metadata, open_backing_dirs};
 use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
 use super::out_of_band::ctime_scan;
 use super::records::registry::Registry;
@@ -41,7 +41,8 @@ pub(super) fn build_receive_failure(dir: &Path, err: impl Into<std::io::Error>) 
 
 /// Runs a secondary until it is asked to stop.
 pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
-    let trees = open_backing_dirs(&options.directories, &report)?;
+    let is_clustered = matches!(options.listen, Listen::FromDaemon(_));
+    let trees = open_backing_dirs(&options.directories, is_clustered, &report)?;
     let stop = StopSignal::install_handlers()
         .map_err(|err| build_receive_failure(trees[0].path(), err))?;
     let startup_health = match options.listen {
@@ -53,6 +54,9 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     };
     let registry = Registry::new(&options.dirs.state);
     let (store, identity) = load_replica_metadata(&options.directories, &trees, &registry)?;
+    if is_clustered {
+        cover_backing_dirs(&trees, &report)?;
+    }
     let (mut directories, mut guards) = (Vec::new(), Vec::new());
     for (index, tree) in trees.iter().enumerate() {
         let directory =
@@ -60,7 +64,10 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
                 .map_err(|err| build_receive_failure(tree.path(), err))?;
         directories.push(Arc::new(directory));
         let relocation_path = options.dirs.relocation_path(&options.name, index);
-        guards.push(Arc::new(MountGuard::install(tree.path(), relocation_path)?));
+        guards.push(Arc::new(MountGuard::install(
+            tree.mount_point(),
+            relocation_path,
+        )?));
         super::mount::volume::protect_mount_point(&options.directories[index])?;
     }
     let secondary = Secondary::new(
@@ -96,10 +103,10 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         }
         guard.stop_guarding();
         // In a cluster, only the daemon removes the write protection.
-        if matches!(options.listen, Listen::FromDaemon(_)) {
+        if is_clustered {
             return Ok(());
         }
-        for holder in ReadOnlyCover::remove_all(&directory.path)? {
+        for holder in ReadOnlyCover::remove_all(trees[directory.index].mount_point())? {
             report(EngineEvent::Notice(format!(
                 "{holder} still has {} open through the read-only mount",
                 directory.options.path.display()
@@ -138,18 +145,25 @@ fn spawn_read_only_mount_watchdog(
     let scan_requests = ctime_scan::spawn_scanner(directory.meta_dir.try_clone()?, move |span| {
         scan_secondary.mark_out_of_band_changes_dirty(&scanned, span)
     })?;
-    guard.spawn_watcher(move |found| match found {
-        Ok(found) => {
-            notify_secondary
-                .status
-                .add_notice(found.describe(&dir, false), EngineReason::MountRestored);
-            if found.was_exposed {
-                // If a scan is already queued, it starts later than this event and covers it.
-                let _ = scan_requests.try_send(Instant::now());
+    // Without its mount point, a volume would appear ready until a takeover fails.
+    let options = directory.options.clone();
+    let check_volume = move || super::mount::volume::restore_mount_point(&options);
+    guard.spawn_watcher_with(
+        crate::limits::MOUNT_CHECK_INTERVAL,
+        check_volume,
+        move |found| match found {
+            Ok(found) => {
+                notify_secondary
+                    .status
+                    .add_notice(found.describe(&dir, false), EngineReason::MountRestored);
+                if found.was_exposed {
+                    // If a scan is already queued, it starts later than this event and covers it.
+                    let _ = scan_requests.try_send(Instant::now());
+                }
             }
-        }
-        Err(failure) => drop(wake.send(StopReason::Fatal(failure))),
-    })
+            Err(failure) => drop(wake.send(StopReason::Fatal(failure))),
+        },
+    )
 }
 
 fn serve_until_stopped(

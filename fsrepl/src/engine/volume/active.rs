@@ -13,17 +13,15 @@ use crate::engine::mount::volume_users::find_users;
 use crate::engine::mount::writable::set_superblock_flag;
 use crate::free_space::{count_free_bytes, is_file_system_full};
 use crate::limits::VOLUME_PENDING_NOTICES;
+use crate::resolved_dir::ResolvedDir;
 use crate::sys;
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
-use fsrepl_types::volume::{Filesystem, IMAGE_FILE, align_size};
+use fsrepl_types::volume::{Filesystem, align_size};
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, Mode, OFlags, fgetxattr, fstat, fstatvfs, openat, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, fgetxattr, fstatvfs, openat, unlinkat};
 use rustix::io::Errno;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
 use std::sync::Arc;
 
 const REPAIR_HINT: &str = "see \"Repairing a file system\" in the manual's chapter on volumes";
@@ -138,21 +136,22 @@ impl ActiveVolume {
             let text = format!("volume {} was checked before mounting: {report}", spec.name);
             self.events.lock().add_notice(text);
         }
-        let path = mounts::create_mount_point(path)?;
+        let dir = mounts::create_mount_point(path)?;
+        let path = dir.path().to_owned();
         if spec.options.copy_from != spec.options.mount && image::has_user_files(&path) {
             let (name, path) = (&spec.name, path.display());
             let text = format!("volume {name} hides the files that this node has in {path}");
             self.events.lock().add_notice(text);
         }
-        let guard = Arc::new(MountGuard::install(&path, spec.relocation_path.clone())?);
+        let guard = Arc::new(MountGuard::install(&dir, spec.relocation_path.clone())?);
         let options: Vec<&str> = (spec.options.thin.then_some("discard").into_iter())
             .chain(spec.options.mount_options.iter().map(String::as_str))
             .collect();
-        filesystem::mount(kind, device, &path, &options).map_err(|err| {
+        filesystem::mount(kind, device, &dir, &options).map_err(|err| {
             let hint = format!("check `mount_options` and `dmesg`, or {REPAIR_HINT}");
             failure(err.to_string(), &hint)
         })?;
-        let root = self.open_root(&path).map_err(io_failure)?;
+        let root = self.open_root(&dir).map_err(io_failure)?;
         guard.keep_replica_mounted(&device.number())?;
         let (events, name) = (self.events.clone(), spec.name.clone());
         let watching = guard.spawn_watcher(move |repair| match repair {
@@ -169,14 +168,17 @@ impl ActiveVolume {
         Ok(())
     }
 
-    /// Opens the volume's file system at `path` through a detached clone of the mount, so that this
+    /// Opens the volume's file system on `dir` through a detached clone of the mount, so that this
     /// process does not count as one of its users. Fails if another file system is mounted there.
-    fn open_root(&self, path: &Path) -> io::Result<OwnedFd> {
+    fn open_root(&self, dir: &ResolvedDir) -> io::Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = openat(clone_mount(path)?, ".", flags, Mode::empty())?;
-        if fstat(&root)?.st_dev != fstat(self.device.file())?.st_rdev {
-            return Err(io::Error::other("another process has unmounted it"));
-        }
+        let root = openat(
+            clone_mount(dir.open_for_mount()?)?,
+            ".",
+            flags,
+            Mode::empty(),
+        )?;
+        self.device.ensure_holds(&root)?;
         Ok(root)
     }
 
@@ -185,7 +187,7 @@ impl ActiveVolume {
         match &self.mount {
             Some(mount) => mount.root.try_clone().ok(),
             None => (mounts::list_mount_points(&self.device.number()).iter())
-                .find_map(|path| self.open_root(path).ok()),
+                .find_map(|path| self.open_root(&ResolvedDir::resolve(path).ok()?).ok()),
         }
     }
 
@@ -381,9 +383,7 @@ impl ActiveVolume {
 }
 
 fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
-    let image = (File::options().read(true).write(true))
-        .custom_flags(libc::O_DIRECT | libc::O_NOFOLLOW)
-        .open(spec.directory.join(IMAGE_FILE))?;
+    let image = image::open_mounted(spec, OFlags::RDWR | OFlags::DIRECT)?;
     let device = LoopDevice::attach(&image, &spec.device)?;
     attachments::record(
         &device.number(),

@@ -2,16 +2,20 @@
 
 use super::loop_device::LoopDevice;
 use crate::limits::TOOL_OUTPUT_CHARS;
+use crate::resolved_dir::ResolvedDir;
 use fsrepl_types::volume::Filesystem;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 /// The directories that are searched after `PATH`, which may lack them under `su` or cron.
 const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+/// The directory that a tool has as its standard input. Without the dot, move_mount(2) would not follow
+/// the link.
+const STDIN_DIRECTORY: &str = "/proc/self/fd/0/.";
 
 /// Returns the package that provides the tools for `filesystem`, if one of them is missing.
 pub(super) fn find_missing_package(filesystem: Filesystem) -> Option<&'static str> {
@@ -106,7 +110,7 @@ pub(super) fn check(filesystem: Filesystem, device: &LoopDevice) -> io::Result<O
 pub(super) fn mount(
     filesystem: Filesystem,
     device: &LoopDevice,
-    mount_point: &Path,
+    mount_point: &ResolvedDir,
     options: &[&str],
 ) -> io::Result<()> {
     let default = match filesystem {
@@ -117,7 +121,17 @@ pub(super) fn mount(
     let options = [&[default], options].concat().join(",");
     let mut command = build_command("mount")?;
     command.args(["-n", "-t", filesystem.into(), "-o", &options]);
-    run_command(command.arg(device.path()).arg(mount_point))
+    // Another user could redirect the mount if the target were converted back to a path.
+    command
+        .arg("--no-canonicalize")
+        .arg(device.path())
+        .arg(STDIN_DIRECTORY);
+    run_command(command.stdin(mount_point.open_for_mount()?)).map_err(|err| {
+        io::Error::other(
+            err.to_string()
+                .replace(STDIN_DIRECTORY, &mount_point.path().to_string_lossy()),
+        )
+    })
 }
 
 /// Grows the mounted file system, whose root directory is `root`, to the size of `device`.

@@ -9,16 +9,19 @@ use super::protocol::VolumeSpec;
 use crate::conflict_copy::copy::{Choice, TreeCopier, copy_attributes, open_directory};
 use crate::conflict_copy::{LOST_FOUND, has_files_in_lost_and_found};
 use crate::engine::mount::holders::{describe_processes, find_processes_using_dir};
-use crate::engine::mount::mountinfo::reject_untrusted_symlink;
+use crate::engine::mount::mountinfo;
+use crate::engine::mount::private::PrivateTree;
 use crate::free_space::count_free_bytes;
 use crate::identity::META_DIR;
 use crate::limits::VOLUME_SPACE_MARGIN;
 use crate::objects::Kind;
+use crate::objects::trees::open_entry;
+use crate::resolved_dir::{is_trusted, open_configured_dir};
 use crate::sys;
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
 use fsrepl_types::volume::{Filesystem, IMAGE_FILE};
 use rustix::fd::AsFd;
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, XattrFlags, fsetxattr, linkat};
+use rustix::fs::{AtFlags, Mode, OFlags, XattrFlags, fsetxattr, linkat};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use std::fs::{self, File};
@@ -31,11 +34,32 @@ const SIZE_ATTRIBUTE: &str = "user.understudy.size";
 /// A file system with fewer free bytes after a failed copy is considered too small.
 const FULL_VOLUME_BYTES: u64 = 4 << 20;
 
-/// Fails if the image at `path`, which has `size` bytes, was truncated while no engine was running.
-/// Serving it would truncate the peer's copy too.
-pub(super) fn ensure_not_truncated(path: &Path, size: u64) -> io::Result<()> {
+/// Opens the image in `directory`. Fails if another user could have written it, because the file
+/// system in it could contain a setuid program.
+pub(super) fn open(directory: impl AsFd, flags: OFlags) -> io::Result<File> {
+    let entry = File::from(open_entry(directory, IMAGE_FILE)?);
+    if !entry.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    if !is_trusted(&entry)? {
+        return Err(io::Error::other(
+            "a user other than root can modify the image",
+        ));
+    }
+    Ok(sys::reopen(entry.as_fd(), flags.bits().cast_signed())?.into())
+}
+
+/// Opens the image through the engine's mount.
+pub(super) fn open_mounted(spec: &VolumeSpec, flags: OFlags) -> io::Result<File> {
+    open(spec.resolve_directory()?.open_for_mount()?, flags)
+}
+
+/// Fails if `image` was truncated while no engine was running. Serving it would truncate the peer's
+/// copy too.
+pub(super) fn ensure_not_truncated(image: &File) -> io::Result<()> {
+    let size = image.metadata()?.len();
     let mut value = [0_u8; 20];
-    let recorded = (rustix::fs::getxattr(path, SIZE_ATTRIBUTE, &mut value).ok())
+    let recorded = (rustix::fs::fgetxattr(image, SIZE_ATTRIBUTE, &mut value).ok())
         .and_then(|length| str::from_utf8(&value[..length]).ok()?.parse::<u64>().ok());
     match recorded.filter(|recorded| size < *recorded) {
         Some(recorded) => Err(io::Error::other(format!(
@@ -113,17 +137,26 @@ pub fn has_user_files(directory: &Path) -> bool {
 /// Returns those of `nosuid`, `nodev` and `noexec` that apply to `path` or, if it does not exist,
 /// to its nearest ancestor. A volume that takes over the files needs them as `mount_options`.
 pub fn list_mount_restrictions(path: &Path) -> Vec<String> {
-    let disk = path
+    let mounts = mountinfo::list_mounts().unwrap_or_default();
+    let id = path
         .ancestors()
-        .find_map(|path| rustix::fs::statvfs(path).ok());
-    let flags = disk.map_or(StatVfsMountFlags::empty(), |disk| disk.f_flag);
+        .find_map(|path| mountinfo::mount_id_of(path).ok());
+    // The covers of a stopped replica are always `noexec`.
+    let attributes = mounts
+        .iter()
+        .find(|mount| Some(mount.id) == id)
+        .map_or(0, |top| {
+            mountinfo::find_mount_below_covers(&mounts, top)
+                .unwrap_or(top)
+                .attributes
+        });
     [
-        (StatVfsMountFlags::NOSUID, "nosuid"),
-        (StatVfsMountFlags::NODEV, "nodev"),
-        (StatVfsMountFlags::NOEXEC, "noexec"),
+        (libc::MOUNT_ATTR_NOSUID, "nosuid"),
+        (libc::MOUNT_ATTR_NODEV, "nodev"),
+        (libc::MOUNT_ATTR_NOEXEC, "noexec"),
     ]
     .into_iter()
-    .filter(|(flag, _)| flags.contains(*flag))
+    .filter(|(flag, _)| attributes & flag != 0)
     .map(|(_, option)| option.to_owned())
     .collect()
 }
@@ -132,7 +165,9 @@ fn write_image(spec: &VolumeSpec) -> io::Result<()> {
     let options = &spec.options;
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
-    let image = File::from(rustix::fs::open(&spec.directory, flags, mode)?);
+    let tree = PrivateTree::open(&spec.resolve_directory()?)
+        .map_err(|err| io::Error::other(err.reason))?;
+    let image = File::from(rustix::fs::openat(&tree, ".", flags, mode)?);
     image.set_len(options.size)?;
     if let Some(kind) = options.filesystem {
         filesystem::format(kind, &image)?;
@@ -148,10 +183,9 @@ fn write_image(spec: &VolumeSpec) -> io::Result<()> {
         sys::fallocate(image.as_fd(), 0, 0, options.size)?;
     }
     flush_and_record_size(&image)?;
-    let path = spec.directory.join(IMAGE_FILE);
-    linkat(&image, "", CWD, path, AtFlags::EMPTY_PATH)?;
+    linkat(&image, "", &tree, IMAGE_FILE, AtFlags::EMPTY_PATH)?;
     image.sync_all()?;
-    File::open(&spec.directory)?.sync_all()
+    Ok(rustix::fs::fsync(&tree)?)
 }
 
 /// Copies `source` into the file system on `device`. The calling thread enters a new mount
@@ -163,19 +197,12 @@ fn copy_files(
     spec: &VolumeSpec,
 ) -> io::Result<()> {
     sys::enter_new_mount_namespace()?;
-    // The working directory pins the source, so that it cannot be redirected after the check.
-    let canonical = source
-        .canonicalize()
+    let source_dir = open_configured_dir(source)
         .map_err(|err| io::Error::other(format!("{}: {err}", source.display())))?;
-    rustix::process::chdir(&canonical)?;
-    reject_untrusted_symlink(source)?;
-    if std::env::current_dir()? != source.canonicalize()? {
-        return Err(io::Error::other("the source directory was moved"));
-    }
-    let target = &spec.directory;
-    filesystem::mount(kind, device, target, &[])?;
-    let root = File::open(target)?;
-    let source_dir = File::open(".")?;
+    let target = spec.resolve_directory()?;
+    filesystem::mount(kind, device, &target, &[])?;
+    let root = target.open()?;
+    device.ensure_holds(&root)?;
     let copied = TreeCopier::new(root.as_fd(), ())?.copy_entries(source_dir.as_fd(), |_, entry| {
         // A directory that used to be replicated has metadata, which must not be copied.
         if entry.path == Path::new(META_DIR) && entry.kind() == Kind::Directory {
@@ -206,14 +233,13 @@ fn copy_files(
     }
     // Unlike the unmount, this reports write errors.
     sys::syncfs(root)?;
-    Ok(rustix::mount::unmount(target, UnmountFlags::empty())?)
+    Ok(target.unmount(UnmountFlags::empty())?)
 }
 
 /// Durably extends the image to `size` bytes through the engine's mount, which replicates the
 /// change. A larger image is left unchanged.
 pub(super) fn extend(spec: &VolumeSpec, size: u64) -> io::Result<()> {
-    let path = spec.directory.join(IMAGE_FILE);
-    let image = File::options().write(true).open(path)?;
+    let image = open_mounted(spec, OFlags::WRONLY)?;
     let found = image.metadata()?;
     // An image that used to be thin has holes, which are reserved too.
     let has_holes = found.blocks() * 512 < found.len();
@@ -231,7 +257,7 @@ pub(super) fn measure_reservation(spec: &VolumeSpec, size: u64) -> io::Result<u6
     if spec.options.thin {
         return Ok(0);
     }
-    let allocated = fs::metadata(spec.directory.join(IMAGE_FILE))?.blocks() * 512;
+    let allocated = open_mounted(spec, OFlags::PATH)?.metadata()?.blocks() * 512;
     Ok(size.saturating_sub(allocated))
 }
 

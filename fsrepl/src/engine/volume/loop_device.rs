@@ -146,6 +146,14 @@ impl LoopDevice {
             std::thread::sleep(LOOP_DETACH_POLL_INTERVAL);
         }
     }
+
+    /// Fails unless `dir` is in the file system on this device.
+    pub fn ensure_holds(&self, dir: impl AsFd) -> io::Result<()> {
+        if rustix::fs::fstat(dir)?.st_dev != rustix::fs::fstat(self.file())?.st_rdev {
+            return Err(io::Error::other("another process has unmounted it"));
+        }
+        Ok(())
+    }
 }
 
 fn path_of(index: u32) -> PathBuf {

@@ -17,11 +17,10 @@ pub(crate) mod view;
 pub use image::{ensure_space, has_user_files, list_mount_restrictions};
 
 use super::control::api::{GrowRequest, GrowResponse, VolumeStatus};
-use super::mount::guard::ReadOnlyCover;
 use super::mount::holders::describe_processes;
 use super::mount::private::PrivateTree;
-use super::mount::read_metadata_of_volume_source;
 use super::mount::volume_users::find_users;
+use super::mount::{read_metadata_of_volume_source, replication_failure};
 use super::options::{EngineResult, MountOptions};
 use super::records::registry::Registry;
 use super::stop::{StopReason, StopSignal};
@@ -37,6 +36,7 @@ use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
 use parking_lot::Mutex;
 use protocol::{HelperRequest, ProbeReport, VolumeSpec};
 use rustix::fd::OwnedFd;
+use rustix::fs::OFlags;
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;
@@ -101,9 +101,8 @@ impl Volume {
         };
         let helper = HelperClient::start(build_spec(options, index, tree, volume)?)?;
         let image = tree.path().join(IMAGE_FILE);
-        let checked = match fs::symlink_metadata(&image) {
-            Ok(found) if found.is_file() => image::ensure_not_truncated(&image, found.len()),
-            Ok(_) => Err(io::Error::other("it is not a regular file")),
+        let checked = match image::open(tree, OFlags::RDONLY) {
+            Ok(found) => image::ensure_not_truncated(&found),
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
             Err(_) if !is_new => Err(io::Error::other("it is missing")),
             Err(_) => {
@@ -111,8 +110,6 @@ impl Volume {
                 let registry = Registry::new(&options.dirs.state);
                 read_metadata_of_volume_source(&options.directories[index], &registry)?;
                 tracing::info!(volume = helper.spec.name, "creating the image");
-                // The helper writes by path. Without an image, there is no data to protect.
-                ReadOnlyCover::remove_all(tree.path())?;
                 let request = HelperRequest::Create {};
                 helper.call_while::<()>(request, || fail_if_stopped(&helper, stop))?;
                 Ok(())
@@ -310,6 +307,10 @@ fn build_spec(
         name: name.clone(),
         options: volume.clone(),
         directory: tree.path().to_owned(),
+        parent: tree
+            .mount_point()
+            .look_up_parent()
+            .map_err(|err| replication_failure(tree.path(), err))?,
         device: device_path(&options.name, name),
         socket_directory: run.join("volumes"),
         relocation_path: run.join(format!("{socket_name}.volume.aside")),

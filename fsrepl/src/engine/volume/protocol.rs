@@ -2,9 +2,11 @@
 //! messages need no compatibility between versions.
 
 use crate::engine::control::api::{GrowRequest, VolumeStatus};
+use crate::resolved_dir::{MountedInode, ResolvedDir, build_moved_error};
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::VolumeOptions;
 use serde::{Deserialize, Serialize};
+use std::io;
 use std::path::PathBuf;
 
 /// The subcommand that makes the executable run as a volume helper.
@@ -17,6 +19,8 @@ pub(super) struct VolumeSpec {
     pub options: VolumeOptions,
     /// The canonical path of the replicated directory that holds the image.
     pub directory: PathBuf,
+    /// The parent of `directory`, as the engine has resolved it.
+    pub parent: MountedInode,
     /// The device node for the application.
     pub device: PathBuf,
     /// The directory of the helper's control socket.
@@ -29,6 +33,15 @@ pub(super) struct VolumeSpec {
 }
 
 impl VolumeSpec {
+    /// Resolves the directory of the image. Fails unless it is the one that the engine uses.
+    pub fn resolve_directory(&self) -> io::Result<ResolvedDir> {
+        let dir = ResolvedDir::resolve(&self.directory)?;
+        if !dir.look_up_parent()?.is_same_inode(&self.parent) {
+            return Err(build_moved_error());
+        }
+        Ok(dir)
+    }
+
     /// Returns the start of an error message, such as `cannot mount volume data`.
     pub fn describe_operation(&self, verb: &str) -> String {
         format!("cannot {verb} volume {}", self.name)

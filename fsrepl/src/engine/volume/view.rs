@@ -1,20 +1,22 @@
 //! Attaches and mounts the frozen image of a volume for a backup command.
 
-use super::filesystem;
 use super::loop_device::LoopDevice;
+use super::{filesystem, image};
 use crate::objects::RESTORE_DIR;
-use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions};
+use crate::objects::trees::open_directory;
+use crate::resolved_dir::ResolvedDir;
+use crate::sys::{fd_path, to_cstring};
+use fsrepl_types::volume::VolumeOptions;
 use rustix::fd::AsFd;
-use rustix::fs::{Mode, OFlags, openat};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use std::fs::File;
+use rustix::fs::OFlags;
+use rustix::mount::{MountFlags, UnmountFlags, mount};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// A volume in the mount namespace of a backup.
 pub(crate) struct VolumeView {
     device: LoopDevice,
-    mount_point: Option<PathBuf>,
+    mount_point: Option<ResolvedDir>,
 }
 
 impl VolumeView {
@@ -25,8 +27,7 @@ impl VolumeView {
         node: &Path,
         options: &VolumeOptions,
     ) -> io::Result<VolumeView> {
-        let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
-        let image = File::from(openat(directory, IMAGE_FILE, flags, Mode::empty())?);
+        let image = image::open(directory, OFlags::RDWR | OFlags::DIRECT)?;
         // Leave the volume's usual device number free for a promotion.
         let device = LoopDevice::attach(&image, &node.join("backup"))?;
         let mut view = VolumeView {
@@ -45,17 +46,14 @@ impl VolumeView {
     fn mount(&mut self, node: &Path, options: &VolumeOptions) -> io::Result<()> {
         self.device.create_node(node)?;
         if let (Some(kind), Some(path)) = (options.filesystem, &options.mount) {
-            filesystem::mount(kind, &self.device, path, &["ro", "nosuid", "nodev"])?;
-            self.mount_point = Some(path.clone());
+            let dir = ResolvedDir::resolve(path)?;
+            filesystem::mount(kind, &self.device, &dir, &["ro", "nosuid", "nodev"])?;
+            let root = self.mount_point.insert(dir).open_for_mount()?;
             // The files that a restore has replaced do not belong in a backup.
-            let preserved = path.join(RESTORE_DIR);
-            if preserved
-                .symlink_metadata()
-                .is_ok_and(|metadata| metadata.is_dir())
-            {
+            if let Ok(preserved) = open_directory(root, &to_cstring(RESTORE_DIR.as_ref())?) {
                 mount(
                     "understudy",
-                    preserved,
+                    fd_path(&preserved),
                     "tmpfs",
                     MountFlags::RDONLY,
                     c"mode=700",
@@ -67,8 +65,8 @@ impl VolumeView {
 
     /// Unmounts the file system and removes the device.
     pub fn detach(self) {
-        if let Some(path) = &self.mount_point {
-            let _ = unmount(path, UnmountFlags::DETACH);
+        if let Some(dir) = &self.mount_point {
+            let _ = dir.unmount(UnmountFlags::DETACH);
         }
         self.device.remove();
     }

@@ -157,3 +157,35 @@ fn edits_survive_a_change_of_the_path() {
         super::wait_until(a, "! touch moved/note");
     });
 }
+
+/// Regression tests: the user kept the metadata directory, and could forge conflict copies in it. A
+/// directory of root that the user renamed to `.understudy` was emptied.
+#[test]
+fn metadata_is_reclaimed_after_a_recursive_chown() {
+    run_scenario("c-edit-chown", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, with_witness());
+        let b = &site.nodes[1];
+        run(
+            b,
+            &format!(
+                "{UNGUARD}; echo edited > $DATA/note; mkdir -p $DATA/.understudy/kept/forged; chown -R 7 $DATA"
+            ),
+        );
+        b.reexecute_daemon();
+        start_and_expect(&site, "", 1, "edited");
+        run(
+            b,
+            "cd b/data/.understudy; [ $(stat -c %u:%a .) = 0:700 ]; [ -d kept.*/kept/forged ]",
+        );
+
+        run(
+            b,
+            &format!(
+                "{UNGUARD}; cd $DATA; mkdir canary; touch canary/secret
+            rm -r .understudy; mv canary .understudy"
+            ),
+        );
+        start_and_expect(&site, "", 1, "edited");
+        run(b, "[ -f b/data/.understudy/kept.*/secret ]");
+    });
+}

@@ -532,3 +532,24 @@ fn volume_equals_its_source_and_keeps_its_mount_restrictions() {
         site.stop_module_on_both_nodes();
     });
 }
+
+/// Regression tests: the volume inherited `noexec` from the covers of the stopped directory, and root
+/// mounted an image that a user could write.
+#[test]
+fn migrated_volume_runs_programs_and_needs_a_trusted_image() {
+    run_scenario("v-executable", SCENARIO_TIMEOUT, |lab| {
+        let site = create_site(lab, Setup::DEFAULT);
+        let (a, data) = (&site.nodes[0], site.nodes[0].data[0].display());
+        run(a, &format!("promote {MODULE} --accept first"));
+        site.wait_in_sync_with_primary(0);
+        site.stop_module_on_both_nodes();
+        super::move_directory_into_volume(&site, "--size 32MiB");
+        run_shell(a, &format!("cp /bin/true {data}; {data}/true"));
+
+        let image = a.host.path_from_test_process(&image_path(a, "data"));
+        std::os::unix::fs::chown(image, Some(65_534), None).unwrap();
+        run(a, &format!("swap {MODULE} --no-wait"));
+        super::wait_for_text_in_log(&site.nodes[1], "a user other than root can modify");
+        site.stop_module_on_both_nodes();
+    });
+}

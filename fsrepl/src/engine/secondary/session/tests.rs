@@ -10,6 +10,7 @@ use crate::id::ObjectId;
 use crate::identity::{IdentityStore, Location, META_DIR, boot_id};
 use crate::op;
 use crate::replica::{Compare, DirectoryHello, Hello, Welcome};
+use crate::resolved_dir::ResolvedDir;
 use crate::sys::run_in_private_mount_namespace;
 use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_net::wire::keys::Auth;
@@ -103,7 +104,9 @@ fn run_with_open_secondary(test: impl FnOnce(&TestReplica, &Arc<Secondary>) + Se
     run_in_private_mount_namespace(|| {
         let replica = TestReplica::create();
         let trees: Vec<_> = (replica.directories.iter())
-            .map(|directory| PrivateTree::open(&directory.path).unwrap())
+            .map(|directory| {
+                PrivateTree::open(&ResolvedDir::resolve(&directory.path).unwrap()).unwrap()
+            })
             .collect();
         let directories = (trees.iter().enumerate())
             .map(|(index, tree)| SecondaryDirectory::open(&replica.directories, index, tree, None))
@@ -203,7 +206,8 @@ fn outdated_state_is_persisted_although_one_disk_has_failed() {
 fn scan_error_after_out_of_band_change_forces_full_comparison() {
     run_in_private_mount_namespace(|| {
         let replica = TestReplica::create();
-        let tree = PrivateTree::open(&replica.directories[0].path).unwrap();
+        let tree = PrivateTree::open(&ResolvedDir::resolve(&replica.directories[0].path).unwrap())
+            .unwrap();
         let mut directory = SecondaryDirectory::open(&replica.directories, 0, &tree, None).unwrap();
         // A pipe in place of the root directory makes every scan fail.
         directory.root = std::io::pipe().unwrap().0.into();
@@ -240,7 +244,8 @@ fn scan_error_after_out_of_band_change_forces_full_comparison() {
 fn requirement_from_scan_differs_from_that_of_running_session() {
     run_in_private_mount_namespace(|| {
         let replica = TestReplica::create();
-        let tree = PrivateTree::open(&replica.directories[0].path).unwrap();
+        let tree = PrivateTree::open(&ResolvedDir::resolve(&replica.directories[0].path).unwrap())
+            .unwrap();
         let mut directory = SecondaryDirectory::open(&replica.directories, 0, &tree, None).unwrap();
         // A pipe in place of the root directory makes the scan fail.
         directory.root = std::io::pipe().unwrap().0.into();
