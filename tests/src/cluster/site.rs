@@ -84,7 +84,17 @@ impl Site {
             .iter()
             .map(|name| lab.dir.join(name))
             .collect();
-        let site = Site::create_hosts_and_networks(lab, setup, data, Box::new(|_| ()));
+        Site::create_with_directories(lab, setup, data, Box::new(|_| ()))
+    }
+
+    /// Like [`Site::create_without_starting`], with the replicated directories `data`.
+    pub fn create_with_directories(
+        lab: &Arc<Lab>,
+        setup: Setup,
+        data: Vec<PathBuf>,
+        on_boot: BootHook,
+    ) -> Site {
+        let site = Site::create_hosts_and_networks(lab, setup, data, on_boot);
         site.nodes.iter().for_each(|node| site.configure_node(node));
         site
     }

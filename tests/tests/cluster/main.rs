@@ -57,6 +57,7 @@ mod joining;
 mod key_rotation;
 mod link_cut;
 mod live_settings;
+mod local_users;
 mod loss_statement;
 mod lossy_network;
 mod maintenance;

@@ -62,7 +62,7 @@ pub(super) fn run(node: &Node, script: &str) -> String {
     node.host.run(build_script(node, script))
 }
 
-fn spawn(node: &Node, script: &str) -> Child {
+pub(super) fn spawn(node: &Node, script: &str) -> Child {
     let [shell, arguments @ ..] = build_script(node, script);
     let mut command = node.host.command(&shell);
     command
@@ -77,7 +77,7 @@ fn assert_succeeds(mut script: Child) {
 }
 
 /// Waits until `condition` succeeds on `node`.
-fn wait_until(node: &Node, condition: &str) {
+pub(super) fn wait_until(node: &Node, condition: &str) {
     let holds = || {
         node.host
             .try_run(build_script(node, condition))

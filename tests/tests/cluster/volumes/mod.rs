@@ -92,7 +92,7 @@ impl Drop for IdleProcess {
 }
 
 /// Gives a node its own device nodes. All hosts share `/dev`.
-fn isolate_device_nodes(node: &Node) {
+pub(super) fn isolate_device_nodes(node: &Node) {
     run_shell(
         node,
         "mkdir -p /dev/understudy; mount -t tmpfs tmpfs /dev/understudy",
@@ -110,7 +110,7 @@ fn create_site(lab: &Arc<Lab>, setup: Setup) -> Site {
 }
 
 /// Replaces the module's directory with the volume `data`, and starts the module on node 0.
-fn move_directory_into_volume(site: &Site, options: &str) {
+pub(super) fn move_directory_into_volume(site: &Site, options: &str) {
     let a = &site.nodes[0];
     let from = a.data[0].display();
     run(

@@ -1,0 +1,173 @@
+//! An unprivileged user owns the replicated directory `home/app/data` and its parents, and attacks
+//! root's directory `canary` through them. See "Local users" in `docs/security.md`.
+
+mod random;
+
+use crate::SCENARIO_TIMEOUT;
+use crate::backup::{run, wait_until};
+use crate::volumes::{isolate_device_nodes, move_directory_into_volume};
+use std::fs;
+use std::sync::Arc;
+use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
+use tests::hosts::Host;
+use tests::lab::{Lab, run_scenario};
+
+const AS_USER: &str = "setpriv --reuid=65534 --regid=65534 --clear-groups";
+/// The content of the canary's file.
+const SECRET: &str = "only root may read this";
+
+/// Creates a cluster that has not been started. Each decoy can take the place of `home/app`.
+fn create_site(lab: &Arc<Lab>) -> Site {
+    let base = lab.dir.display();
+    let prepare = format!(
+        "cd {base}; mount -t tmpfs -o mode=755 none home; cd home
+         mkdir -p app/data decoy0 decoy1/data; ln -s {base}/canary/data decoy0; ln -s {base}/canary decoy2
+         chown -hR 65534 ."
+    );
+    let on_boot = move |host: &Host| drop(host.run(["sh", "-ec", &prepare]));
+    let setup = Setup {
+        witness: true,
+        ..Setup::DEFAULT
+    };
+    let site = Site::create_with_directories(
+        lab,
+        setup,
+        vec![lab.dir.join("home/app/data")],
+        Box::new(on_boot),
+    );
+    fs::write(lab.dir.join("adversary.py"), include_str!("adversary.py")).expect("write a script");
+    run(&site.nodes[0], &format!(
+        "mkdir -m 700 canary canary/data backup; chmod 755 backup; echo {SECRET} > canary/data/text
+         mkdir -p $DATA/user/dir; cd $DATA/user; cp /bin/sleep .; echo old | tee file{{0..3}} text dir/text
+         ln -s $LAB/canary/data dir.link; ln -s $LAB/canary/data/text text.link; chown -hR 65534 $DATA"
+    ));
+    site
+}
+
+/// Returns the shell command that runs `adversary.py`.
+fn format_adversary(seed: u64, actions: &str) -> String {
+    format!(
+        "{AS_USER} /usr/bin/python3 adversary.py $LAB/home $LAB/backup$DATA/user {seed} {actions} &> /dev/null"
+    )
+}
+
+/// Regression test: the user could write the identity and the object table.
+#[test]
+fn metadata_directory_of_a_user_is_refused() {
+    run_scenario("c-user-meta", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        run(
+            &site.nodes[0],
+            &format!("{AS_USER} mkdir -m 700 $DATA/.understudy"),
+        );
+        site.nodes.iter_mut().for_each(|node| node.start_daemon());
+        let a = &site.nodes[0];
+        run(
+            a,
+            "fails 3 'a user other than root' understudy promote ledger --accept first
+            rmdir $DATA/.understudy",
+        );
+        wait_until(a, "understudy promote ledger --accept first");
+        site.wait_in_sync_with_primary(0);
+    });
+}
+
+/// Regression test: writes and every resync failed with `EAGAIN`.
+#[test]
+fn lease_on_the_secondary_does_not_interrupt_replication() {
+    run_scenario("c-user-lease", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        site.perform_first_start();
+        let [a, b] = &site.nodes;
+        // No lease is granted while the engine has the file open.
+        run(
+            b,
+            &format!(
+                "understudy stop ledger --node b
+             {AS_USER} /usr/bin/python3 -c 'import fcntl, os, signal, time
+signal.signal(signal.SIGIO, signal.SIG_IGN)
+fcntl.fcntl(0, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+os.fork() or time.sleep(600)' < $DATA/user/text &> /dev/null
+             understudy start ledger --node b"
+            ),
+        );
+        site.wait_in_sync_with_primary(0);
+        run(a, "echo new > $DATA/user/text; understudy sync ledger");
+        run(b, "timeout 5 grep new $DATA/user/text");
+    });
+}
+
+/// Regression test: the new engine refused to start, because the directory was in use.
+#[test]
+fn user_below_the_covers_does_not_prevent_a_takeover() {
+    run_scenario("c-user-namespace", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        run(
+            &site.nodes[1],
+            &format!(
+                "export LAB DATA; unshare --mount bash -c \
+             '(until [ -e go ]; do sleep 0.1; done; {}) &> /dev/null &'",
+                format_adversary(0, "enter")
+            ),
+        );
+        site.perform_first_start();
+        wait_until(&site.nodes[1], "touch go; grep enter home/log");
+        site.power_off(0);
+        site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
+    });
+}
+
+#[test]
+fn moved_directory_is_reported_and_is_used_again_when_it_returns() {
+    run_scenario("c-user-moved", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        site.perform_first_start();
+        for (decoy, index) in [(0, 0), (1, 1), (2, 1)] {
+            let node = &site.nodes[index];
+            let exchange =
+                format!("cd home; mv -T app old; mv -T decoy{decoy} app; mv -T old decoy{decoy}");
+            run(node, &exchange);
+            wait_until(
+                node,
+                "! understudy status --check && (understudy status || :) | grep -w 'moved\\|move'",
+            );
+            site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
+            run(
+                node,
+                &format!("[ -z \"$(grep -e canary -e home/app /proc/mounts)\" ]; {exchange}"),
+            );
+            site.wait_in_sync_with_primary(1 - index);
+        }
+    });
+}
+
+/// Regression tests: with a directory of root in place of the parent, the secondary remained ready, and
+/// the processes in that directory were killed before it was covered.
+#[test]
+fn foreign_directory_in_the_path_of_a_volume_is_left_alone() {
+    run_scenario("c-user-foreign", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        for node in &mut site.nodes {
+            isolate_device_nodes(node);
+            node.start_daemon();
+        }
+        move_directory_into_volume(&site, "--size 32MiB");
+        for index in [1, 0] {
+            let node = &site.nodes[index];
+            run(node, "cd home; mkdir -p foreign/data; env -C foreign/data sleep 600 &> /dev/null & echo $! > pid
+                until [ /proc/$!/cwd -ef foreign/data ]; do :; done; mv app old; mv foreign app");
+            site.nodes[1 - index].wait_phase("Alone", REACTION_TIMEOUT);
+            wait_until(
+                node,
+                "understudy log ledger | grep 'does not belong to user'",
+            );
+            run(
+                node,
+                "cd home; [ -e /proc/$(cat pid)/cwd ]; [ -z \"$(grep home/app /proc/mounts)\" ]
+                mv app foreign; mv old app",
+            );
+            site.wait_in_sync_with_primary(1 - index);
+        }
+        site.stop_module_on_both_nodes();
+    });
+}
