@@ -348,6 +348,9 @@ fn build_rotated_keys_seeds() -> Vec<Vec<u8>> {
 fn fuzz_restore_journal(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     scratch.write(format!("{RESTORE_DIR}/journal.json"), input);
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    std::fs::set_permissions(scratch.path().join(RESTORE_DIR), private)
+        .expect("protect the work area");
     let Ok(journal) = Journal::peek(scratch.path()) else {
         return false;
     };

@@ -129,7 +129,9 @@ fn owner_of_the_target_cannot_interfere_with_an_export() {
         );
         assert!(export(&pair, &copy, "home/link/out", 3).contains("root does not own"));
         run_shell(&pair, "[ ! -e private/out ]; chown -h 0 home/link");
-        export(&pair, &copy, "home/link/out", 0);
+        assert!(export(&pair, &copy, "home/link/out", 3).contains("other users can modify"));
+        run_shell(&pair, "mv home/link link");
+        export(&pair, &copy, "link/out", 0);
     });
 }
 

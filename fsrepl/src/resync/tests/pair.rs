@@ -321,6 +321,8 @@ fn create_replica(
 ) -> Arc<ReplicatedDir> {
     let meta_dir = root.join(META_DIR);
     std::fs::create_dir_all(&meta_dir).unwrap();
+    // An earlier workload may have cleared this thread's umask.
+    rustix::fs::chmod(&meta_dir, rustix::fs::Mode::RWXU).unwrap();
     let dir = rustix::fs::open(root, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
     let activity_log = ActivityLog::create(
         rustix::fs::open(&meta_dir, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap(),
