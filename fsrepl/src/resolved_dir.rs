@@ -215,6 +215,11 @@ pub fn open_configured_dir(path: &Path) -> io::Result<File> {
     ResolvedDir::resolve(path)?.open()
 }
 
+/// Returns the canonical form of `path`, or `path` itself if it cannot be resolved.
+pub(crate) fn canonicalize_or_original(path: &Path) -> PathBuf {
+    ResolvedDir::resolve(path).map_or_else(|_| path.to_owned(), |dir| dir.path)
+}
+
 pub(crate) fn build_moved_error() -> io::Error {
     io::Error::other("the directory or one of its parents has been moved or replaced")
 }

@@ -5,7 +5,6 @@
 //! unpacked. The record that is needed to detect and repair this is therefore in the state directory.
 
 use super::admission::contains_application_data;
-use super::mount::mountinfo::canonicalize_mount_point;
 use super::offline::OfflineReplica;
 use super::options::DirectoryOptions;
 use super::out_of_band::ctime_scan::{ctime, period_from_unix_epoch_to_now};
@@ -15,7 +14,7 @@ use crate::durable;
 use crate::id::Timestamp;
 use crate::identity::{self, META_DIR, create_meta_dir, open_meta_dir};
 use crate::objects::trees::{list_names, remove_tree, walk_tree};
-use crate::resolved_dir::open_configured_dir;
+use crate::resolved_dir::{canonicalize_or_original, open_configured_dir};
 use fsrepl_types::identity::{ConflictScope, Identity, LeaseHolder};
 use fsrepl_types::report::Failure;
 use rustix::fd::{AsFd, OwnedFd};
@@ -138,7 +137,7 @@ impl EditRecord {
         record.directories.retain_mut(|directory| {
             let path = &mut directory.path;
             if directories.iter().any(|one| one.path == *path) {
-                let canonical = canonicalize_mount_point(path).unwrap_or_else(|_| path.clone());
+                let canonical = canonicalize_or_original(path);
                 return !matches!(registry.lookup(&canonical), Ok(None));
             }
             (find_new_path(&directory.identity).map(|new| path.clone_from(new))).is_some()

@@ -3,8 +3,8 @@
 use super::Kind;
 use super::cursor::DirCursor;
 use crate::inode_flags::{self, retry_with_immutable_and_append_cleared};
-use crate::sys::Sys;
-use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use crate::sys::{Sys, fd_path};
+use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString, OsStr};
@@ -44,7 +44,7 @@ pub fn find_parent_and_name(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
         rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|stat| stat.st_ino == inode)
     };
-    let path = std::fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).unwrap_or_default();
+    let path = std::fs::read_link(fd_path(&dir)).unwrap_or_default();
     let hint = path
         .file_name()
         .and_then(|name| CString::new(name.as_bytes()).ok());

@@ -8,6 +8,7 @@
 use super::mountinfo;
 use crate::block_device::{read_backing_file, sysfs_path};
 use crate::engine::options::DirectoryOptions;
+use crate::resolved_dir::canonicalize_or_original;
 use fsrepl_types::volume::IMAGE_FILE;
 use std::ffi::OsStr;
 use std::fs;
@@ -23,7 +24,9 @@ const RECORDS: &str = "/dev/understudy/.attachments";
 pub(crate) fn record(device: &str, directory: &Path, mount_point: Option<&Path>) -> io::Result<()> {
     fs::create_dir_all(RECORDS)?;
     let header = identify_attachment(device)?;
-    let mount_point = mount_point.map(resolve_path).unwrap_or_default();
+    let mount_point = mount_point
+        .map(canonicalize_or_original)
+        .unwrap_or_default();
     let paths = [directory, &mount_point].map(|path| path.as_os_str().as_bytes());
     let content = [header.into_bytes(), paths.join(&0)].concat();
     fs::write(Path::new(RECORDS).join(device), content)
@@ -61,22 +64,23 @@ pub fn list_devices(directory: &DirectoryOptions) -> Vec<String> {
     if directory.volume.is_none() {
         return Vec::new();
     }
-    let path = Some(resolve_path(&directory.path));
+    let path = Some(canonicalize_or_original(&directory.path));
     (fs::read_dir(RECORDS).into_iter().flatten().flatten())
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|device| find_image_directory(device) == path)
         .collect()
 }
 
-/// Returns the canonical form of `path`, or `path` itself if it cannot be resolved.
-fn resolve_path(path: &Path) -> PathBuf {
-    mountinfo::canonicalize_mount_point(path).unwrap_or_else(|_| path.to_owned())
+/// Returns true if `mount` shows the file system of an engine or of a volume.
+pub(super) fn is_replica_mount(mount: &mountinfo::Mount) -> bool {
+    mount.fs_type == mountinfo::FUSE_FS_TYPE || find_image_directory(&mount.device).is_some()
 }
 
 /// Returns the image directory of the volume that is the topmost mount on `mount_point`, if any.
 pub(crate) fn find_mounted_volume(mount_point: &Path) -> Option<PathBuf> {
     let table = mountinfo::list_mounts().ok()?;
-    let stack = mountinfo::mounts_stacked_on(&table, &resolve_path(mount_point)).ok()?;
+    let stack =
+        mountinfo::mounts_stacked_on(&table, &canonicalize_or_original(mount_point)).ok()?;
     find_image_directory(&stack.last()?.device)
 }
 

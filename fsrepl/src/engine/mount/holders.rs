@@ -3,19 +3,19 @@
 //!
 //! The information is read from `/proc`. Processes that exit during the scan are ignored.
 
-use super::attachments::find_image_directory;
+use super::attachments::is_replica_mount;
 use super::mountinfo::{self, Mount, is_within};
 use crate::block_device::format_device_of_file;
 use crate::limits::{HOLDER_DESCRIPTORS, HOLDER_MAPPINGS, HOLDER_PATHS, MAX_LISTED_HOLDERS};
-use crate::resolved_dir::is_movable_by_others;
-use crate::sys::{is_root_process, list_other_pids};
+use crate::resolved_dir::{canonicalize_or_original, is_movable_by_others};
+use crate::sys::{fd_path, is_root_process, list_other_pids};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfsMountFlags, StatxFlags, fstatvfs, statx};
+use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::fs;
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -109,14 +109,14 @@ pub fn describe_processes(holders: &[Holder]) -> String {
 /// may have another path (a container's volume), and the same path may be another directory. Their
 /// own mount tables are therefore used to find where our file systems appear.
 pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
-    let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let dir = canonicalize_or_original(dir);
     Scan::new(dir).find_processes()
 }
 
 /// Like [`find_processes_using_dir`], for a caller that kills them. If another user could have moved
 /// an unrelated directory to `dir`, only the users of a replica or a volume on it are returned.
 pub fn find_processes_to_kill(dir: &Path) -> Vec<Holder> {
-    let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let dir = canonicalize_or_original(dir);
     if !is_movable_by_others(&dir) {
         return Scan::new(dir).find_processes();
     }
@@ -124,10 +124,7 @@ pub fn find_processes_to_kill(dir: &Path) -> Vec<Holder> {
     mountinfo::mounts_stacked_on(&mounts, &dir)
         .iter()
         .flatten()
-        .filter(|mount| {
-            mount.fs_type == mountinfo::FUSE_FS_TYPE
-                || find_image_directory(&mount.device).is_some()
-        })
+        .filter(|mount| is_replica_mount(mount))
         .flat_map(|mount| find_processes_using_device(&mount.device, &dir))
         .collect()
 }
@@ -148,14 +145,16 @@ pub fn find_processes_by_access(
     access: MountAccess,
     deadline: Option<Instant>,
 ) -> Vec<Holder> {
-    let dir = mountinfo::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let dir = canonicalize_or_original(dir);
     let own_namespace = fs::read_link("/proc/thread-self/ns/mnt").ok();
     // In a chroot, the table may lack the mount that contains the directory.
-    let own_mounts: HashSet<u64> = mountinfo::list_mounts()
-        .iter()
-        .flatten()
-        .flat_map(|mount| [mount.id, mount.parent])
-        .collect();
+    let own_mounts = LazyCell::new(|| {
+        mountinfo::list_mounts()
+            .iter()
+            .flatten()
+            .flat_map(|mount| [mount.id, mount.parent])
+            .collect::<HashSet<u64>>()
+    });
     let mut scan = Scan::new(dir);
     let program = scan.program.clone();
     let inspect = |pid: u32| {
@@ -200,7 +199,7 @@ fn inspect_link(link: &Path, prefixes: &[PathBuf]) -> Option<(PathBuf, MountAcce
         file => file.ok()?,
     };
     // The process may have reused the descriptor for another file since the first reading.
-    let path = read_target(Path::new(&format!("/proc/self/fd/{}", file.as_raw_fd())))?;
+    let path = read_target(&fd_path(&file))?;
     let access = match fstatvfs(&file) {
         Ok(mount) if mount.f_flag.contains(StatVfsMountFlags::RDONLY) => MountAccess::ReadOnly,
         _ => MountAccess::Writable,

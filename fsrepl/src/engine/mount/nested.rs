@@ -1,7 +1,7 @@
 //! Finds the file systems that are mounted inside a replicated directory or a volume, and store
 //! their data only on this node (ADR 81). No request is sent to any of these file systems.
 
-use super::attachments::find_image_directory;
+use super::attachments::is_replica_mount;
 use super::mountinfo::{self, FUSE_FS_TYPE, Mount, OVERLAY_FS_TYPE};
 use crate::apply::Exclude;
 use crate::block_device::read_backing_file;
@@ -63,10 +63,9 @@ pub fn find_application_path(directory: &DirectoryOptions) -> Option<&Path> {
 pub fn list_unreplicated_mounts(table: &[Mount], directory: &DirectoryOptions) -> Vec<PathBuf> {
     let id = find_application_path(directory).and_then(|path| mountinfo::mount_id_of(path).ok());
     // Another file system is visible for a moment if the replica has been unmounted by hand.
-    let is_replica = |mount: &&Mount| {
-        mount.fs_type == FUSE_FS_TYPE || find_image_directory(&mount.device).is_some()
-    };
-    let Some(replica) = (table.iter().find(|mount| Some(mount.id) == id)).filter(is_replica) else {
+    let Some(replica) =
+        (table.iter().find(|mount| Some(mount.id) == id)).filter(|mount| is_replica_mount(mount))
+    else {
         return Vec::new();
     };
     let exclude = Exclude::new(&directory.exclude).unwrap_or_default();

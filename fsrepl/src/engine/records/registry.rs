@@ -2,7 +2,7 @@
 //! disk is not mounted is recognised as missing instead of being mistaken for an empty one.
 
 use crate::limits::IDENTITY_FILE;
-use crate::resolved_dir::ResolvedDir;
+use crate::resolved_dir::canonicalize_or_original;
 use fsrepl_types::identity::Identity;
 use fsrepl_types::report::{Failure, FailureKind};
 use fsrepl_types::volume::VolumeOptions;
@@ -75,8 +75,7 @@ impl Registry {
         let Some(source) = &volume.copy_from else {
             return Ok(None);
         };
-        let dir = ResolvedDir::resolve(source)
-            .map_or_else(|_| source.clone(), |dir| dir.path().to_owned());
+        let dir = canonicalize_or_original(source);
         let record = self.lookup(&dir)?.filter(|record| record.name == name);
         Ok(record.map(|record| (dir, record)))
     }

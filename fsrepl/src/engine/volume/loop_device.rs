@@ -149,7 +149,7 @@ impl LoopDevice {
 
     /// Fails unless `dir` is in the file system on this device.
     pub fn ensure_holds(&self, dir: impl AsFd) -> io::Result<()> {
-        if rustix::fs::fstat(dir)?.st_dev != rustix::fs::fstat(self.file())?.st_rdev {
+        if rustix::fs::fstat(dir)?.st_dev != self.number {
             return Err(io::Error::other("another process has unmounted it"));
         }
         Ok(())
