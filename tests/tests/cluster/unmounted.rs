@@ -114,9 +114,10 @@ fn unmounted_directory_cannot_be_deleted() {
 fn unmount_by_the_stop_script_does_not_fail_a_swap() {
     run_scenario("c-unmount-stop", SCENARIO_TIMEOUT, |lab| {
         let options = lab.dir.join("options");
-        // The script runs for long enough that the engine notices the unmount before its stop.
+        // After `--force` alone, the script lets the engine notice the unmount before its stop.
         let cleanup = format!(
-            "umount $(cat {}) \"${{dir:?}}\" && rm -rf \"$dir\"; sleep 2",
+            "umount $(cat {0}) \"${{dir:?}}\" && rm -rf \"$dir\"
+             grep -qxe --force {0} && sleep 2",
             options.display()
         );
         let site = start_with_stop_script(lab, &cleanup);
