@@ -1,7 +1,9 @@
 //! Kills the processes of other users that obstruct the access to a replica (ADR 119).
 
 use super::{Sys, reopen_once, to_errno};
-use crate::limits::{EVICTION_INTERVAL, EVICTION_TIMEOUT, HOLDER_DESCRIPTORS};
+use crate::limits::{
+    EVICTION_INTERVAL, EVICTION_TIMEOUT, HOLDER_DESCRIPTORS, LEASE_HOLDER_SEARCHES,
+};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{Stat, fstat, stat};
 use rustix::io::Errno;
@@ -18,10 +20,15 @@ pub(crate) fn list_other_pids() -> impl Iterator<Item = u32> {
         .filter(|pid| *pid != std::process::id())
 }
 
+/// Returns true if `pid` is running with the real user ID `uid`.
+fn is_process_of_user(pid: u32, uid: u32) -> bool {
+    let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
+    String::from_utf8_lossy(&status).contains(&format!("\nUid:\t{uid}\t"))
+}
+
 /// Returns true if `pid` is running with the real user ID of root.
 pub(crate) fn is_root_process(pid: u32) -> bool {
-    let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
-    String::from_utf8_lossy(&status).contains("\nUid:\t0\t")
+    is_process_of_user(pid, 0)
 }
 
 /// Sends SIGKILL to `pid`. Returns false instead if it is a process of root.
@@ -51,22 +58,57 @@ pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd
         .name("lease".into())
         .spawn(open)
         .map_err(|err| to_errno(&err))?;
+    let mut searches = 0;
     loop {
         match opened.recv_timeout(EVICTION_INTERVAL) {
             Ok(result) => return result,
-            Err(_) if began.elapsed() > EVICTION_TIMEOUT => return Err(Errno::WOULDBLOCK),
-            Err(_) => {}
-        }
-        for pid in list_other_pids().filter(|pid| holds_lease(*pid, &leased)) {
-            if kill_unless_root(pid) {
-                tracing::warn!(
-                    pid,
-                    inode = leased.st_ino,
-                    "killed a process that kept a file lease"
-                );
+            // Slow searches must not use up the time before the owner's processes are killed.
+            Err(_) if began.elapsed() > EVICTION_TIMEOUT && searches > LEASE_HOLDER_SEARCHES => {
+                return Err(Errno::WOULDBLOCK);
             }
+            Err(_) => searches += 1,
+        }
+        let mut holders: Vec<u32> = list_other_pids()
+            .filter(|pid| holds_lease(*pid, &leased))
+            .collect();
+        if searches > LEASE_HOLDER_SEARCHES && !holders.iter().copied().any(is_root_process) {
+            holders.extend(list_suspects_of_hidden_lease(&leased));
+        }
+        for pid in holders.into_iter().filter(|pid| kill_unless_root(*pid)) {
+            tracing::warn!(
+                pid,
+                inode = leased.st_ino,
+                "killed a process whose user kept a file lease"
+            );
         }
     }
+}
+
+/// Returns the processes that may hold a lease to which no descriptor leads, for example because the
+/// file is only mapped, or is in an unread socket message. Only root and the file's owner can take a
+/// lease, so these are all processes of the owner, unless the kernel attributes it to root.
+fn list_suspects_of_hidden_lease(leased: &Stat) -> Vec<u32> {
+    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
+    // The NFS server holds its delegations without descriptors.
+    if leased.st_uid == 0 || list_lease_takers(&locks, leased.st_ino).any(is_root_process) {
+        return Vec::new();
+    }
+    list_other_pids()
+        .filter(|pid| is_process_of_user(*pid, leased.st_uid))
+        .collect()
+}
+
+/// Returns the processes that took the leases on `inode` that are being broken, according to the
+/// text of `/proc/locks`. The device is ignored, because Btrfs reports another one to stat(2).
+fn list_lease_takers(locks: &str, inode: u64) -> impl Iterator<Item = u32> {
+    locks.lines().filter_map(
+        move |line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            [_, _, "BREAKING", _, pid, file, ..] if file.ends_with(&format!(":{inode}")) => {
+                pid.parse().ok()
+            }
+            _ => None,
+        },
+    )
 }
 
 /// `/proc/locks` would name only the process that took the lease, and not those that inherited it.
@@ -83,4 +125,19 @@ fn holds_lease(pid: u32, leased: &Stat) -> bool {
             && stat(process.join("fd").join(entry.file_name()))
                 .is_ok_and(|file| file.st_dev == leased.st_dev)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_takers_of_breaking_leases_are_listed() {
+        let locks = "1: LEASE  BREAKING  UNLCK 17 fe:00:42 0 EOF\n\
+                     1: -> LEASE  BREAKER   WRITE 18 <none>:0 0 EOF\n\
+                     2: DELEG  BREAKING  UNLCK 19 fe:00:42 0 EOF\n\
+                     3: LEASE  BREAKING  UNLCK 20 fe:00:142 0 EOF\n\
+                     4: POSIX  ADVISORY  WRITE 21 fe:00:42 0 EOF\n";
+        assert_eq!(list_lease_takers(locks, 42).collect::<Vec<_>>(), [17, 19]);
+    }
 }

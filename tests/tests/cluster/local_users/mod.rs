@@ -4,7 +4,7 @@
 mod random;
 
 use crate::SCENARIO_TIMEOUT;
-use crate::backup::{run, wait_until};
+use crate::backup::{build_script, run, wait_until};
 use crate::volumes::{isolate_device_nodes, move_directory_into_volume};
 use std::fs;
 use std::sync::Arc;
@@ -72,28 +72,47 @@ fn metadata_directory_of_a_user_is_refused() {
     });
 }
 
-/// Regression test: writes and every resync failed with `EAGAIN`.
+/// Regression tests: writes and every resync failed with `EAGAIN`. A lease to which no descriptor led
+/// interrupted replication for 45 s.
 #[test]
 fn lease_on_the_secondary_does_not_interrupt_replication() {
+    const HIDDEN: [&str; 2] = [
+        "ctypes.CDLL(None).mmap(None, 1, 1, 1, 0, 0); os.close(0)",
+        "pair = socket.socketpair(); socket.send_fds(pair[0], [bytes(1)], [0]); os.close(0)",
+    ];
     run_scenario("c-user-lease", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab);
         site.perform_first_start();
         let [a, b] = &site.nodes;
-        // No lease is granted while the engine has the file open.
         run(
             b,
-            &format!(
-                "understudy stop ledger --node b
-             {AS_USER} /usr/bin/python3 -c 'import fcntl, os, signal, time
+            &format!("{AS_USER} sleep 600 &> /dev/null & echo $! > bystander"),
+        );
+        for (index, hide) in [""].into_iter().chain(HIDDEN).enumerate() {
+            // No lease is granted while the engine has the file open.
+            run(
+                b,
+                &format!(
+                    "understudy stop ledger --node b
+                     {AS_USER} /usr/bin/python3 -c 'import ctypes, fcntl, os, signal, socket, time
 signal.signal(signal.SIGIO, signal.SIG_IGN)
 fcntl.fcntl(0, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-os.fork() or time.sleep(600)' < $DATA/user/text &> /dev/null
-             understudy start ledger --node b"
-            ),
-        );
-        site.wait_in_sync_with_primary(0);
-        run(a, "echo new > $DATA/user/text; understudy sync ledger");
-        run(b, "timeout 5 grep new $DATA/user/text");
+{hide}
+os.fork() or time.sleep(600)' < $DATA/user/file{index} &> /dev/null
+                     understudy start ledger --node b"
+                ),
+            );
+            site.wait_in_sync_with_primary(0);
+            run(
+                a,
+                &format!("echo new > $DATA/user/file{index}; understudy sync ledger"),
+            );
+            run(b, &format!("timeout 5 grep new $DATA/user/file{index}"));
+            let is_alive = b
+                .host
+                .try_run(build_script(b, "[ -e /proc/$(cat bystander)/cwd ]"));
+            assert_eq!(is_alive.status.success(), hide.is_empty());
+        }
     });
 }
 
