@@ -10,9 +10,10 @@ use crate::replica::Replica;
 use crate::{engine, node, output, render};
 use cluster::api::status::ModuleStatus;
 use cluster::module::unit_guard::DropIns;
+use cluster_config::{load_cluster, load_module};
 use fsrepl::engine::control::conflict_commands;
 use fsrepl::engine::control::estimate::Estimate;
-use fsrepl::engine::mount::has_engine_mount;
+use fsrepl::engine::mount::{has_engine_mount, remove_stale_mounts};
 use fsrepl::engine::offline::ReleasableDirectory;
 use fsrepl::engine::options::EngineResult;
 use fsrepl::engine::records::registry::{Registry, ReplicaRecord};
@@ -235,6 +236,7 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
         .collect::<Result<Vec<_>, _>>()?;
     for (record, offline) in records.iter().zip(opened) {
         let is_outdated = data_state(&offline) == Some(DataState::Outdated);
+        uncover_mount_points(&record.name, global)?;
         offline.convert_to_ordinary_directory(&global.state)?;
         let message = if is_outdated {
             "is a plain directory again; its data is older than the other node's"
@@ -256,6 +258,18 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
             "remove /etc/systemd/system/*.d/understudy-guard-MODULE.conf manually",
         )
     })
+}
+
+/// Removes the write protection from the mount points of the volumes of module `name`. If the module
+/// is no longer configured, the daemon has done that.
+fn uncover_mount_points(name: &str, global: &Global) -> EngineResult {
+    let module = load_cluster(&global.config)
+        .and_then(|cluster| load_module(&global.config, name, &cluster));
+    let directories = module.map_or(Vec::new(), |module| module.directory_options());
+    directories
+        .iter()
+        .filter_map(|directory| directory.volume_mount_point())
+        .try_for_each(|path| remove_stale_mounts(path).map(drop))
 }
 
 /// Fails if a selected module or engine is running on this node. Otherwise returns the name of a
@@ -386,7 +400,8 @@ fn refuse_unaccepted_losses(
     }
     if !args.accept.contains(&ReleaseLoss::Kept) && conflict_commands::has_conflict_copy(dir)? {
         return refuse(
-            "it holds conflict copies that would be lost; `understudy kept` lists and exports them",
+            "it holds conflict copies that would be lost; `understudy kept` lists and exports \
+             them, except those that were set aside in .understudy/kept.*",
             "kept",
         );
     }

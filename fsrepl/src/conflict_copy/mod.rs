@@ -58,6 +58,8 @@ use std::time::SystemTime;
 use uuid::Uuid;
 
 const COPIES_DIR: &CStr = c"kept";
+/// Begins the name under which an untrusted metadata directory is stored in its successor.
+pub(crate) const SET_ASIDE_PREFIX: &str = "kept.";
 const MANIFEST: &CStr = c"manifest.json";
 const TREE: &CStr = c"tree";
 const SCHEMA: u64 = 1;

@@ -10,6 +10,7 @@ use super::options::DirectoryOptions;
 use super::out_of_band::ctime_scan::{ctime, period_from_unix_epoch_to_now};
 use super::out_of_band::markers::{Marker, Span};
 use super::records::registry::Registry;
+use crate::conflict_copy::SET_ASIDE_PREFIX;
 use crate::durable;
 use crate::id::Timestamp;
 use crate::identity::{self, META_DIR, create_meta_dir, open_meta_dir};
@@ -322,7 +323,7 @@ fn reset_meta_dir(root: &File, path: &Path) -> io::Result<OwnedFd> {
         }
         return Ok(meta_dir);
     }
-    let aside = format!("{CONFLICT_COPIES}.{}", Uuid::new_v4().simple());
+    let aside = format!("{SET_ASIDE_PREFIX}{}", Uuid::new_v4().simple());
     match renameat(root, META_DIR, root, &aside) {
         Err(Errno::NOENT) => return create_meta_dir(root),
         renamed => renamed?,

@@ -69,6 +69,10 @@ fn release_command_removes_replication_metadata_and_keeps_files() {
             pair.a.path_from_test_process(&pair.dir_a),
             pair.b.path_from_test_process(&pair.dir_b),
         );
+        // Regression test: conflict copies that were set aside after `chown -R` were deleted.
+        fs::create_dir(b.join(".understudy/kept.0123")).expect("mkdir");
+        assert_refused(&run_release_command(&pair.b, &[]), "--accept kept");
+        fs::remove_dir(b.join(".understudy/kept.0123")).expect("rmdir");
         let kept = b.join(".understudy/kept/old");
         fs::create_dir_all(&kept).expect("mkdir");
         fs::write(kept.join("manifest.json"), "{}").expect("write");

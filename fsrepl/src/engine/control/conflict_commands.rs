@@ -6,7 +6,7 @@ use super::api::{
     MergeResponses, PendingCopy, RemoveResponse, Request, SCHEMA, encode_response,
 };
 use crate::apply::META_DIR;
-use crate::conflict_copy::{self, ExportTarget, Manifest, MoveStage, copy};
+use crate::conflict_copy::{self, ExportTarget, Manifest, MoveStage, SET_ASIDE_PREFIX, copy};
 use crate::engine::options::DirectoryOptions;
 use crate::engine::records::consistency;
 use crate::free_space::measure_free_bytes;
@@ -21,6 +21,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::ffi::CString;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -290,7 +291,8 @@ pub(crate) fn measure_data_at_risk(dir: &Path) -> Option<DataAtRisk> {
     })
 }
 
-/// Returns true if a directory on which no engine is running holds a conflict copy.
+/// Returns true if a directory on which no engine is running holds a conflict copy, or metadata that
+/// was set aside and may contain one.
 ///
 /// # Errors
 /// The conflict copies cannot be listed. Unlike [`list_copies_offline`], this does not report that
@@ -300,7 +302,9 @@ pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
         return Ok(false);
     };
     let copies = conflict_copy::list_copies(&meta_dir).map_err(|err| access_failure(&err))?;
-    Ok(!copies.is_empty())
+    let names = copy::list_names(meta_dir.as_fd()).map_err(|err| access_failure(&err.into()))?;
+    let is_set_aside = |name: &CString| name.as_bytes().starts_with(SET_ASIDE_PREFIX.as_bytes());
+    Ok(!copies.is_empty() || names.iter().any(is_set_aside))
 }
 
 /// Runs `operation` on directories on which no engine is running. `meta_dirs` has an entry for each.

@@ -76,6 +76,23 @@ fn directory_moves_into_a_volume_that_keeps_unflushed_writes_at_a_swap() {
     });
 }
 
+/// Regression test: the mount point stayed read-only.
+#[test]
+fn release_makes_the_mount_point_writable() {
+    run_scenario("v-release", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab, Setup::DEFAULT);
+        move_directory_into_volume(&site, "--size 32MiB");
+        site.stop_module_on_both_nodes();
+        for node in &mut site.nodes {
+            node.stop_daemon();
+            let file = node.mounted_dir().join("file");
+            fs::write(&file, "").unwrap_err();
+            run(node, "release");
+            fs::write(&file, "").unwrap();
+        }
+    });
+}
+
 #[test]
 fn thin_volume_of_a_new_module_grows_online_and_frees_space() {
     run_scenario("v-grow", SCENARIO_TIMEOUT, |lab| {
