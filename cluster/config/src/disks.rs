@@ -2,7 +2,7 @@
 
 use super::check::{ConfigFinding, Severity};
 use super::{Module, NodeConfig};
-use fsrepl::engine::mount::{has_engine_mount, mountinfo};
+use fsrepl::engine::mount::{has_engine_mount, mountinfo, scratch};
 use fsrepl::engine::offline::OfflineReplica;
 use fsrepl_types::report::FailureKind;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,11 @@ pub fn check_disks(modules: &[Module], node: &NodeConfig, state: &Path) -> Vec<C
             });
         };
         let directories = module.directory_options();
-        let mut failures = OfflineReplica::probe(&directories, state);
+        let paths: Vec<_> = directories.iter().map(|dir| dir.path.clone()).collect();
+        // Only root can look below a scratch layer.
+        let mut failures =
+            scratch::run_below(&paths, || OfflineReplica::probe(&directories, state))
+                .unwrap_or_default();
         // An engine that has started meanwhile hides the metadata.
         if directories
             .iter()

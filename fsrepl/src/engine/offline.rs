@@ -90,12 +90,11 @@ impl OfflineReplica {
 
     /// Returns the reasons why [`OfflineReplica::open`] is likely to fail or to find directories
     /// unavailable, with at most one for each directory. This changes no mount, so it can be polled.
+    /// Call it through [`mount::scratch::run_below`].
     pub fn probe(directories: &[DirectoryOptions], state: &Path) -> Vec<Failure> {
-        // The mount of a dead engine or a scratch layer hides the directory.
-        let is_hidden = |directory: &DirectoryOptions| {
-            fuse_device_mounted_on(&directory.path).is_some()
-                || mount::scratch::is_mounted(&directory.path)
-        };
+        // The mount of a dead engine hides the directory, and only `open` removes it.
+        let is_hidden =
+            |directory: &DirectoryOptions| fuse_device_mounted_on(&directory.path).is_some();
         if directories.iter().any(is_hidden) {
             return Vec::new();
         }
