@@ -247,15 +247,15 @@ fn evict_unprivileged_users(dir: &Path, report: &Reporter) -> Vec<holders::Holde
             find_writable_users(dir, Some(began + HOLDER_SEARCH_TIMEOUT))
                 .into_iter()
                 .partition(|user| sys::kill_unless_root(user.pid));
-        if killed.is_empty() || began.elapsed() > EVICTION_TIMEOUT {
-            return spared;
-        }
-        if !std::mem::replace(&mut is_reported, true) {
+        if !killed.is_empty() && !std::mem::replace(&mut is_reported, true) {
             report(EngineEvent::Notice(format!(
                 "killed processes that could modify {} without replication: {}",
                 dir.display(),
                 holders::describe_processes(&killed)
             )));
+        }
+        if killed.is_empty() || began.elapsed() > EVICTION_TIMEOUT {
+            return spared;
         }
         std::thread::sleep(EVICTION_INTERVAL);
     }
