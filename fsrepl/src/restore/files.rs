@@ -101,8 +101,9 @@ pub(super) struct Mover<'a> {
 impl Mover<'_> {
     /// Moves the entries of the directory whose path in the application's tree is `path`.
     pub fn move_entries(&self, from: &File, to: &File, path: &Path) -> io::Result<()> {
-        let names: Vec<_> = (fs::read_dir(fd_path(from))?.map(|entry| Ok(entry?.file_name())))
-            .collect::<io::Result<_>>()?;
+        let names: Vec<_> = fs::read_dir(fd_path(from))
+            .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect())
+            .map_err(add_path_to_error("list", &Path::new(".").join(path)))?;
         for name in &names {
             let path = path.join(name);
             if !RESERVED_NAMES
@@ -122,38 +123,53 @@ impl Mover<'_> {
         to: (&File, &OsStr),
         path: &Path,
     ) -> io::Result<()> {
+        let failed = || add_path_to_error("move", path);
         let (source, destination) = (fd_path(from.0).join(from.1), fd_path(to.0).join(to.1));
         let metadata = match fs::symlink_metadata(&source) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
             _ if self.exclude.matches_path(path) => return Ok(()),
-            metadata => metadata?,
+            metadata => metadata.map_err(failed())?,
         };
         if !metadata.is_dir() || !self.exclude.may_exclude_below(path) {
-            return fs::rename(source, destination).map_err(add_path_to_error("move", path));
+            return fs::rename(source, destination).map_err(failed());
         }
         ensure_within_depth_limit(path)?;
+        let (from, to) = self.prepare_merge(from, to, path).map_err(failed())?;
+        self.move_entries(&from, &to, path)?;
+        if !self.copies_attributes {
+            return Ok(());
+        }
+        // Both keep the time from before the move, so that a repetition finds it again.
+        let times = FileTimes::new().set_modified(metadata.modified()?);
+        from.set_times(times)
+            .and_then(|()| to.set_times(times))
+            .map_err(failed())
+    }
+
+    /// Opens a directory that stays in place and its counterpart, which is created if necessary.
+    fn prepare_merge(
+        &self,
+        from: (&File, &OsStr),
+        to: (&File, &OsStr),
+        path: &Path,
+    ) -> io::Result<(File, File)> {
         match mkdirat(to.0, to.1, Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(err) => return Err(err.into()),
         }
         let (from, to) = (
             open_subdirectory(from.0, from.1)?,
-            open_subdirectory(to.0, to.1).map_err(add_path_to_error("move", path))?,
+            open_subdirectory(to.0, to.1)?,
         );
-        if !self.copies_attributes {
-            return self.move_entries(&from, &to, path);
-        }
         // The attributes come first, so that a repetition finds either them or no moved file.
-        let attributes = Attributes::read(from.as_fd())?;
-        if !attributes.has_same_access(&Attributes::read(to.as_fd())?) {
-            self.ensure_vacated(&to, path)
-                .map_err(add_path_to_error("move", path))?;
+        if self.copies_attributes {
+            let attributes = Attributes::read(from.as_fd())?;
+            if !attributes.has_same_access(&Attributes::read(to.as_fd())?) {
+                self.ensure_vacated(&to, path)?;
+            }
+            attributes.apply_to(to.as_fd())?;
         }
-        attributes.apply_to(to.as_fd())?;
-        self.move_entries(&from, &to, path)?;
-        // Both keep the time from before the move, so that a repetition finds it again.
-        let times = FileTimes::new().set_modified(metadata.modified()?);
-        from.set_times(times).and_then(|()| to.set_times(times))
+        Ok((from, to))
     }
 
     /// Fails if `dir` holds files that are not excluded. A user may have renamed another user's

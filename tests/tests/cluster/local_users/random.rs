@@ -117,7 +117,16 @@ fn perform(site: &mut Site, operation: Operation, rng: &mut Rng) -> bool {
              chmod 755 private/new; mv backup private/old; mv private/new backup",
         )),
         Operation::Restore => {
-            is_done = succeeds("understudy restore ledger --from backup --path $DATA/user --yes");
+            const RESTORE: &str = "understudy restore ledger --from backup --path $DATA/user --yes";
+            let output = node.host.try_run(build_script(node, RESTORE));
+            let error = String::from_utf8_lossy(&output.stderr);
+            is_done = output.status.success();
+            // The error must name the user's file or the work area that the user has tampered with.
+            let is_caused_by_user = matches!(output.status.code(), Some(1 | 3))
+                && ["user", ".understudy-restore"]
+                    .iter()
+                    .any(|name| error.contains(name));
+            assert!(is_done || is_caused_by_user, "{error}");
         }
         Operation::Swap => {
             node.run_cli(["swap", MODULE]);
