@@ -6,6 +6,7 @@
 //! - `farm-server`: the application of a farm (see `farm_faults`)
 //! - `write DIR CELL`: writes one cell of the durability matrix (see `durability`)
 //! - `machine`: the init process of a virtual machine (see `machines`)
+//! - `slow-disk BYTES`: the server of a simulated disk (see `slow_disk`)
 
 /// Runs the mode that `args` selects. Returns false if the arguments are invalid.
 pub fn run_helper_subcommand(args: &[&str]) -> bool {
@@ -26,6 +27,10 @@ pub fn run_helper_subcommand(args: &[&str]) -> bool {
             crate::durability::submit::serve_writes(dir.as_ref(), cell).expect("write")
         }
         ["machine"] => crate::machines::guest_agent::serve_commands(),
+        ["slow-disk", bytes] => {
+            let bytes = bytes.parse().expect("parse the size");
+            crate::slow_disk::serve_disk(bytes).expect("serve the disk")
+        }
         _ => return false,
     }
     true

@@ -35,6 +35,7 @@ pub mod mysql;
 pub mod pair;
 pub mod rng;
 pub mod sim;
+pub mod slow_disk;
 pub mod sql;
 pub mod storm;
 pub mod survivors;

@@ -4,14 +4,17 @@
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
 use rustix::process::Signal;
+use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tests::engine::poll_until_some;
 use tests::hosts::{Host, find_only_child_pid, send_signal};
 use tests::lab::run_scenario;
 use tests::machines::{Kernel, run_volume_scenario_in_guest};
+use tests::slow_disk::{Profile, SlowDisk};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -111,7 +114,7 @@ fn hosts_have_private_names_mounts_and_processes() {
             Path::new("x"),
             &a.dir,
         ]);
-        std::fs::write(a.path_from_test_process(&a.dir).join("here"), "").unwrap();
+        fs::write(a.path_from_test_process(&a.dir).join("here"), "").unwrap();
         assert!(
             !a.dir.join("here").exists() && !b.path_from_test_process(&a.dir).join("here").exists()
         );
@@ -155,8 +158,7 @@ fn host_exits_when_test_is_killed() {
         .unwrap();
     let mut line = [0; 3];
     std::io::Read::read_exact(test.stdout.as_mut().unwrap(), &mut line).unwrap();
-    let children =
-        std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", test.id())).unwrap();
+    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", test.id())).unwrap();
     let children: Vec<i32> = children
         .split_whitespace()
         .map(|pid| pid.parse().unwrap())
@@ -173,9 +175,73 @@ fn size_limited_test_disks_run_out_of_space() {
         for kind in ["ext4", "xfs"] {
             let disk = a.create_small_disk(kind, kind, if kind == "xfs" { 320 } else { 16 });
             let file = a.path_from_test_process(&disk).join("big");
-            let error = std::fs::write(file, vec![1; 400 << 20]).unwrap_err();
+            let error = fs::write(file, vec![1; 400 << 20]).unwrap_err();
             assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
         }
+    });
+}
+
+#[test]
+fn slow_disk_keeps_data_and_delays_requests() {
+    run_scenario("slow-disk", LIMIT, |_| {
+        /// A buffer that is aligned for direct I/O.
+        #[repr(align(4096))]
+        struct Pages([u8; 8192]);
+
+        let mut disk = SlowDisk::create(200).unwrap();
+        let mut options = File::options();
+        options.read(true).write(true).custom_flags(libc::O_DIRECT);
+        let device = options.open(disk.device_path()).unwrap();
+        disk.set_profile(Some(Profile::HDD)).unwrap();
+        let (before, start) = (disk.read_counters().unwrap(), Instant::now());
+
+        // Uniform and mixed data replace each other, in whole pages and across their boundary.
+        let base = 199 << 30;
+        let (mut expected, mut found) = (Pages([0; 8192]), Pages([0; 8192]));
+        let writes = [
+            (512..1024, 7, 0),
+            (0..8192, 9, 0),
+            (3584..4608, 1, 3),
+            (0..4096, 0, 0),
+        ];
+        for (range, first, step) in writes {
+            for (index, byte) in expected.0[range.clone()].iter_mut().enumerate() {
+                *byte = (first + index * step) as u8;
+            }
+            let offset = base + range.start as u64;
+            device.write_all_at(&expected.0[range], offset).unwrap();
+            device.read_exact_at(&mut found.0, base).unwrap();
+            assert_eq!(found.0, expected.0);
+        }
+        device.sync_data().unwrap();
+
+        assert!(start.elapsed() >= 8 * Profile::HDD.latency);
+        let counters = disk.read_counters().unwrap().since(before);
+        assert_eq!(counters.bytes_written, 512 + 8192 + 1024 + 4096);
+        // udev may read the device too.
+        assert!(counters.reads >= 4 && counters.flushes >= 1, "{counters:?}");
+    });
+}
+
+#[test]
+fn slow_disk_with_dirty_data_is_released_after_its_server_is_killed() {
+    run_scenario("slow-disk-killed", LIMIT, |lab| {
+        let mut a = lab.start_host("a");
+        let mut disk = SlowDisk::create_with_ext4(1).unwrap();
+        a.run([Path::new("mount"), disk.device_path(), &a.dir]);
+        disk.set_profile(Some(Profile::HDD)).unwrap();
+        let file = a.path_from_test_process(&a.dir).join("dirty");
+        fs::write(file, vec![1; 8 << 20]).unwrap();
+
+        // The sequence number changes when the device is detached.
+        let name = disk.device_path().file_name().unwrap();
+        let sequence = Path::new("/sys/block").join(name).join("diskseq");
+        let attached = fs::read(&sequence).ok();
+        send_signal(disk.server_pid().cast_signed(), Signal::KILL);
+        a.power_off();
+        drop(disk);
+        let is_detached = || (fs::read(&sequence).ok() != attached).then_some(());
+        assert!(poll_until_some(LIMIT, is_detached).is_some());
     });
 }
 

@@ -1,0 +1,155 @@
+//! A simulated block device with latency, a bandwidth limit and a queue depth.
+//!
+//! It is a loop device over a FUSE file, which a helper process serves from memory. A completed
+//! write is durable and a flush is free, as on a cloud disk or an SSD with power-loss protection.
+//!
+//! Nothing outlives the owner, however it exits: the helper exits when its control socket closes,
+//! the FUSE mount is in no mount table, and the loop device is detached at its last close. Mount the
+//! device only in a private mount namespace, such as that of a host.
+
+mod content;
+mod loop_device;
+mod profile;
+mod server;
+
+pub use profile::Profile;
+pub use server::{Counters, serve_disk};
+
+use loop_device::LoopDevice;
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag,
+    fsconfig_set_string, fsmount, fsopen,
+};
+use server::Control;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::Shutdown;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command};
+
+/// A simulated disk. Dropping it discards the content and fails all further requests.
+#[derive(Debug)]
+pub struct SlowDisk {
+    // Declared first, because its last close may write to the server.
+    device: LoopDevice,
+    server: ServerProcess,
+    earlier_flushes: u64,
+}
+
+impl SlowDisk {
+    /// Creates a disk of `gib` GiB of zeros. It has no latency until [`SlowDisk::set_profile`].
+    pub fn create(gib: u64) -> io::Result<SlowDisk> {
+        let connection = File::options().read(true).write(true).open("/dev/fuse")?;
+        let mount = mount_detached(&connection)?;
+        let server = ServerProcess::start(connection, gib << 30)?;
+        let image_path = format!("/proc/self/fd/{}", mount.as_raw_fd());
+        let image = File::options().read(true).write(true).open(image_path)?;
+        let device = LoopDevice::attach(&image)?;
+        if !device.uses_direct_io()? {
+            return Err(io::Error::other("the loop device does not use direct I/O"));
+        }
+        Ok(SlowDisk {
+            earlier_flushes: device.count_flushes()?,
+            device,
+            server,
+        })
+    }
+
+    /// Like [`SlowDisk::create`], with an empty ext4 that needs no background initialisation.
+    /// Requires e2fsprogs 1.47.
+    pub fn create_with_ext4(gib: u64) -> io::Result<SlowDisk> {
+        let disk = SlowDisk::create(gib)?;
+        let mut mkfs = Command::new("mkfs.ext4");
+        mkfs.args([
+            "-q",
+            "-b",
+            "4096",
+            "-E",
+            "nodiscard,assume_storage_prezeroed=1",
+        ]);
+        testbed::run_checked(mkfs.arg(disk.device_path()), "")?;
+        Ok(disk)
+    }
+
+    /// Returns the path of the block device.
+    pub fn device_path(&self) -> &Path {
+        self.device.path()
+    }
+
+    /// Returns the PID of the helper process.
+    pub fn server_pid(&self) -> u32 {
+        self.server.child.id()
+    }
+
+    /// Sets the speed for later requests. With `None`, they complete as fast as possible.
+    pub fn set_profile(&mut self, profile: Option<Profile>) -> io::Result<()> {
+        self.server.send(&Control::SetProfile(profile)).map(drop)
+    }
+
+    pub fn read_counters(&mut self) -> io::Result<Counters> {
+        Ok(Counters {
+            flushes: self.device.count_flushes()? - self.earlier_flushes,
+            ..self.server.send(&Control::ReadCounters)?
+        })
+    }
+}
+
+/// Mounts the FUSE `connection` without a mount point. Its root is a regular file.
+fn mount_detached(connection: &File) -> io::Result<OwnedFd> {
+    let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    for (key, value) in [
+        ("fd", connection.as_raw_fd().to_string().as_str()),
+        ("rootmode", "100000"),
+        ("user_id", "0"),
+        ("group_id", "0"),
+    ] {
+        fsconfig_set_string(&context, key, value)?;
+    }
+    fsconfig_set_flag(&context, "allow_other")?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?)
+}
+
+/// The helper process that runs [`serve_disk`].
+#[derive(Debug)]
+struct ServerProcess {
+    child: Child,
+    control: UnixStream,
+}
+
+impl ServerProcess {
+    /// Starts the server, which becomes the only holder of `connection`. A second descriptor would
+    /// keep requests waiting after the server's exit.
+    fn start(connection: File, bytes: u64) -> io::Result<ServerProcess> {
+        let (control, server_end) = UnixStream::pair()?;
+        let child = Command::new(crate::lab::helper_binary())
+            .args(["slow-disk", &bytes.to_string()])
+            .stdin(OwnedFd::from(server_end))
+            .stdout(connection)
+            .process_group(0) // Ctrl-C and Ctrl-Z must not stop the disk before its users.
+            .spawn()?;
+        Ok(ServerProcess { child, control })
+    }
+
+    fn send(&mut self, message: &Control) -> io::Result<Counters> {
+        writeln!(self.control, "{}", serde_json::to_string(message)?)?;
+        let mut line = String::new();
+        BufReader::new(&self.control).read_line(&mut line)?;
+        Ok(serde_json::from_str(&line)?)
+    }
+}
+
+impl Drop for ServerProcess {
+    fn drop(&mut self) {
+        // It is not an error if the server has already exited.
+        let _ = self.control.shutdown(Shutdown::Both);
+        let _ = self.child.wait();
+    }
+}
