@@ -2,6 +2,7 @@
 //! see README.md.
 
 mod charts;
+mod disks;
 mod echo;
 mod hosts;
 mod loads;
@@ -40,7 +41,7 @@ fn dispatch_subcommand() -> Result<u8> {
         Some(echo::ECHO) => echo::run_echo_server(&args[2..]).map(|()| 0),
         // Subcommands for the simulated hosts of cluster benchmarks, implemented by the `tests`
         // library.
-        Some("init" | "till" | "machine") => {
+        Some("init" | "till" | "machine" | "slow-disk") => {
             tests::hand::run_helper_subcommand(
                 &args[1..].iter().map(String::as_str).collect::<Vec<_>>(),
             );
@@ -149,12 +150,15 @@ fn run_selected_benchmarks(machine: &report::Machine, settings: &RunSettings) ->
 /// Returns the benchmarks selected by `names`, in the order in which `all_benchmarks` lists them.
 fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load>)>> {
     let loads = loads::all_benchmarks();
+    let selects = |name: &str, candidate: &str| {
+        name == candidate || name == "all" || (name == "disk" && candidate.starts_with("disk-"))
+    };
     for name in names {
-        if name != "all" && !loads.iter().any(|(candidate, _)| candidate == name) {
+        if !loads.iter().any(|(candidate, _)| selects(name, candidate)) {
             bail!("unknown benchmark `{name}`; `list` shows the available ones");
         }
     }
-    let is_selected = |candidate: &str| names.iter().any(|name| name == candidate || name == "all");
+    let is_selected = |candidate: &str| names.iter().any(|name| selects(name, candidate));
     Ok(loads
         .into_iter()
         .filter(|(candidate, _)| is_selected(candidate))

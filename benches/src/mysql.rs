@@ -14,20 +14,18 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const PORT: u16 = 3306;
-const CLIENTS: u64 = 4;
 /// Limit for a server's start, for a replica to connect or catch up, and for background flushing.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Options of every server, including the replica. The servers run as root because the installation
 /// may be below a directory that other users cannot traverse.
-const OPTIONS: [&str; 11] = [
+const OPTIONS: [&str; 10] = [
     "--no-defaults",
     "--user=root",
     "--innodb-flush-log-at-trx-commit=1",
     "--innodb-doublewrite=ON",
     "--sync-binlog=1",
     "--binlog-format=ROW",
-    "--innodb-buffer-pool-size=256M",
     "--innodb-redo-log-capacity=128M",
     "--performance-schema=OFF",
     "--skip-name-resolve",
@@ -49,6 +47,28 @@ const REPLICA_OPTIONS: [&str; 5] = [
     "--rpl-semi-sync-replica-enabled=ON",
 ];
 
+/// The size of a database and of the load on it. All configurations of a benchmark use the same.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    pub clients: u64,
+    /// The number of rows in each of the four tables.
+    pub rows_per_table: u64,
+    /// The value of `innodb_buffer_pool_size`.
+    pub buffer_pool: &'static str,
+    /// The distribution of the accessed rows; `None` for sysbench's default.
+    pub distribution: Option<&'static str>,
+}
+
+impl Setup {
+    /// Tables that fit in the buffer pool.
+    const DEFAULT: Setup = Setup {
+        clients: 4,
+        rows_per_table: 10_000,
+        buffer_pool: "256M",
+        distribution: None,
+    };
+}
+
 /// The running database of one benchmark configuration.
 pub struct Database {
     /// The semisynchronous replica. It is declared first, so that it is dropped and stopped before
@@ -61,9 +81,14 @@ impl Database {
     /// Starts a server in the directory of the given benchmark configuration, on a copy of the
     /// template data directory that holds sysbench's tables.
     pub fn start(rig: &Rig, config: BenchConfig) -> Result<Database> {
+        Database::start_with(rig, config, Setup::DEFAULT)
+    }
+
+    /// Like [`Database::start`], with the given size and load.
+    pub fn start_with(rig: &Rig, config: BenchConfig, setup: Setup) -> Result<Database> {
         let seed = rig.path_in_benchmark_dir("mysql-seed");
         if !seed.exists() {
-            create_template_data_dir(rig, &seed)?;
+            create_template_data_dir(rig, &seed, setup)?;
         }
         let start_copy = |host: &Host, name: &str, parent: PathBuf, options: &[&str]| {
             let data = parent.join("mysql");
@@ -72,7 +97,7 @@ impl Database {
                     .args(["--archive", "--sparse=never", "--reflink=never"])
                     .args([&seed, &data]),
             )?;
-            Instance::start(rig, host, name, &data, options)
+            Instance::start(rig, host, name, &data, setup, options)
         };
         let (a, b) = (&rig.hosts().a, &rig.hosts().b);
         if config != BenchConfig::Peer {
@@ -123,6 +148,13 @@ impl Database {
     /// # Errors
     /// If a server has exited, or if any commit did not wait for the replica.
     pub fn measure_tps(&mut self, seconds: u64) -> Result<f64> {
+        let tps = self.run_sysbench(seconds)?;
+        self.wait_until_idle()?;
+        Ok(tps)
+    }
+
+    /// Like [`Database::measure_tps`], but returns as soon as the load has ended.
+    pub fn run_sysbench(&self, seconds: u64) -> Result<f64> {
         let acks_before = self.count_semisync_acks()?;
         let output = run_and_capture_stdout(
             self.source
@@ -135,17 +167,22 @@ impl Database {
             // One acknowledgement covers a commit group, which has at most one commit per client.
             let acks = after - before;
             ensure!(
-                acks * CLIENTS >= transactions,
+                acks * self.source.setup.clients >= transactions,
                 "the replica acknowledged only {acks} commit groups for {transactions} \
                  transactions"
             );
         }
+        Ok(tps)
+    }
+
+    /// Waits until the servers have finished their background work. Fails if one has exited.
+    pub fn wait_until_idle(&mut self) -> Result<()> {
         self.wait_for_replica()?;
         self.flush_dirty_pages()?;
         for instance in self.replica.iter_mut().chain([&mut self.source]) {
             instance.server.ensure_running()?;
         }
-        Ok(tps)
+        Ok(())
     }
 
     fn instances(&self) -> impl Iterator<Item = &Instance> {
@@ -224,6 +261,7 @@ impl Database {
 struct Instance {
     server: Server,
     socket: PathBuf,
+    setup: Setup,
 }
 
 impl Instance {
@@ -232,6 +270,7 @@ impl Instance {
         host: &Host,
         name: &str,
         data: &Path,
+        setup: Setup,
         extra_options: &[&str],
     ) -> Result<Instance> {
         let name = format!("mysqld-{name}");
@@ -239,6 +278,7 @@ impl Instance {
         let mut command = mysqld_command(data)?;
         command
             .arg(format!("--socket={}", socket.display()))
+            .arg(format!("--innodb-buffer-pool-size={}", setup.buffer_pool))
             .args(extra_options);
         let log = rig.log_path(&name);
         let server =
@@ -246,7 +286,11 @@ impl Instance {
         server.wait_for_line("`ready for connections`", TIMEOUT, |line| {
             line.contains("mysqld: ready for connections")
         })?;
-        Ok(Instance { server, socket })
+        Ok(Instance {
+            server,
+            socket,
+            setup,
+        })
     }
 
     fn run_sql(&self, statements: &str) -> Result<String> {
@@ -274,20 +318,28 @@ impl Instance {
         let mut command = Command::new("sysbench");
         command
             .args(["oltp_write_only", "--db-driver=mysql", "--mysql-user=root"])
-            .args(["--tables=4", "--table-size=10000"])
-            .arg(format!("--threads={CLIENTS}"))
+            .args([
+                "--tables=4",
+                &format!("--table-size={}", self.setup.rows_per_table),
+            ])
+            .args(
+                self.setup
+                    .distribution
+                    .map(|name| format!("--rand-type={name}")),
+            )
+            .arg(format!("--threads={}", self.setup.clients))
             .arg(format!("--mysql-socket={}", self.socket.display()));
         command
     }
 }
 
 /// Creates the data directory that every server starts from, with sysbench's tables loaded.
-fn create_template_data_dir(rig: &Rig, data: &Path) -> Result<()> {
+fn create_template_data_dir(rig: &Rig, data: &Path, setup: Setup) -> Result<()> {
     run_and_capture_stdout(
         mysqld_command(data)?.args(["--initialize-insecure", "--skip-log-bin"]),
     )?;
     let options = ["--skip-log-bin", NO_NETWORK];
-    let instance = Instance::start(rig, &rig.hosts().a, "seed", data, &options)?;
+    let instance = Instance::start(rig, &rig.hosts().a, "seed", data, setup, &options)?;
     instance.run_sql(
         "CREATE DATABASE sbtest; CREATE USER replica; GRANT REPLICATION SLAVE ON *.* TO replica;",
     )?;

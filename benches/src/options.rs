@@ -3,6 +3,8 @@
 use clap::{Parser, ValueEnum};
 use serde::Serialize;
 use std::path::PathBuf;
+use std::time::Duration;
+use tests::slow_disk::Profile;
 
 /// The CPU setting during a measurement. Results for the same code differ by a factor of five
 /// between these settings.
@@ -112,13 +114,24 @@ pub enum FailureCase {
     CheckFails,
 }
 
+/// The name of a [`Profile`] of the simulated disks.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum DiskKind {
+    /// 2 ms, 250 MB/s, queue depth 32.
+    Cloud,
+    /// 0.2 ms, 500 MB/s, queue depth 32.
+    Ssd,
+    /// 8 ms, 150 MB/s, queue depth 2.
+    Hdd,
+}
+
 /// Benchmark understudy against a plain directory, a computed lower bound and comparable products,
 /// in one interleaved run.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "benches")]
 pub struct Options {
-    /// Benchmarks to run; `all` runs every one, and `list` prints their names. `charts` draws the
-    /// manual's charts from the files in benches/results.
+    /// Benchmarks to run; `all` runs every one, `disk` those with simulated disks, and `list`
+    /// prints their names. `charts` draws the manual's charts from benches/results.
     #[arg(required = true)]
     pub names: Vec<String>,
     /// Number of rounds. Each round measures every configuration once, in rotating order. Default:
@@ -144,6 +157,15 @@ pub struct Options {
     /// Measure only these cases of the `partial-failures` benchmark.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub cases: Vec<FailureCase>,
+    /// The simulated disks of the `disk-*` benchmarks (default: cloud).
+    #[arg(long, value_enum)]
+    pub disk: Option<DiskKind>,
+    /// Replace the latency of the simulated disks, for example with `8ms`.
+    #[arg(long, value_parser = humantime::parse_duration)]
+    pub disk_latency: Option<Duration>,
+    /// Add a network round trip to the `disk-*` benchmarks, for example `1ms`.
+    #[arg(long, value_parser = humantime::parse_duration)]
+    pub round_trip: Option<Duration>,
     /// Directory on the disk to measure. Its content is removed at the end. Default: `bench-data`
     /// in the target directory.
     #[arg(long)]
@@ -158,6 +180,19 @@ pub struct Options {
 }
 
 impl Options {
+    /// Returns the speed of the simulated disks.
+    pub fn disk_profile(&self) -> Profile {
+        let profile = match self.disk {
+            None | Some(DiskKind::Cloud) => Profile::CLOUD,
+            Some(DiskKind::Ssd) => Profile::SSD,
+            Some(DiskKind::Hdd) => Profile::HDD,
+        };
+        Profile {
+            latency: self.disk_latency.unwrap_or(profile.latency),
+            ..profile
+        }
+    }
+
     /// Returns true if the command line selects this configuration for measurement.
     pub fn includes_config(&self, config: BenchConfig) -> bool {
         self.columns.is_empty() || self.columns.contains(&config)

@@ -1,6 +1,7 @@
 //! PostgreSQL as the application in every benchmark configuration. In the `peer` configuration it
 //! uses its own synchronous streaming replication.
 
+use crate::disks::evict_page_cache;
 use crate::hosts::{Host, run_and_capture_stdout};
 use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
@@ -16,6 +17,8 @@ use std::time::{Duration, Instant};
 
 const PORT: u16 = 5432;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit for a start, which includes crash recovery on a slow disk.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
 /// The scale factor of the pgbench tables.
 pub const SCALE: &str = "10";
 /// The default number of pgbench clients.
@@ -30,6 +33,26 @@ pub const SETTINGS: [&str; 6] = [
     "fsync=on",
     "synchronous_commit=on",
 ];
+
+/// The size of a database and the transaction that pgbench runs on it.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    /// The scale factor of the pgbench tables.
+    pub scale: &'static str,
+    /// Replaces the value in [`SETTINGS`].
+    pub shared_buffers: Option<&'static str>,
+    /// The name of one of pgbench's built-in scripts.
+    pub script: &'static str,
+}
+
+impl Setup {
+    /// The standard transaction on tables that fit in the shared buffers.
+    pub const DEFAULT: Setup = Setup {
+        scale: SCALE,
+        shared_buffers: None,
+        script: "tpcb-like",
+    };
+}
 
 /// The location of the PostgreSQL programs and the user that they run as.
 struct Installation {
@@ -85,6 +108,7 @@ pub struct Database {
     server: Server,
     install: Installation,
     socket: PathBuf,
+    setup: Setup,
 }
 
 /// The result of a `pgbench` run.
@@ -100,6 +124,11 @@ impl Database {
     /// Creates a database cluster in the directory of the given configuration, starts it and loads
     /// the pgbench tables.
     pub fn start(rig: &mut Rig, config: BenchConfig) -> Result<Database> {
+        Database::start_with(rig, config, Setup::DEFAULT)
+    }
+
+    /// Like [`Database::start`], with the given size and transaction.
+    pub fn start_with(rig: &mut Rig, config: BenchConfig, setup: Setup) -> Result<Database> {
         let install = Installation::find()?;
         let data = rig.working_dir(config).join("pg");
         let socket = rig.path_in_benchmark_dir(&format!("socket-{}", config.name()));
@@ -111,6 +140,13 @@ impl Database {
                 .args(["--auth=trust", "--no-sync", "-D"])
                 .arg(&data),
         )?;
+        let mut settings = OpenOptions::new()
+            .append(true)
+            .open(data.join("postgresql.conf"))?;
+        writeln!(settings, "{}", SETTINGS.join("\n"))?;
+        if let Some(size) = setup.shared_buffers {
+            writeln!(settings, "shared_buffers={size}")?;
+        }
         let peer = config == BenchConfig::Peer;
         if peer {
             let mut rules = OpenOptions::new()
@@ -138,6 +174,7 @@ impl Database {
             server,
             install,
             socket,
+            setup,
         };
         if peer {
             database.add_standby(rig)?;
@@ -146,13 +183,13 @@ impl Database {
             "--initialize",
             "--quiet",
             "--scale",
-            SCALE,
+            setup.scale,
             "postgres",
         ]))?;
         Ok(database)
     }
 
-    /// Runs the standard pgbench transaction for `seconds`.
+    /// Runs pgbench for `seconds`.
     pub fn run_pgbench(&mut self, seconds: u64) -> Result<PgbenchResult> {
         self.run_pgbench_with_clients(CLIENTS, seconds)
     }
@@ -166,7 +203,7 @@ impl Database {
         let mut pgbench = self.client_command("pgbench");
         pgbench
             .args(build_pgbench_arguments(clients, &seconds.to_string()))
-            .arg("postgres");
+            .args(["--builtin", self.setup.script, "postgres"]);
         let output = run_and_capture_stdout(&mut pgbench)?;
         self.server.ensure_running()?;
         self.standby
@@ -184,13 +221,27 @@ impl Database {
         config: BenchConfig,
         rows: u64,
     ) -> Result<Duration> {
-        let data = rig.working_dir(config).join("pg");
+        self.write_rows_and_crash(rows)?;
+        rig.flush_file_system()?;
+        if config != BenchConfig::Plain {
+            // Mimic a node that takes over: the backing file system has the pages cached, but the
+            // mount does not.
+            evict_page_cache(&rig.working_dir(config).join("pg"))?;
+        }
+        self.measure_restart(rig, config)
+    }
+
+    /// Writes `rows` rows of 1 KiB and stops the server without a checkpoint. Returns the bytes of
+    /// WAL that its next start replays.
+    pub fn write_rows_and_crash(&mut self, rows: u64) -> Result<u64> {
         self.run_sql("DROP TABLE IF EXISTS heavy")?;
         self.checkpoint()?;
         self.run_sql(&format!(
             "CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) FROM generate_series(1, \
              {rows}) n"
         ))?;
+        let wal_bytes =
+            self.run_sql("SELECT pg_current_wal_lsn() - redo_lsn FROM pg_control_checkpoint()")?;
         run_and_capture_stdout(self.install.build_command("pg_ctl").args([
             "kill",
             "QUIT",
@@ -199,12 +250,12 @@ impl Database {
         while self.server.ensure_running().is_ok() {
             std::thread::sleep(Duration::from_millis(10)); // This wait ends, because the postmaster kills its remaining children after 5 s.
         }
-        rig.flush_file_system()?;
-        if config != BenchConfig::Plain {
-            // Mimic a node that takes over: the backing file system has the pages cached, but the
-            // mount does not.
-            evict_page_cache(&data)?;
-        }
+        Ok(wal_bytes.parse()?)
+    }
+
+    /// Starts the stopped server, and returns the time until it accepts connections.
+    pub fn measure_restart(&mut self, rig: &Rig, config: BenchConfig) -> Result<Duration> {
+        let data = rig.working_dir(config).join("pg");
         let start = Instant::now();
         self.server = start_server(
             rig,
@@ -307,18 +358,6 @@ impl Database {
     }
 }
 
-fn evict_page_cache(path: &Path) -> Result<()> {
-    if path.is_dir() {
-        return fs::read_dir(path)?.try_for_each(|entry| evict_page_cache(&entry?.path()));
-    }
-    Ok(rustix::fs::fadvise(
-        fs::File::open(path)?,
-        0,
-        None,
-        rustix::fs::Advice::DontNeed,
-    )?)
-}
-
 fn start_server(
     rig: &Rig,
     host: &Host,
@@ -335,11 +374,10 @@ fn start_server(
         .arg("-k")
         .arg(socket)
         .args(["-h", listen, "-p", &PORT.to_string()]);
-    command.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
     let log = rig.log_path(name);
     // SIGINT requests a fast shutdown.
     let server = host.run_in_namespace(|| Server::start(name, &mut command, log, Signal::INT))?;
-    server.wait_for_line("`ready to accept connections`", READY_TIMEOUT, |line| {
+    server.wait_for_line("`ready to accept connections`", START_TIMEOUT, |line| {
         line.contains("ready to accept")
     })?;
     Ok(server)

@@ -92,6 +92,12 @@ pub fn format_table(
         load.description(),
         series.len()
     );
+    if let Some(profile) = load.disk_profile(&settings.options) {
+        let _ = writeln!(out, "simulated disks: {profile}");
+    }
+    if let Some(round_trip) = load.required_resources().round_trip(&settings.options) {
+        let _ = writeln!(out, "added round trip: {round_trip:?}");
+    }
     for metric in load.metrics() {
         out += &format_metric_rows(metric, series);
     }
@@ -236,7 +242,11 @@ pub fn benchmark_to_json(
         .filter(|target| target.applies_in_cpu_tuning_mode(settings.options.regime))
         .map(|target| target_to_json(target, series))
         .collect();
-    json!({ "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics, "aims": targets })
+    json!({
+        "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics,
+        "aims": targets, "disk": load.disk_profile(&settings.options),
+        "round_trip": load.required_resources().round_trip(&settings.options),
+    })
 }
 
 fn target_to_json(target: &Target, series: &Series) -> Value {

@@ -1,6 +1,7 @@
 //! The fixture that provides directories and servers for one benchmark, and starts the engines as
 //! an operator would.
 
+use crate::disks::{NodeDisk, count_cached_bytes, evict_page_cache};
 use crate::echo::{self, EchoClient, EchoServer};
 use crate::hosts::{Hosts, Relay, run_and_capture_stdout};
 use crate::options::{BenchConfig, Options, Regime};
@@ -8,6 +9,7 @@ use crate::process::{self, Server, Signal};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::mount::UnmountFlags;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -15,6 +17,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use tests::slow_disk::Counters;
 
 /// The settings that all benchmarks of a run share.
 #[derive(Clone, Debug)]
@@ -39,6 +42,10 @@ pub struct Needs {
     /// Require the understudy binary even if `no_engines` is set, because the benchmark starts
     /// cluster daemons itself.
     pub daemons: bool,
+    /// Put the data and state of each node on a simulated disk of its own.
+    pub slow_disks: bool,
+    /// The size of the volume in GiB, if it is not [`Needs::DEFAULT_VOLUME_GIB`].
+    pub volume_gib: Option<u64>,
 }
 
 impl Needs {
@@ -48,7 +55,20 @@ impl Needs {
         echo_server: false,
         no_engines: true,
         daemons: true,
+        slow_disks: false,
+        volume_gib: None,
     };
+    /// The size of a volume that holds the table and the WAL of the `recovery` benchmark.
+    pub const DEFAULT_VOLUME_GIB: u64 = 6;
+
+    /// Returns the round trip that the command line adds to a benchmark with these needs.
+    pub fn round_trip(self, options: &Options) -> Option<Duration> {
+        options.round_trip.filter(|_| self.slow_disks)
+    }
+
+    fn volume_size_gib(self) -> u64 {
+        self.volume_gib.unwrap_or(Needs::DEFAULT_VOLUME_GIB)
+    }
 }
 
 /// The directories and servers of one benchmark. All are removed or stopped on drop.
@@ -66,10 +86,16 @@ pub struct Rig {
     relays: Vec<Relay>,
     needs: Needs,
     hosts: Hosts,
+    /// The simulated disks of each configuration, beginning with the primary's.
+    disks: BTreeMap<BenchConfig, Vec<NodeDisk>>,
+    /// The paths of the names that are on a simulated disk instead of in `root`.
+    paths_on_disks: BTreeMap<String, PathBuf>,
 }
 
 /// The offset of a relay's port from the port that it forwards to.
 const RELAY_PORT_OFFSET: u16 = 1000;
+/// The space that a simulated disk has in addition to the size of the volume, in GiB.
+const SPARE_DISK_GIB: u64 = 32;
 
 impl Rig {
     /// Creates the directories and hosts, and starts the engines that the given configurations
@@ -78,8 +104,9 @@ impl Rig {
         settings: &RunSettings,
         bench: &str,
         configurations: &[BenchConfig],
-        needs: Needs,
+        mut needs: Needs,
     ) -> Result<Rig> {
+        needs.relay |= needs.round_trip(&settings.options).is_some();
         let root = settings.base.join(bench);
         let replicas = PAIRS.iter().flat_map(PairConfig::directory_names);
         for name in [
@@ -103,7 +130,14 @@ impl Rig {
             relays: Vec::new(),
             needs,
             hosts,
+            disks: BTreeMap::new(),
+            paths_on_disks: BTreeMap::new(),
         };
+        if needs.slow_disks {
+            for &configuration in configurations {
+                rig.create_disks(configuration)?;
+            }
+        }
         if needs.echo_server && configurations.contains(&BenchConfig::Raw) {
             rig.echo = Some(EchoServer::start(
                 &rig.hosts.b,
@@ -124,9 +158,39 @@ impl Rig {
         Ok(rig)
     }
 
+    /// Creates a simulated disk for each node of `configuration`, and places its directories there.
+    fn create_disks(&mut self, configuration: BenchConfig) -> Result<()> {
+        let directories_by_node = if configuration == BenchConfig::Plain {
+            vec![vec![configuration.name().to_owned()]]
+        } else {
+            let config = PairConfig::find(configuration)?;
+            let nodes = config.directory_names().into_iter().zip(config.nodes);
+            nodes
+                .map(|(data, node)| vec![data, format!("{node}-state")])
+                .collect()
+        };
+        for names in directories_by_node {
+            let dir = self.root.join("disks").join(&names[0]);
+            let disk = NodeDisk::create(&dir, self.needs.volume_size_gib() + SPARE_DISK_GIB)?;
+            fs::create_dir(disk.mount_point.join(&names[0]))?;
+            for name in names {
+                let path = disk.mount_point.join(&name);
+                self.paths_on_disks.insert(name, path);
+            }
+            self.disks.entry(configuration).or_default().push(disk);
+        }
+        Ok(())
+    }
+
     /// Starts the pair of `configuration` and waits until it is in sync.
     pub fn start_pair(&mut self, configuration: BenchConfig) -> Result<()> {
         let pair = Pair::start(self, PairConfig::find(configuration)?)?;
+        if configuration == BenchConfig::Volume && self.needs.slow_disks {
+            // The background initialisation of inode tables would compete with the workload.
+            let mut mount = Command::new("mount");
+            mount.args(["-o", "remount,noinit_itable"]);
+            run_and_capture_stdout(mount.arg(self.working_dir(configuration)))?;
+        }
         if configuration == BenchConfig::Ours {
             self.pair = Some(pair);
         } else {
@@ -135,14 +199,29 @@ impl Rig {
         Ok(())
     }
 
+    /// Stops the pair of `configuration` cleanly, beginning with the primary.
+    fn stop_pair(&mut self, configuration: BenchConfig) {
+        let is_selected = |pair: &Pair| pair.config.configuration == configuration;
+        self.pair.take_if(|pair| is_selected(pair));
+        self.other_pairs.retain(|pair| !is_selected(pair));
+    }
+
+    /// Stops and starts the pair of `configuration`, if it has one.
+    pub fn restart_pair(&mut self, configuration: BenchConfig) -> Result<()> {
+        if self.find_pair(configuration).is_none() {
+            return Ok(());
+        }
+        self.stop_pair(configuration);
+        self.start_pair(configuration)
+    }
+
     /// Stops the pair of `configuration`, and deletes the data and state of both nodes.
     pub fn reset_pair(&mut self, configuration: BenchConfig) -> Result<()> {
         let config = PairConfig::find(configuration)?;
-        (self.pair).take_if(|pair| pair.config.configuration == configuration);
-        (self.other_pairs).retain(|pair| pair.config.configuration != configuration);
+        self.stop_pair(configuration);
         let states = config.nodes.map(|node| format!("{node}-state"));
         for name in states.into_iter().chain(config.directory_names()) {
-            let path = self.root.join(name);
+            let path = self.path_in_benchmark_dir(&name);
             fs::remove_dir_all(&path)?;
             fs::create_dir(&path)?;
         }
@@ -196,9 +275,10 @@ impl Rig {
         &self.settings.binary
     }
 
-    /// Returns the path of `name` in this benchmark's directory.
+    /// Returns the path of `name` in this benchmark's directory, or on its simulated disk.
     pub fn path_in_benchmark_dir(&self, name: &str) -> PathBuf {
-        self.root.join(name)
+        let on_disk = self.paths_on_disks.get(name).cloned();
+        on_disk.unwrap_or_else(|| self.root.join(name))
     }
 
     /// Returns the path of a server's log file.
@@ -208,7 +288,7 @@ impl Rig {
 
     /// Returns the working directory of a benchmark configuration.
     pub fn working_dir(&self, configuration: BenchConfig) -> PathBuf {
-        self.root.join(match configuration {
+        self.path_in_benchmark_dir(&match configuration {
             BenchConfig::Plain | BenchConfig::Fuse | BenchConfig::Volume => {
                 configuration.name().to_owned()
             }
@@ -258,12 +338,66 @@ impl Rig {
         }
     }
 
-    /// Flushes dirty pages, so that the writeback of one configuration does not slow down the next.
-    pub fn flush_file_system(&self) -> Result<()> {
-        for dir in [&self.working_dir(BenchConfig::Volume), &self.root] {
-            rustix::fs::syncfs(fs::File::open(dir)?).context("cannot flush the file system")?;
+    /// Switches the latency of the simulated disks of `configuration`, and the round trip that the
+    /// command line adds, on or off.
+    pub fn set_latency_enabled(
+        &mut self,
+        configuration: BenchConfig,
+        is_enabled: bool,
+    ) -> Result<()> {
+        let options = &self.settings.options;
+        let profile = is_enabled.then(|| options.disk_profile());
+        self.set_round_trip(
+            options
+                .round_trip
+                .filter(|_| is_enabled)
+                .unwrap_or_default(),
+        );
+        for node in self.disks.get_mut(&configuration).into_iter().flatten() {
+            node.disk.set_profile(profile)?;
         }
         Ok(())
+    }
+
+    /// Returns the counters of the simulated disks of `configuration`, beginning with the primary's.
+    pub fn read_disk_counters(&mut self, configuration: BenchConfig) -> Result<Vec<Counters>> {
+        let nodes = self.disks.get_mut(&configuration).into_iter().flatten();
+        nodes.map(|node| Ok(node.disk.read_counters()?)).collect()
+    }
+
+    /// Flushes the files of `configuration`, and removes their content from the page cache of the
+    /// working directory and of each simulated disk.
+    pub fn evict_page_caches(&self, configuration: BenchConfig) -> Result<()> {
+        let nodes = self.disks.get(&configuration).into_iter().flatten();
+        let working_dir = self.working_dir(configuration);
+        for dir in std::iter::once(&working_dir).chain(nodes.map(|node| &node.backing_view)) {
+            flush_file_system_at(dir)?;
+            evict_page_cache(dir)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes in the page cache of the primary's simulated disk and of the mount on it.
+    pub fn count_bytes_cached_on_primary(&self, configuration: BenchConfig) -> Result<u64> {
+        let primary = self
+            .disks
+            .get(&configuration)
+            .and_then(|nodes| nodes.first());
+        let primary = primary.context("the configuration has no simulated disk")?;
+        let mut bytes = count_cached_bytes(&primary.backing_view)?;
+        if configuration != BenchConfig::Plain {
+            bytes += count_cached_bytes(&self.working_dir(configuration))?;
+        }
+        Ok(bytes)
+    }
+
+    /// Flushes dirty pages, so that the writeback of one configuration does not slow down the next.
+    pub fn flush_file_system(&self) -> Result<()> {
+        flush_file_system_at(&self.working_dir(BenchConfig::Volume))?;
+        for node in self.disks.values().flatten() {
+            flush_file_system_at(&node.backing_view)?;
+        }
+        flush_file_system_at(&self.root)
     }
 
     /// Fails if an engine has exited or the pair is no longer in sync, which would invalidate the
@@ -284,12 +418,17 @@ impl Rig {
     }
 }
 
+fn flush_file_system_at(dir: &Path) -> Result<()> {
+    rustix::fs::syncfs(fs::File::open(dir)?).context("cannot flush the file system")
+}
+
 impl Drop for Rig {
     fn drop(&mut self) {
         self.pair = None;
         self.other_pairs.clear();
         self.fuse = None;
         self.echo = None;
+        self.disks.clear();
         if let Err(error) = fs::remove_dir_all(&self.root) {
             eprintln!("benches: failed to remove {}: {error}", self.root.display());
         }
@@ -386,8 +525,6 @@ const PAIRS: [PairConfig; 8] = [
     ASYNC,
     VOLUME,
 ];
-/// The size of the volume, which must hold the table and the WAL of the `recovery` benchmark.
-const VOLUME_SIZE: &str = "6GiB";
 
 impl PairConfig {
     fn find(configuration: BenchConfig) -> Result<PairConfig> {
@@ -442,6 +579,8 @@ pub struct Pair {
     /// The secondary, on host B.
     secondary: Option<Server>,
     config: PairConfig,
+    /// The directory in which applications work. For a volume, it is the mount point.
+    working_dir: PathBuf,
     replica: PathBuf,
     probes: u64,
 }
@@ -532,6 +671,7 @@ impl Pair {
             primary: Pair::start_primary(rig, config)?,
             secondary: Some(secondary),
             config,
+            working_dir: rig.working_dir(config.configuration),
             replica,
             probes: 0,
         };
@@ -577,7 +717,7 @@ impl Pair {
             command
                 .args([
                     "--volume",
-                    VOLUME_SIZE,
+                    &format!("{}GiB", rig.needs.volume_size_gib()),
                     "--filesystem",
                     "ext4",
                     "--mount-point",
@@ -708,6 +848,7 @@ impl Pair {
             mut primary,
             secondary,
             config,
+            working_dir,
             replica,
             probes,
         } = self;
@@ -726,6 +867,7 @@ impl Pair {
             primary,
             secondary: Some(secondary),
             config,
+            working_dir,
             replica,
             probes,
         };
@@ -826,8 +968,7 @@ impl Pair {
 
     /// Flushes `text` to a file in the volume, and reads its block from the secondary's image.
     fn check_volume_write_reaches_secondary(&self, text: &str) -> Result<()> {
-        let mount = self.replica.with_file_name(BenchConfig::Volume.name());
-        let path = mount.join(PROBE_FILE);
+        let path = self.working_dir.join(PROBE_FILE);
         fs::write(&path, text)?;
         fs::File::open(&path)?.sync_data()?;
         let extents =

@@ -2,6 +2,7 @@
 
 mod backup;
 mod cpu_cost;
+mod disk;
 mod drbd;
 mod failover;
 mod farm;
@@ -19,10 +20,11 @@ mod tree;
 mod verify;
 mod volume_memory;
 
-use crate::options::BenchConfig;
+use crate::options::{BenchConfig, Options};
 use crate::rig::{Needs, Rig};
 use crate::stats::{Metric, Readings, Round, Target};
 use anyhow::Result;
+use tests::slow_disk::Profile;
 
 /// One benchmark, which runs the same workload in every configuration.
 pub trait Load {
@@ -37,6 +39,12 @@ pub trait Load {
     /// Returns the resources that this benchmark needs in addition to directories.
     fn required_resources(&self) -> Needs {
         Needs::default()
+    }
+    /// Returns the speed of its simulated disks, or `None` if it uses the machine's disk.
+    fn disk_profile(&self, options: &Options) -> Option<Profile> {
+        self.required_resources()
+            .slow_disks
+            .then(|| options.disk_profile())
     }
     /// Returns the number of rounds to run if the command line specifies none.
     fn default_rounds(&self, _quick: bool) -> u32 {
@@ -65,7 +73,7 @@ pub trait Load {
 
 /// Returns every benchmark with its name, in the order in which `all` runs them.
 pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
-    vec![
+    let mut benchmarks: Vec<(_, Box<dyn Load>)> = vec![
         ("write4k", Box::new(io::Write4k::default())),
         ("writers4", Box::new(io::Writers4)),
         ("fdatasync", Box::new(io::Fdatasync::default())),
@@ -108,5 +116,7 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ),
         ("idle", Box::new(resources::Idle::default())),
         ("together", Box::new(failover::Together::default())),
-    ]
+    ];
+    benchmarks.extend(disk::all_benchmarks());
+    benchmarks
 }

@@ -1,0 +1,116 @@
+//! Databases on simulated disks, with much more data than their own caches hold.
+
+use super::{Goal, Workload, measure_cold};
+use crate::options::BenchConfig;
+use crate::rig::Rig;
+use crate::{mysql, postgres};
+use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+
+const NOT_PREPARED: &str = "the database of this configuration was not prepared";
+const CLIENTS: u64 = 32;
+const SHARED_BUFFERS: &str = "32MB";
+
+fn measurement_seconds(rig: &Rig) -> u64 {
+    rig.choose_value_for_full_or_quick_run(10, 2)
+}
+
+/// The `disk-pgbench` benchmark.
+#[derive(Default)]
+pub struct Pgbench(BTreeMap<BenchConfig, postgres::Database>);
+
+impl Workload for Pgbench {
+    const DESCRIPTION: &str = "pgbench -N, 32 clients, scale 40, 32 MB of shared buffers";
+    const GOALS: &[Goal] = &[Goal::relative_to_plain("transactions", "tps", 0.8)];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let setup = postgres::Setup {
+            scale: rig.choose_value_for_full_or_quick_run("40", "4"),
+            shared_buffers: Some(SHARED_BUFFERS),
+            script: "simple-update",
+        };
+        self.0
+            .insert(config, postgres::Database::start_with(rig, config, setup)?);
+        Ok(())
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let database = self.0.get_mut(&config).context(NOT_PREPARED)?;
+        database.checkpoint()?;
+        let (result, _) = measure_cold(rig, config, |rig| {
+            database.run_pgbench_with_clients(&CLIENTS.to_string(), measurement_seconds(rig))
+        })?;
+        Ok(vec![result.tps])
+    }
+
+    fn tear_down(&mut self) {
+        self.0.clear();
+    }
+}
+
+/// The `disk-sysbench` benchmark.
+#[derive(Default)]
+pub struct Sysbench(BTreeMap<BenchConfig, mysql::Database>);
+
+impl Workload for Sysbench {
+    const DESCRIPTION: &str = "sysbench oltp_write_only on MySQL, 32 clients, 1.6 million rows, uniform access, 64 MB \
+         buffer pool";
+    const GOALS: &[Goal] = &[Goal::relative_to_plain("transactions", "tps", 0.7)];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let setup = mysql::Setup {
+            clients: CLIENTS,
+            rows_per_table: rig.choose_value_for_full_or_quick_run(400_000, 20_000),
+            buffer_pool: "64M",
+            distribution: Some("uniform"),
+        };
+        self.0
+            .insert(config, mysql::Database::start_with(rig, config, setup)?);
+        Ok(())
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let database = self.0.get_mut(&config).context(NOT_PREPARED)?;
+        let (tps, _) = measure_cold(rig, config, |rig| {
+            database.run_sysbench(measurement_seconds(rig))
+        })?;
+        database.wait_until_idle()?;
+        Ok(vec![tps])
+    }
+
+    fn tear_down(&mut self) {
+        self.0.clear();
+    }
+}
+
+/// The `disk-recovery` benchmark.
+#[derive(Default)]
+pub struct Recovery(BTreeMap<BenchConfig, postgres::Database>);
+
+impl Workload for Recovery {
+    const DESCRIPTION: &str = "PostgreSQL replays 400 MB of WAL after a crash";
+    const GOALS: &[Goal] = &[Goal::relative_to_plain("WAL replayed", "MB/s", 0.6)];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let setup = postgres::Setup {
+            scale: "1",
+            shared_buffers: Some(SHARED_BUFFERS),
+            ..postgres::Setup::DEFAULT
+        };
+        self.0
+            .insert(config, postgres::Database::start_with(rig, config, setup)?);
+        Ok(())
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let database = self.0.get_mut(&config).context(NOT_PREPARED)?;
+        let wal_bytes = database
+            .write_rows_and_crash(rig.choose_value_for_full_or_quick_run(370_000, 37_000))?;
+        let (elapsed, _) = measure_cold(rig, config, |rig| database.measure_restart(rig, config))?;
+        Ok(vec![wal_bytes as f64 / 1e6 / elapsed.as_secs_f64()])
+    }
+
+    fn tear_down(&mut self) {
+        self.0.clear();
+    }
+}

@@ -1,0 +1,295 @@
+//! File workloads on simulated disks.
+
+use super::fio::{FILL_BYTE, JobResult, run_fio};
+use super::{Goal, Workload, measure_cold};
+use crate::loads::files::{BLOCK, LARGE, XorShift, open_read_write};
+use crate::options::BenchConfig;
+use crate::rig::Rig;
+use crate::stats::{Bound, Metric};
+use anyhow::{Result, ensure};
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Instant;
+use tests::slow_disk::Counters;
+
+/// The file that is read, or overwritten sequentially.
+const DATA_FILE: &str = "data";
+/// The size of a file that receives synchronous writes. It is as small as a database's log segment.
+const LOG_SIZE: u64 = 16 << 20;
+const WRITERS: u64 = 16;
+const COMMIT_JOB: &str = "rw=randwrite bs=4k fdatasync=1 time_based filename_format=log$jobnum";
+
+fn data_size(rig: &Rig) -> u64 {
+    rig.choose_value_for_full_or_quick_run(1 << 30, 64 << 20)
+}
+
+fn create_data_file(rig: &Rig, config: BenchConfig) -> Result<()> {
+    let file = File::create(rig.working_dir(config).join(DATA_FILE))?;
+    fill_and_flush(&file, data_size(rig))
+}
+
+fn create_log_files(rig: &Rig, config: BenchConfig, count: u64) -> Result<()> {
+    (0..count).try_for_each(|number| {
+        let file = File::create(rig.working_dir(config).join(format!("log{number}")))?;
+        fill_and_flush(&file, LOG_SIZE)
+    })
+}
+
+/// Writes the first `size` bytes of `file`, and flushes it.
+fn fill_and_flush(file: &File, size: u64) -> Result<()> {
+    let data = vec![FILL_BYTE; LARGE];
+    for offset in (0..size).step_by(LARGE) {
+        file.write_all_at(&data, offset)?;
+    }
+    Ok(file.sync_data()?)
+}
+
+/// Returns a job in which `threads` read random 8 KiB blocks of the data file. Each has its own part
+/// of the file, so that no block is read twice.
+fn build_reader_job(rig: &Rig, threads: u64) -> String {
+    let part = data_size(rig) / threads;
+    format!(
+        "filename={DATA_FILE} rw=randread bs=8k numjobs={threads} size={part} offset_increment={part}"
+    )
+}
+
+/// Fails unless the primary's disk delivered the `bytes` that a workload has read.
+fn check_reads_were_cold(requests: &[Counters], bytes: u64) -> Result<()> {
+    let from_disk = requests[0].bytes_read;
+    ensure!(
+        from_disk >= bytes,
+        "the cache was not cold: {from_disk} of {bytes} bytes came from the disk"
+    );
+    Ok(())
+}
+
+/// Runs fio with cold caches and slow disks, and returns the result of the first job.
+fn measure_fio(rig: &mut Rig, config: BenchConfig, jobs: &[&str]) -> Result<JobResult> {
+    let seconds = rig.choose_value_for_full_or_quick_run(3, 1);
+    let (results, requests) = measure_cold(rig, config, |rig| {
+        run_fio(&rig.working_dir(config), seconds, jobs)
+    })?;
+    check_reads_were_cold(&requests, results[0].read.io_bytes)?;
+    Ok(results[0])
+}
+
+/// The `disk-read` benchmark.
+pub struct RandomReads;
+
+impl Workload for RandomReads {
+    const DESCRIPTION: &str = "random 8 KiB reads of a 1 GiB file, 32 at once";
+    const GOALS: &[Goal] = &[
+        Goal::relative_to_plain("direct reads", "op/s", 0.9),
+        Goal::relative_to_plain("buffered reads", "op/s", 0.9),
+    ];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_data_file(rig, config)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let direct = build_reader_job(rig, 1) + " direct=1 ioengine=libaio iodepth=32";
+        let buffered = build_reader_job(rig, 32);
+        Ok(vec![
+            measure_fio(rig, config, &[&direct])?.read.iops,
+            measure_fio(rig, config, &[&buffered])?.read.iops,
+        ])
+    }
+}
+
+/// The `disk-commit` benchmark.
+pub struct CommitBesideReaders;
+
+impl Workload for CommitBesideReaders {
+    const DESCRIPTION: &str = "one client's 4 KiB write and fdatasync, beside 16 direct readers";
+    const GOALS: &[Goal] = &[Goal::relative_to_plain("commits", "op/s", 0.75)];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_data_file(rig, config)?;
+        create_log_files(rig, config, 1)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let readers = build_reader_job(rig, 16) + " direct=1 time_based";
+        Ok(vec![
+            measure_fio(rig, config, &[COMMIT_JOB, &readers])?
+                .write
+                .iops,
+        ])
+    }
+}
+
+/// The `disk-commit16` benchmark.
+pub struct ConcurrentCommits;
+
+impl Workload for ConcurrentCommits {
+    const DESCRIPTION: &str = "4 KiB write and fdatasync by 16 clients, each with its own file";
+    const GOALS: &[Goal] = &[Goal::relative_to_plain("commits", "op/s", 0.7)];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_log_files(rig, config, WRITERS)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let job = format!("{COMMIT_JOB} numjobs={WRITERS}");
+        Ok(vec![measure_fio(rig, config, &[&job])?.write.iops])
+    }
+}
+
+/// The `disk-dsync` benchmark.
+pub struct SynchronousWriters;
+
+impl Workload for SynchronousWriters {
+    const DESCRIPTION: &str = "4 KiB writes by 16 O_DIRECT|O_DSYNC writers of one file";
+    const GOALS: &[Goal] = &[Goal::relative_to_plain("writes", "op/s", 0.7)];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_log_files(rig, config, 1)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let job = format!(
+            "filename=log0 rw=randwrite bs={BLOCK} direct=1 sync=dsync time_based numjobs={WRITERS}"
+        );
+        Ok(vec![measure_fio(rig, config, &[&job])?.write.iops])
+    }
+}
+
+const SCATTER_GIB: u64 = 128;
+const SCATTER_WRITE: u64 = 16 << 10;
+/// The size of a region that receives one write. It is that of an extent of the activity log.
+const SCATTER_REGION: u64 = 4 << 20;
+
+/// The `disk-scatter` benchmark.
+#[derive(Default)]
+pub struct ScatteredWrites {
+    runs: u64,
+}
+
+impl Workload for ScatteredWrites {
+    const DESCRIPTION: &str =
+        "random 16 KiB direct writes, 32 at once, to inactive regions of a 128 GiB file";
+    const GOALS: &[Goal] = &[Goal::relative_to_plain("writes", "op/s", 0.7)];
+    const VOLUME_GIB: u64 = SCATTER_GIB + 8;
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        // A volume would allocate the blocks of a sparse file next to each other.
+        let file = File::create(rig.working_dir(config).join(DATA_FILE))?;
+        rustix::fs::fallocate(
+            &file,
+            rustix::fs::FallocateFlags::empty(),
+            0,
+            SCATTER_GIB << 30,
+        )?;
+        Ok(file.sync_all()?)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        // A clean stop clears the activity log. A running engine takes minutes to do so.
+        rig.restart_pair(config)?;
+        let trace = rig.path_in_benchmark_dir("trace");
+        self.runs += 1;
+        write_scatter_trace(&trace, &mut XorShift::new(self.runs))?;
+        let job = format!(
+            "read_iolog={} bs={SCATTER_WRITE} direct=1 ioengine=libaio iodepth=32",
+            trace.display()
+        );
+        Ok(vec![measure_fio(rig, config, &[&job])?.write.iops])
+    }
+}
+
+/// Writes a trace for fio that visits every region once, in random order. With fio's own random
+/// offsets, a fast run would mostly write to regions that it has already made active.
+fn write_scatter_trace(path: &Path, rng: &mut XorShift) -> Result<()> {
+    let mut regions: Vec<u64> = (0..(SCATTER_GIB << 30) / SCATTER_REGION).collect();
+    let mut trace = format!("fio version 2 iolog\n{DATA_FILE} add\n{DATA_FILE} open\n");
+    while !regions.is_empty() {
+        let region = regions.swap_remove(rng.next_below(regions.len() as u64) as usize);
+        let offset = region * SCATTER_REGION
+            + rng.next_below(SCATTER_REGION / SCATTER_WRITE) * SCATTER_WRITE;
+        writeln!(trace, "{DATA_FILE} write {offset} {SCATTER_WRITE}")?;
+    }
+    Ok(fs::write(path, trace)?)
+}
+
+/// The `disk-sequential` benchmark.
+pub struct Sequential;
+
+impl Workload for Sequential {
+    const DESCRIPTION: &str = "buffered 1 MiB reads of a 1 GiB file; its overwrite and a flush";
+    const GOALS: &[Goal] = &[
+        Goal::relative_to_plain("read", "MB/s", 0.9),
+        Goal::relative_to_plain("overwrite and flush", "MB/s", 0.9),
+    ];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_data_file(rig, config)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let (size, path) = (data_size(rig), rig.working_dir(config).join(DATA_FILE));
+        let measure_rate = |work: &dyn Fn(&File) -> Result<()>| -> Result<f64> {
+            let (file, start) = (open_read_write(&path)?, Instant::now());
+            work(&file)?;
+            Ok(size as f64 / 1e6 / start.elapsed().as_secs_f64())
+        };
+        let (read, requests) = measure_cold(rig, config, |_| {
+            measure_rate(&|file| {
+                let mut buffer = vec![0; LARGE];
+                for offset in (0..size).step_by(LARGE) {
+                    file.read_exact_at(&mut buffer, offset)?;
+                }
+                Ok(())
+            })
+        })?;
+        check_reads_were_cold(&requests, size)?;
+        let (write, requests) = measure_cold(rig, config, |_| {
+            measure_rate(&|file| fill_and_flush(file, size))
+        })?;
+        ensure!(
+            requests.iter().all(|disk| disk.bytes_written >= size),
+            "the flush returned before every disk had received {size} bytes"
+        );
+        Ok(vec![read, write])
+    }
+}
+
+/// The `disk-cache` benchmark.
+pub struct CacheOccupancy;
+
+impl Workload for CacheOccupancy {
+    const DESCRIPTION: &str = "the primary's page cache after reading a 1 GiB file";
+    const GOALS: &[Goal] = &[
+        Goal::absolute(
+            Metric {
+                name: "cached after buffered reads",
+                unit: "× data read",
+            },
+            Bound::AtMost(1.15),
+        ),
+        Goal::absolute(
+            Metric {
+                name: "cached after direct reads",
+                unit: "× data read",
+            },
+            Bound::AtMost(0.15),
+        ),
+    ];
+
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_data_file(rig, config)
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let measure_occupancy = |direct: u8| -> Result<f64> {
+            let job = format!("filename={DATA_FILE} rw=read bs={LARGE} direct={direct}");
+            // The result does not depend on the latency, so the disk stays fast.
+            rig.evict_page_caches(config)?;
+            let read = run_fio(&rig.working_dir(config), 60, &[&job])?[0].read;
+            Ok(rig.count_bytes_cached_on_primary(config)? as f64 / read.io_bytes as f64)
+        };
+        Ok(vec![measure_occupancy(0)?, measure_occupancy(1)?])
+    }
+}
