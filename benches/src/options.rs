@@ -157,7 +157,8 @@ pub struct Options {
     /// Measure only these cases of the `partial-failures` benchmark.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub cases: Vec<FailureCase>,
-    /// The simulated disks of the `disk-*` benchmarks (default: cloud).
+    /// The simulated disks of the `disk-*` benchmarks (default: cloud) and of `drbd` (default:
+    /// none).
     #[arg(long, value_enum)]
     pub disk: Option<DiskKind>,
     /// Replace the latency of the simulated disks, for example with `8ms`.

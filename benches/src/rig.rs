@@ -234,6 +234,11 @@ impl Rig {
             .find(|pair| pair.config.configuration == configuration)
     }
 
+    /// Returns the command-line options.
+    pub fn options(&self) -> &Options {
+        &self.settings.options
+    }
+
     /// Returns the two hosts.
     pub fn hosts(&self) -> &Hosts {
         &self.hosts

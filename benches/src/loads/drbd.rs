@@ -1,10 +1,11 @@
 //! A replicated directory and a volume, compared with DRBD in two emulated guests.
 //!
-//! Each configuration has a disk of its own in both guests. Times are taken on the host.
+//! Each configuration has a disk of its own in both guests. With `--disk`, these are simulated
+//! disks with latency. Times are taken on the host.
 
 use super::Load;
 use crate::hosts::run_and_capture_stdout;
-use crate::options::BenchConfig;
+use crate::options::{BenchConfig, Options};
 use crate::rig::{Needs, Rig};
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
@@ -18,6 +19,7 @@ use tests::machines::initrd::{build_boot_image, locate_guest_file};
 use tests::machines::{
     Clock, Filesystem, GUESTS, Hardware, Kernel, Machine, Storage, VOLUME_MOUNT, Volume,
 };
+use tests::slow_disk::{Profile, SlowDisk};
 
 const UNTAR: &str = "untar";
 const REMOVE: &str = "rm -rf";
@@ -40,6 +42,8 @@ const VOLUME: Volume = Volume {
     size_mib: 1024,
     is_thin: false,
 };
+const DISKS_PER_GUEST: usize = 4;
+const DISK_GIB: u64 = 4;
 const BLOCK_BYTES: u64 = 4096;
 const FILES_PER_DIRECTORY: u64 = 100;
 
@@ -109,11 +113,17 @@ impl Load for Drbd {
         Needs::CLUSTER
     }
 
+    fn disk_profile(&self, options: &Options) -> Option<Profile> {
+        (options.disk.is_some() || options.disk_latency.is_some()).then(|| options.disk_profile())
+    }
+
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let has_slow_disks = self.disk_profile(rig.options()).is_some();
         let guests = match &mut self.0 {
             Some(guests) => guests,
             empty => empty.insert(Guests::boot(
                 rig.choose_value_for_full_or_quick_run(500, 100),
+                has_slow_disks,
             )?),
         };
         match config {
@@ -126,7 +136,11 @@ impl Load for Drbd {
     }
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
-        let guests = self.0.as_ref().context("the guests are not running")?;
+        let profile = self.disk_profile(rig.options());
+        let guests = self.0.as_mut().context("the guests are not running")?;
+        for disk in &mut guests.slow_disks {
+            disk.set_profile(profile)?;
+        }
         let divisor = rig.choose_value_for_full_or_quick_run(1, 4);
         let files = guests.file_count;
         let untar =
@@ -171,12 +185,15 @@ fn disk_and_directory(config: BenchConfig) -> (&'static str, &'static str) {
 struct Guests {
     primary: Machine,
     secondary: Machine,
+    /// The disks of both guests; empty if they use files. Declared after the guests, which must stop
+    /// first.
+    slow_disks: Vec<SlowDisk>,
     /// The number of files in the archive.
     file_count: u64,
 }
 
 impl Guests {
-    fn boot(file_count: u64) -> Result<Guests> {
+    fn boot(file_count: u64, has_slow_disks: bool) -> Result<Guests> {
         ensure!(
             GUESTS.should_run(),
             "cannot start the guests; run tests/setup --full"
@@ -186,13 +203,34 @@ impl Guests {
         tools.extend(["drbdmeta", "drbdsetup-84"].map(locate_guest_file));
         tools.extend(["/bin/dd", "/bin/rm", "/bin/tar"].map(PathBuf::from));
         let boot_image = build_boot_image(&lab.dir, KERNEL, &["loop", "drbd"], &tools);
+        let disk_count = if has_slow_disks {
+            2 * DISKS_PER_GUEST
+        } else {
+            0
+        };
+        let slow_disks = (0..disk_count)
+            .map(|_| SlowDisk::create_with_ext4(DISK_GIB))
+            .collect::<Result<Vec<_>, _>>()?;
+        let devices: Vec<_> = slow_disks
+            .iter()
+            .map(|disk| disk.device_path().to_owned())
+            .collect();
         let mut machines = Machine::create_pair(&lab, |name| Hardware {
             boot_image: boot_image.clone(),
             memory_mib: 1024,
-            storage: Storage::create_files(&lab.dir.join(name), 4, 4096),
+            storage: match (has_slow_disks, name) {
+                (false, _) => {
+                    Storage::create_files(&lab.dir.join(name), DISKS_PER_GUEST, DISK_GIB << 10)
+                }
+                (true, "a") => Storage::Devices(devices[..DISKS_PER_GUEST].to_vec()),
+                (true, _) => Storage::Devices(devices[DISKS_PER_GUEST..].to_vec()),
+            },
             clock: Clock::Tsc,
         });
-        copy_archive_to_disk(&lab.dir, file_count, "a.0")?;
+        let first_disk = devices
+            .first()
+            .map_or("a.0".into(), |path| path.to_string_lossy());
+        copy_archive_to_disk(&lab.dir, file_count, &first_disk)?;
         machines.iter_mut().for_each(Machine::power_on);
         for machine in &machines {
             machine.wait_for_line(0, "up");
@@ -206,6 +244,7 @@ impl Guests {
         Ok(Guests {
             primary,
             secondary,
+            slow_disks,
             file_count,
         })
     }
@@ -319,7 +358,8 @@ impl Guests {
     }
 }
 
-/// Creates `tree.tar` with `file_count` files of 4 KiB in the disk `image`, which is in `dir`.
+/// Creates `tree.tar` with `file_count` files of 4 KiB in the disk `image`, whose path may be
+/// relative to `dir`.
 fn copy_archive_to_disk(dir: &Path, file_count: u64, image: &str) -> Result<()> {
     for n in 0..file_count {
         let parent = dir.join(format!("tree/{}", n / FILES_PER_DIRECTORY));

@@ -77,6 +77,8 @@ pub enum Storage {
     Volatile(Arc<Disk>),
     /// Image files on the host. They keep every write, and a flush returns at once.
     Files(Vec<PathBuf>),
+    /// Block devices of the host, which are accessed without its page cache.
+    Devices(Vec<PathBuf>),
 }
 
 /// The clock source of a guest.
@@ -139,7 +141,9 @@ impl Machine {
     pub fn disk(&self) -> &Disk {
         match &self.hardware.storage {
             Storage::Volatile(disk) => disk,
-            Storage::Files(_) => panic!("{} has no simulated disk", self.name),
+            Storage::Files(_) | Storage::Devices(_) => {
+                panic!("{} has no simulated disk", self.name)
+            }
         }
     }
 
@@ -271,6 +275,15 @@ impl Machine {
                     format!("file,cache.no-flush=on,filename={}", image.display())
                 };
                 (images.iter().map(backend).collect(), 512)
+            }
+            Storage::Devices(devices) => {
+                let backend = |device: &PathBuf| {
+                    format!(
+                        "host_device,cache.direct=on,aio=native,filename={}",
+                        device.display()
+                    )
+                };
+                (devices.iter().map(backend).collect(), 512)
             }
         };
         let program_disk = self.hardware.boot_image.program_disk.display();
