@@ -6,6 +6,7 @@ use crate::echo::{self, EchoClient, EchoServer};
 use crate::hosts::{Hosts, Relay, run_and_capture_stdout};
 use crate::options::{BenchConfig, Options, Regime};
 use crate::process::{self, Server, Signal};
+use ::tests::slow_disk::Counters;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::mount::UnmountFlags;
 use serde_json::Value;
@@ -17,7 +18,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use tests::slow_disk::Counters;
 
 /// The settings that all benchmarks of a run share.
 #[derive(Clone, Debug)]
