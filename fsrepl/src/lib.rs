@@ -22,6 +22,7 @@ pub mod id;
 pub mod identity;
 pub mod image_copy;
 pub mod inode_flags;
+mod io;
 pub mod limits;
 pub mod objects;
 pub mod op;

@@ -87,12 +87,12 @@ pub const OPEN_OBJECTS: usize = 8192;
 /// The rename and all other users of the directory block meanwhile, for up to half a second at 1
 /// Gbit/s. A larger file is left to a resync.
 pub const MAX_STAGED_RENAME_BYTES: u64 = 64 * 1024 * 1024;
-/// Threads that drop stale pages from the kernel's cache. Each may wait for a disk.
+/// Maximum threads that drop stale pages from the kernel's cache. Each may wait for a disk.
 pub const INVALIDATION_THREADS: usize = 4;
 /// The length of the page cache invalidation queue beyond which the pages of failed writes are no
 /// longer invalidated.
 pub const INVALIDATION_QUEUE: usize = 64 * 1024;
-/// Threads that send large `O_TMPFILE` files to the secondary when they are linked.
+/// Maximum threads that send large `O_TMPFILE` files to the secondary when they are linked.
 pub const LINK_THREADS: usize = 2;
 /// How long the kernel may cache names and attributes. All changes go through the mount, so this
 /// can be long.
@@ -132,11 +132,26 @@ pub const HELLO_DIRTY_REGIONS_EXACT: usize = 16 * 1024;
 pub const HELLO_DIRTY_REGIONS: usize = 800;
 /// FUSE request threads in addition to one per core.
 pub const FUSE_THREADS_EXTRA: usize = 2;
-/// Threads that run flushes when no request thread can be spared.
-pub const FLUSH_THREADS: usize = 8;
-/// Maximum flushes queued for the flush threads. Beyond it, the FUSE request thread runs the flush
-/// itself.
-pub const FLUSH_QUEUE: usize = 256;
+/// Maximum threads of each pool that waits for the disk of a directory. It is twice the queue depth
+/// of a SATA disk, and equals the number of asynchronous requests that the kernel may send.
+pub const IO_THREADS: usize = 64;
+/// Maximum jobs that are queued or running in a pool. A write holds up to [`FUSE_MAX_WRITE`] bytes.
+pub const POOL_JOBS: usize = 2 * IO_THREADS;
+/// The time after which an idle thread of a pool exits, unless it is the last one.
+pub const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size of a page in the kernel's cache.
+pub const PAGE_BYTES: u64 = 4096;
+/// Bytes per `POSIX_FADV_WILLNEED` call. The kernel may ignore what exceeds the device's readahead
+/// size, whose default this is.
+pub const PREFETCH_STEP: usize = 128 * 1024;
+/// The number of requests by which those of one sequential stream may arrive out of order.
+pub const SEQUENTIAL_REORDERING: u64 = 32;
+/// A transfer that begins further than this from the previous one always follows a seek.
+pub const SEQUENTIAL_MAX_GAP: u64 = ACTIVITY_LOG_EXTENT;
+/// Reads count as sequential after this many bytes without a seek.
+pub const READ_AHEAD_AFTER: u64 = 256 * 1024;
+/// Maximum bytes that are prefetched for sequential reads of one file.
+pub const READ_AHEAD_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The granularity in bytes at which the activity log tracks file content.
 pub const ACTIVITY_LOG_EXTENT: u64 = 4 * 1024 * 1024;
@@ -252,12 +267,13 @@ pub const RESYNC_CHUNK: usize = 1024 * 1024;
 /// During a resync, the secondary starts writeback after this many bytes of one file. The kernel
 /// would otherwise wait until a tenth of memory is dirty.
 pub const RESYNC_WRITEBACK_BYTES: u64 = 16 * 1024 * 1024;
-/// Both nodes start writeback of a volume's image after this many bytes of unflushed writes.
-pub const IMAGE_WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
-/// Writes to a volume's image count as sequential after this many bytes without a seek.
-pub const IMAGE_SEQUENTIAL_AFTER: u64 = 2 * ACTIVITY_LOG_EXTENT;
-/// Sequential writes mark a volume's image dirty up to the next multiple of this many bytes.
-pub const IMAGE_MARK_AHEAD: u64 = 8 * ACTIVITY_LOG_EXTENT;
+/// Both nodes start writeback of a volume's image or a sequentially written file after this many bytes
+/// of unflushed writes.
+pub const WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
+/// Writes count as sequential after this many bytes without a seek.
+pub const SEQUENTIAL_WRITES_AFTER: u64 = 2 * ACTIVITY_LOG_EXTENT;
+/// Sequential writes mark a file dirty up to the next multiple of this many bytes.
+pub const MARK_AHEAD_BYTES: u64 = 8 * ACTIVITY_LOG_EXTENT;
 /// Maximum bytes of content covered by one range of a digest query.
 pub const RESYNC_QUERY_BYTES: usize = 4 * RESYNC_CHUNK;
 /// Maximum dirty regions per response. At 16 bytes each plus encoding overhead, they stay below
@@ -313,8 +329,8 @@ pub const VERIFY_RECHECKS: usize = 5;
 pub const VERIFY_REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Alignment of direct reads, in memory and in the file.
 pub const DIRECT_ALIGN: usize = 4096;
-/// The number of flush threads on the secondary.
-pub const APPLY_FLUSHERS: usize = 4;
+/// The secondary skips a request to start writeback while this many flushes are pending.
+pub const WRITEBACK_JOBS: usize = 4;
 /// Timeout for connecting to the secondary.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a handshake.

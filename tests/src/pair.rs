@@ -95,6 +95,17 @@ impl Pair {
         self.wait_in_sync();
     }
 
+    /// Returns one of the primary's counters, from `status`.
+    pub fn read_counter(&self, name: &str) -> u64 {
+        let mut status = understudy_command(&self.a);
+        let output = status.args(["status", "pair", "--json"]).output();
+        let status: serde_json::Value =
+            serde_json::from_slice(&output.expect("run nsenter").stdout).expect("JSON");
+        status["modules"][0]["counters"][name]
+            .as_u64()
+            .unwrap_or_else(|| panic!("no {name} in {status}"))
+    }
+
     /// Returns the standard `understudy mount` command. Add options before calling `spawn`.
     pub fn primary_engine_command(&self) -> EngineBuilder {
         let to = self.link.second_host_socket_addr(PORT).to_string();

@@ -40,15 +40,25 @@ impl ActiveIndex {
         &self.shards[(mixed >> 58) as usize]
     }
 
-    /// Returns true if an active region is `key` or contains it, and records that the region was
-    /// used in `epoch`.
+    /// Returns `key`, and the regions that contain it at the levels that are in use.
+    fn list_covering_keys(&self, key: RegionKey) -> impl Iterator<Item = RegionKey> {
+        let coarser = Level::COARSER
+            .into_iter()
+            .filter(move |level| *level > key.level())
+            .filter(|level| self.levels[*level as usize].load(SeqCst) != 0);
+        std::iter::once(key).chain(coarser.map(move |level| key.at_level(level)))
+    }
+
+    /// Returns true if an active region is `key` or contains it. That region may be cleared at any time.
+    pub fn is_covered(&self, key: RegionKey) -> bool {
+        self.list_covering_keys(key)
+            .any(|key| self.shard_for(key).lock().regions.contains_key(&key))
+    }
+
+    /// Like [`ActiveIndex::is_covered`], and records that the region was used in `epoch`.
     pub fn touch_active_region_covering_key(&self, key: RegionKey, epoch: Epoch) -> bool {
-        self.touch_active_region_with_exact_key(key, epoch)
-            || Level::COARSER.iter().any(|l| {
-                *l > key.level()
-                    && self.levels[*l as usize].load(SeqCst) != 0
-                    && self.touch_active_region_with_exact_key(key.at_level(*l), epoch)
-            })
+        self.list_covering_keys(key)
+            .any(|key| self.touch_active_region_with_exact_key(key, epoch))
     }
 
     fn touch_active_region_with_exact_key(&self, key: RegionKey, epoch: Epoch) -> bool {

@@ -28,7 +28,7 @@ impl Aspect {
 pub enum Level {
     /// One extent of one file.
     Extent = 0,
-    /// 16 consecutive extents. Only volumes use spans.
+    /// 16 consecutive extents.
     Span = 1,
     /// 256 consecutive extents.
     LargeSpan = 2,

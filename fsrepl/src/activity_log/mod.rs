@@ -300,7 +300,6 @@ impl ActivityLog {
     /// Adapts the log to a volume, whose data is one huge file. Call this before the first
     /// operation.
     pub fn configure_for_volume(&self) {
-        self.core.lock().set.uses_spans = true;
         self.block_map.get_or_init(Mutex::default);
         let epoch = self.open_ops.current_epoch();
         for key in self.dirty_regions().keys() {
@@ -355,6 +354,13 @@ impl ActivityLog {
             acked: acked.into(),
         };
         self.set_superblock_note(zerocopy::IntoBytes::as_bytes(&note))
+    }
+
+    /// Returns true if [`LoggedOp::mark_extent_dirty`] would currently need no write of the log.
+    pub fn is_extent_active(&self, object: ObjectId, offset: u64, len: u64) -> bool {
+        object.0 > self.published_high_water.load(SeqCst)
+            || key::region_keys_for_byte_range(object, offset, len)
+                .all(|key| self.index.is_covered(key))
     }
 
     /// Begins an operation. Call this before marking any region for it.

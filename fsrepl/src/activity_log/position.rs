@@ -170,20 +170,20 @@ impl PeerPosition {
     /// Writes `position` if it is new. Call this before applying the operation that carried it.
     ///
     /// `schedule_flush` must arrange a call of [`PeerPosition::run_scheduled_flush`] in another
-    /// thread, or return false.
+    /// thread. At most one such call is pending.
     pub fn record(
         &self,
         position: LogPosition,
         acked: Seq,
-        schedule_flush: impl FnOnce() -> bool,
+        schedule_flush: impl FnOnce(),
     ) -> Sys<()> {
         if self.position() == position && self.file.get().is_some() {
             return Ok(());
         }
         inject_disk_fault_at("peer-position")?;
         self.write(position, acked)?;
-        if !self.is_flush_scheduled.swap(true, SeqCst) && !schedule_flush() {
-            self.is_flush_scheduled.store(false, SeqCst);
+        if !self.is_flush_scheduled.swap(true, SeqCst) {
+            schedule_flush();
         }
         Ok(())
     }
@@ -252,7 +252,7 @@ mod tests {
         };
         assert_eq!(load(7), (None, None));
         let record = PeerPosition::new(meta_dir.try_clone().unwrap(), 7);
-        record.record(LogPosition(3), 20, || true).unwrap();
+        record.record(LogPosition(3), 20, || ()).unwrap();
         record
             .record(LogPosition(4), 21, || {
                 panic!("a flush is already scheduled")

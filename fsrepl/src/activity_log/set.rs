@@ -99,8 +99,6 @@ pub struct SlotTable {
     neighbour_counts: FxHashMap<u64, u32>,
     /// The number of times that regions were replaced by coarser ones.
     pub coarsenings: u64,
-    /// True if extents are merged into spans before a whole file becomes dirty.
-    pub uses_spans: bool,
 }
 
 impl SlotTable {
@@ -121,7 +119,6 @@ impl SlotTable {
             sequential_run: (ObjectId(0), 0),
             neighbour_counts: FxHashMap::default(),
             coarsenings: 0,
-            uses_spans: false,
         }
     }
 
@@ -256,8 +253,9 @@ impl SlotTable {
     /// not read a whole large file for a few changes.
     fn coarsen_region_during_burst(&mut self, key: RegionKey) -> RegionKey {
         self.new_regions += 1;
-        if self.uses_spans
-            && key.level() == Level::Extent
+        // First extents are not counted, because most of them belong to small files.
+        if key.level() == Level::Extent
+            && key.object_id_if_extent_index_is_zero().is_none()
             && self.new_regions > limits::ACTIVITY_LOG_BURST_AFTER
         {
             let span = key.at_level(Level::Span);
@@ -353,9 +351,6 @@ impl SlotTable {
         self.coarsenings += 1;
         let min_gain = (self.slots.len() / 16).max(1);
         for level in Level::COARSER {
-            if level < Level::Object && !self.uses_spans {
-                continue;
-            }
             let groups = self.group_slots_by_coarser_region(level);
             let gain: usize = groups.values().map(|members| members.len() - 1).sum();
             if gain < min_gain && level != Level::All {
@@ -523,7 +518,6 @@ impl SlotTable {
         *self = SlotTable {
             last_ticket,
             coarsenings,
-            uses_spans: self.uses_spans,
             ..SlotTable::new(self.slots.len())
         };
     }

@@ -1,9 +1,10 @@
 //! Operations on file content: read, write, fallocate and seek.
 
 use super::flush::LocalFlush;
-use super::image::WritePlan;
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
+use crate::activity_log::ActivityLog;
 use crate::id::{ObjectId, Timestamp};
+use crate::io::pattern::WritePlan;
 use crate::limits::{FUSE_MAX_WRITE, MAX_STAGED_RENAME_BYTES};
 use crate::objects::{FlushKind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
@@ -23,24 +24,41 @@ pub struct WriteOptions {
     pub is_writeback: bool,
     /// The flush that must precede the acknowledgement.
     pub flush: Option<FlushKind>,
+    /// The result of [`ReplicatedDir::plan_write`].
+    pub plan: WritePlan,
 }
 
 impl ReplicatedDir {
-    /// Reads up to `buffer.len()` bytes and returns their number. The read is short only at the end
-    /// of the file, or if an error occurs after some data has been read.
-    pub fn read(&self, id: ObjectId, offset: u64, buffer: &mut [u8]) -> Sys<usize> {
-        let file = self.objects.get_or_open(id)?;
-        let mut total = 0;
-        while total < buffer.len() {
-            match rustix::io::pread(&*file, &mut buffer[total..], offset + total as u64) {
-                Ok(0) => break,
-                Ok(n) => total += n,
-                Err(Errno::INTR) => {}
-                Err(err) if total == 0 => return Err(err),
-                Err(_) => break,
-            }
+    /// Records a write to `range` in the file's access pattern. The second result is true if the write
+    /// may wait for the disk, in which case [`Self::prepare_write`] should precede it.
+    pub fn plan_write(&self, id: ObjectId, range: Range<u64>) -> (WritePlan, bool) {
+        let Some(file) = self.objects.get_if_open(id) else {
+            return (WritePlan::default(), true);
+        };
+        let plan = file
+            .pattern
+            .lock()
+            .plan_write(range.clone(), self.has_loop_device);
+        let length = range.end - range.start + plan.mark_ahead;
+        let is_unmarked = |log: &Arc<ActivityLog>| !log.is_extent_active(id, range.start, length);
+        let may_block = plan.starts_writeback
+            || self.activity_log.as_ref().is_some_and(is_unmarked)
+            || self.is_every_change_flushed(&file);
+        (plan, may_block)
+    }
+
+    /// Marks the regions of a write to `range` dirty before the write takes the object's lock, so that
+    /// concurrent writers of one file share a write of the activity log.
+    ///
+    /// Nothing depends on the outcome. The write marks its regions again, and reports any error.
+    pub fn prepare_write(&self, id: ObjectId, range: Range<u64>, plan: WritePlan) {
+        if let Some(log) = &self.activity_log
+            && let Ok(file) = self.objects.get_or_open(id)
+            && file.writable_fd().is_ok()
+        {
+            let length = range.end - range.start + plan.mark_ahead;
+            let _ = log.begin_op().mark_extent_dirty(id, range.start, length);
         }
-        Ok(total)
     }
 
     /// Returns true if the range violates the direct I/O alignment of the backing file system.
@@ -63,7 +81,7 @@ impl ReplicatedDir {
     /// changes to one file in the same order:
     ///
     /// 1. The region is marked dirty in the activity log. This writes to disk unless the region is
-    ///    already active.
+    ///    already active, as it is after [`Self::prepare_write`].
     /// 2. `pwrite` runs with the caller's credentials. If it fails, the application gets the error
     ///    and only the side effects are replicated.
     /// 3. The outcome gets a sequence number and is sent under the stream lock
@@ -85,9 +103,7 @@ impl ReplicatedDir {
     ) -> Option<LocalFlush> {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
-        let plan = (self.image.as_ref()).map_or_else(WritePlan::default, |image| {
-            image.plan_write(offset, data.len() as u64)
-        });
+        let plan = options.plan;
         let mut local_flush = None;
         let writer = (!options.is_writeback).then_some(caller);
         match self.write_local(writer, id, offset, data, plan, &tracked) {
@@ -128,10 +144,9 @@ impl ReplicatedDir {
         }
         drop(guard);
         if plan.starts_writeback
-            && let Some(image) = &self.image
             && let Ok(file) = self.objects.get_or_open(id)
         {
-            image.start_writeback(&file);
+            file.start_writeback();
         }
         local_flush
     }

@@ -37,11 +37,8 @@ impl ReplicatedDir {
         };
         // A loop device always requests a full fsync. The volume does not depend on the image's
         // timestamps, which would cost a journal commit on both nodes.
-        let image = self.image.as_ref().filter(|_| file.kind == Kind::File);
-        if let Some(image) = image {
-            image.record_flush();
-        }
-        let kind = if data_only || image.is_some() {
+        let is_image = self.has_loop_device && file.kind == Kind::File;
+        let kind = if data_only || is_image {
             FlushKind::Data
         } else {
             FlushKind::Full
@@ -103,6 +100,7 @@ impl ReplicatedDir {
         done: Completion,
     ) -> Option<LocalFlush> {
         let id = file.id;
+        file.pattern.lock().record_flush();
         if kind == FlushKind::Full
             && let Err(err) = self.objects.write_mtime_locked(id)
         {
@@ -149,7 +147,7 @@ impl ReplicatedDir {
         (local.done)(flushed);
     }
 
-    fn is_every_change_flushed(&self, file: &OpenObject) -> bool {
+    pub(super) fn is_every_change_flushed(&self, file: &OpenObject) -> bool {
         self.sink
             .as_ref()
             .is_some_and(|sink| sink.acks_are_durable())

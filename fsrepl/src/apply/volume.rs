@@ -3,7 +3,7 @@
 
 use super::peer_limits::PeerLimits;
 use super::scope::{Cursors, ResyncState};
-use super::{Exclude, ImageWrites, META_DIR};
+use super::{Exclude, META_DIR};
 use crate::activity_log::{self, ActivityLog, RegionKey};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{Kind, Objects};
@@ -76,10 +76,10 @@ pub struct ReplicatedDir {
     pub exclude: Exclude,
     /// The limits of the secondary's file system.
     pub peer_limits: PeerLimits,
-    /// `Some` if this engine attaches the directory's image to a loop device. This does not follow
+    /// True if this engine attaches the directory's image to a loop device. This does not follow
     /// from [`Objects::provisioning`], which also applies to a volume that is mounted as a plain
     /// directory. Applications then use its files directly, and need an `fsync` with metadata.
-    pub image: Option<ImageWrites>,
+    pub has_loop_device: bool,
     /// The activity log, or `None` without replication.
     pub activity_log: Option<Arc<ActivityLog>>,
     /// The replication stream, or `None` without replication.
@@ -173,7 +173,7 @@ impl ReplicatedDir {
             objects,
             exclude,
             peer_limits: PeerLimits::default(),
-            image: None,
+            has_loop_device: false,
             activity_log: None,
             sink: None,
             resync_queue,

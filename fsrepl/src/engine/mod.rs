@@ -12,9 +12,9 @@
 //!
 //! ```text
 //! primary    FUSE threads   apply and send requests
-//!            flush-N        run fsync when half of the FUSE threads are already flushing
-//!            link-N         send a large O_TMPFILE file at its first link
-//!            invalidate-N   invalidate stale pages in the kernel's cache
+//!            io, flush      pools for requests that wait for the disk (`fuse/dispatch.rs`)
+//!            link           a pool that sends a large O_TMPFILE file at its first link
+//!            invalidate     a pool that invalidates stale pages in the kernel's cache
 //!            writeback      wait for a writeback helper process; never joined
 //!            volume         probe a volume through its helper process
 //!            supervisor     connect, resync, and handle the loss of the secondary
@@ -26,7 +26,8 @@
 //!            write-probe    send probes to the secondary and check the free space
 //! secondary  accept         accept connections
 //!            session        one per connection: apply operations or respond to queries
-//!            disk-N         flush; a full queue blocks the session, and so the primary
+//!            flush          a pool; when it is full, it blocks the session, and so the primary
+//!            checkpoint     flush all directories
 //!            times          write deferred mtimes and the object table
 //!            view           check the free space during a backup, and delete its view afterwards
 //! both       pulse          send keepalives and detect timeouts

@@ -5,16 +5,18 @@ use super::activity::{PendingRequest, REQUESTS};
 use super::attr::{
     self, negative_entry_attr, reply_statfs, to_file_attr, to_file_type, to_fuse_errno, to_timespec,
 };
+use super::dispatch::Dispatcher;
 use super::invalidate::{Invalidator, Pages};
 use super::{Bridge, Transfer};
 use crate::apply::{
-    Caller, NewObject, ObjectStat, SetAttrRequest, failed_fallocate_may_have_zeroed,
+    Caller, NewObject, ObjectStat, SetAttrRequest, WriteOptions, failed_fallocate_may_have_zeroed,
 };
 use crate::id::ObjectId;
-use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL, LINK_THREADS};
-use crate::objects::FlushKind;
+use crate::io::page_cache;
+use crate::io::pattern::ReadPlan;
+use crate::limits::{FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
+use crate::objects::{FlushKind, OpenObject};
 use crate::sys::Sys;
-use crossbeam::channel::{Sender, TrySendError, bounded};
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, Errno as FuseErrno, FileHandle, Filesystem, FopenFlags,
     Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner,
@@ -26,7 +28,6 @@ use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
 /// The FUSE capabilities to enable. These are omitted on purpose:
@@ -56,11 +57,7 @@ thread_local! {
 
 pub(super) struct Device {
     bridge: Arc<Bridge>,
-    flushers: BlockingPool,
-    /// The pool for `link` requests that give a large `O_TMPFILE` file its first name, which sends
-    /// the whole file to the secondary. It is separate from `flushers`, so that no flush waits
-    /// behind such a transfer.
-    linkers: BlockingPool,
+    dispatcher: Dispatcher,
     invalidator: Arc<Invalidator>,
 }
 
@@ -177,37 +174,93 @@ fn reply_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys<
     }
 }
 
+fn apply_read_plan(file: &OpenObject, plan: ReadPlan) {
+    page_cache::prefetch(file, plan.prefetch);
+    page_cache::evict(file, plan.evict);
+}
+
 impl Device {
     pub(super) fn new(bridge: Arc<Bridge>, threads: usize) -> std::io::Result<Device> {
         Ok(Device {
             invalidator: Arc::new(Invalidator::new(&bridge)?),
-            flushers: BlockingPool::new("flush", FLUSH_THREADS, (threads / 2).max(1)),
-            linkers: BlockingPool::new("link", LINK_THREADS, 0),
+            dispatcher: Dispatcher::new(threads)?,
             bridge,
         })
     }
 
-    /// Runs a request that modifies the tree. Its reply may be sent later, from another thread.
-    fn run_mutating_request(
+    /// Turns the handler of a request into a job that can run in any thread. The request counts as
+    /// pending until the job ends.
+    fn build_job<F: FnOnce(&Arc<Bridge>) + Send + 'static>(
         &self,
         request: &Request,
         ino: INodeNo,
-        mutation: impl FnOnce(&Arc<Bridge>),
+        handler: F,
+    ) -> impl FnOnce() + Send + use<F> {
+        let (span, pending) = enter_request_span(request, ino);
+        let (span, bridge) = (span.exit(), self.bridge.clone());
+        move || {
+            span.in_scope(|| handler(&bridge));
+            drop(pending);
+        }
+    }
+
+    /// Runs the handler of a request that may wait for the disk. If it modifies the tree, its reply may
+    /// be sent after it has returned.
+    fn dispatch(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        handler: impl FnOnce(&Arc<Bridge>) + Send + 'static,
     ) {
-        let _span = enter_request_span(request, ino);
-        mutation(&self.bridge);
+        self.dispatcher
+            .run_request(self.build_job(request, ino, handler));
+    }
+
+    fn dispatch_create(
+        &self,
+        request: &Request,
+        owner: Owner,
+        new: NewObject<'_>,
+        done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
+    ) {
+        let caller = identify_idmapped_caller(request, owner);
+        let (name, target) = (new.name.to_owned(), new.target.map(OsStr::to_owned));
+        let (parent, mode, umask, rdev) = (new.parent, new.mode, new.umask, new.rdev);
+        self.dispatch(request, INodeNo(parent.0), move |bridge| {
+            let new = NewObject {
+                parent,
+                name: &name,
+                mode,
+                umask,
+                rdev,
+                target: target.as_deref(),
+            };
+            bridge.create(caller, new, done);
+        });
+    }
+
+    fn dispatch_unlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        is_directory: bool,
+        reply: ReplyEmpty,
+    ) {
+        let (name, done) = (name.to_owned(), empty_reply_callback(reply));
+        self.dispatch(request, parent, move |bridge| {
+            bridge.unlink(to_object_id(parent), &name, is_directory, done)
+        });
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
-        let (replicated_dir, span) = (
-            self.bridge.replicated_dir.clone(),
-            enter_request_span(request, ino).0.exit(),
-        );
-        self.flushers.run(Box::new(move || {
-            span.in_scope(|| {
-                replicated_dir.fsync(to_object_id(ino), data_only, empty_reply_callback(reply))
-            });
-        }));
+        let done = empty_reply_callback(reply);
+        let job = self.build_job(request, ino, move |bridge| {
+            bridge
+                .replicated_dir
+                .fsync(to_object_id(ino), data_only, done)
+        });
+        self.dispatcher.run_flush(job);
     }
 }
 
@@ -236,20 +289,27 @@ impl Filesystem for Device {
         }
         // Errors are harmless: a kernel with lower limits sends smaller or fewer requests.
         let _ = config.set_max_write(FUSE_MAX_WRITE as u32);
-        let _ = config.set_max_background(64);
+        let _ = config.set_max_background(IO_THREADS as u16);
         Ok(())
     }
 
+    fn destroy(&self) {
+        // The engine closes the activity log next, so no change may still be in progress.
+        self.dispatcher.wait_for_requests();
+    }
+
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _span = enter_request_span(request, parent);
-        match self.bridge.lookup(to_object_id(parent), name) {
-            Ok(found) => reply.entry(
-                &KERNEL_TTL,
-                &found.map_or_else(negative_entry_attr, |(id, stat)| to_file_attr(id, &stat)),
-                Generation(0),
-            ),
-            Err(err) => reply.error(to_fuse_errno(err)),
-        }
+        let name = name.to_owned();
+        self.dispatch(request, parent, move |bridge| {
+            match bridge.lookup(to_object_id(parent), &name) {
+                Ok(found) => reply.entry(
+                    &KERNEL_TTL,
+                    &found.map_or_else(negative_entry_attr, |(id, stat)| to_file_attr(id, &stat)),
+                    Generation(0),
+                ),
+                Err(err) => reply.error(to_fuse_errno(err)),
+            }
+        });
     }
 
     fn forget(&self, _request: &Request, ino: INodeNo, lookups: u64) {
@@ -266,11 +326,12 @@ impl Filesystem for Device {
         _handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let _span = enter_request_span(request, ino);
-        match self.bridge.replicated_dir.stat(to_object_id(ino)) {
-            Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(to_object_id(ino), &stat)),
-            Err(err) => reply.error(to_fuse_errno(err)),
-        }
+        self.dispatch(request, ino, move |bridge| {
+            match bridge.replicated_dir.stat(to_object_id(ino)) {
+                Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(to_object_id(ino), &stat)),
+                Err(err) => reply.error(to_fuse_errno(err)),
+            }
+        });
     }
 
     fn setattr(
@@ -302,28 +363,24 @@ impl Filesystem for Device {
             times,
             sets_mtime: mtime.is_some(),
         };
-        let id = to_object_id(ino);
-        self.run_mutating_request(request, ino, |bridge| {
+        let (id, caller) = (to_object_id(ino), identify_caller(request));
+        self.dispatch(request, ino, move |bridge| {
             bridge
                 .replicated_dir
-                .setattr(
-                    identify_caller(request),
-                    id,
-                    changes,
-                    move |result| match result {
-                        Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(id, &stat)),
-                        Err(err) => reply.error(to_fuse_errno(err)),
-                    },
-                )
+                .setattr(caller, id, changes, move |result| match result {
+                    Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(id, &stat)),
+                    Err(err) => reply.error(to_fuse_errno(err)),
+                })
         });
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        let _span = enter_request_span(request, ino);
-        match self.bridge.replicated_dir.readlink(to_object_id(ino)) {
-            Ok(target) => reply.data(&target),
-            Err(err) => reply.error(to_fuse_errno(err)),
-        }
+        self.dispatch(request, ino, move |bridge| {
+            match bridge.replicated_dir.readlink(to_object_id(ino)) {
+                Ok(target) => reply.data(&target),
+                Err(err) => reply.error(to_fuse_errno(err)),
+            }
+        });
     }
 
     fn mknod(
@@ -345,13 +402,7 @@ impl Filesystem for Device {
             rdev: attr::decode_rdev(rdev),
             target: None,
         };
-        self.run_mutating_request(request, parent, |bridge| {
-            bridge.create(
-                identify_idmapped_caller(request, owner),
-                spec,
-                entry_reply_callback(reply),
-            )
-        });
+        self.dispatch_create(request, owner, spec, entry_reply_callback(reply));
     }
 
     fn mkdir(
@@ -373,35 +424,15 @@ impl Filesystem for Device {
             rdev: 0,
             target: None,
         };
-        self.run_mutating_request(request, parent, |bridge| {
-            bridge.create(
-                identify_idmapped_caller(request, owner),
-                spec,
-                entry_reply_callback(reply),
-            )
-        });
+        self.dispatch_create(request, owner, spec, entry_reply_callback(reply));
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.run_mutating_request(request, parent, |bridge| {
-            bridge.unlink(
-                to_object_id(parent),
-                name,
-                false,
-                empty_reply_callback(reply),
-            )
-        });
+        self.dispatch_unlink(request, parent, name, false, reply);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.run_mutating_request(request, parent, |bridge| {
-            bridge.unlink(
-                to_object_id(parent),
-                name,
-                true,
-                empty_reply_callback(reply),
-            )
-        });
+        self.dispatch_unlink(request, parent, name, true, reply);
     }
 
     fn symlink(
@@ -422,13 +453,7 @@ impl Filesystem for Device {
             rdev: 0,
             target: Some(target.as_os_str()),
         };
-        self.run_mutating_request(request, parent, |bridge| {
-            bridge.create(
-                identify_idmapped_caller(request, owner),
-                spec,
-                entry_reply_callback(reply),
-            )
-        });
+        self.dispatch_create(request, owner, spec, entry_reply_callback(reply));
     }
 
     fn rename(
@@ -442,10 +467,11 @@ impl Filesystem for Device {
         _whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.run_mutating_request(request, parent, |bridge| {
+        let (name, newname) = (name.to_owned(), newname.to_owned());
+        self.dispatch(request, parent, move |bridge| {
             bridge.rename(
-                (to_object_id(parent), name),
-                (to_object_id(newparent), newname),
+                (to_object_id(parent), &name),
+                (to_object_id(newparent), &newname),
                 flags.bits(),
                 empty_reply_callback(reply),
             )
@@ -460,37 +486,27 @@ impl Filesystem for Device {
         newname: &OsStr,
         reply: ReplyEntry,
     ) {
-        let objects = &self.bridge.replicated_dir.objects;
-        let is_large = |stat: rustix::fs::Stat| stat.st_size > FUSE_MAX_WRITE as i64;
-        if objects.is_orphan(to_object_id(ino))
-            && objects.stat(to_object_id(ino)).is_ok_and(is_large)
-        {
-            // Giving an `O_TMPFILE` file its first name blocks while the whole file is sent to the
-            // secondary.
-            let (bridge, span) = (
-                self.bridge.clone(),
-                enter_request_span(request, ino).0.exit(),
-            );
-            let name = newname.to_owned();
-            return self.linkers.run(Box::new(move || {
-                span.in_scope(|| {
-                    bridge.link(
-                        to_object_id(ino),
-                        to_object_id(newparent),
-                        &name,
-                        entry_reply_callback(reply),
-                    )
-                });
-            }));
-        }
-        self.run_mutating_request(request, ino, |bridge| {
+        let (id, name) = (to_object_id(ino), newname.to_owned());
+        let link = move |bridge: &Arc<Bridge>| {
             bridge.link(
-                to_object_id(ino),
+                id,
                 to_object_id(newparent),
-                newname,
+                &name,
                 entry_reply_callback(reply),
             )
-        });
+        };
+        let objects = &self.bridge.replicated_dir.objects;
+        let is_large = |stat: rustix::fs::Stat| stat.st_size > FUSE_MAX_WRITE as i64;
+        if !objects.is_orphan(id) || !objects.stat(id).is_ok_and(is_large) {
+            return self.dispatch(request, ino, link);
+        }
+        // The transfer may take any time, so it must not count as a stalled request.
+        let (bridge, span) = (
+            self.bridge.clone(),
+            enter_request_span(request, ino).0.exit(),
+        );
+        self.dispatcher
+            .run_link(move || span.in_scope(|| link(&bridge)));
     }
 
     /// Replies ENOSYS, after which the kernel stops sending OPEN and RELEASE. This makes opening
@@ -531,13 +547,7 @@ impl Filesystem for Device {
             rdev: 0,
             target: None,
         };
-        self.run_mutating_request(request, parent, |bridge| {
-            bridge.create(
-                identify_idmapped_caller(request, owner),
-                spec,
-                create_reply_callback(reply),
-            )
-        });
+        self.dispatch_create(request, owner, spec, create_reply_callback(reply));
     }
 
     fn tmpfile(
@@ -551,14 +561,10 @@ impl Filesystem for Device {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let _span = enter_request_span(request, parent);
         let caller = identify_idmapped_caller(request, owner);
-        create_reply_callback(reply)(self.bridge.tmpfile(
-            caller,
-            to_object_id(parent),
-            mode,
-            umask,
-        ));
+        self.dispatch(request, parent, move |bridge| {
+            create_reply_callback(reply)(bridge.tmpfile(caller, to_object_id(parent), mode, umask));
+        });
     }
 
     fn read(
@@ -572,20 +578,39 @@ impl Filesystem for Device {
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _span = enter_request_span(request, ino);
-        READ_BUFFER.with_borrow_mut(|buffer| {
-            let size = size as usize;
+        let (target, size) = (build_io_params(ino, offset, flags, owner), size as usize);
+        let plan = move |file: &OpenObject, was_cached: bool| {
+            file.pattern
+                .lock()
+                .plan_after_read(target.range(size), was_cached)
+        };
+        let served = READ_BUFFER.with_borrow_mut(|buffer| {
+            let _span = enter_request_span(request, ino);
             if buffer.len() < size {
                 buffer.resize(size, 0);
             }
-            match self.bridge.read(
-                build_io_params(ino, offset, flags, owner),
-                &mut buffer[..size],
-            ) {
-                Ok(bytes_read) => reply.data(&buffer[..bytes_read]),
-                Err(err) => reply.error(to_fuse_errno(err)),
-            }
+            let Some((file, length)) = self.bridge.try_read(target, &mut buffer[..size]) else {
+                return Err(reply);
+            };
+            let plan = plan(&file, true);
+            reply.data(&buffer[..length]);
+            Ok((file, plan))
         });
+        match served {
+            Ok((_, plan)) if plan.is_empty() => {}
+            Ok((file, plan)) => self.dispatch(request, ino, move |_| apply_read_plan(&file, plan)),
+            Err(reply) => self.dispatch(request, ino, move |bridge| {
+                let mut buffer = vec![0; size];
+                match bridge.read(target, &mut buffer) {
+                    Ok((file, length)) => {
+                        let plan = plan(&file, false);
+                        reply.data(&buffer[..length]);
+                        apply_read_plan(&file, plan);
+                    }
+                    Err(err) => reply.error(to_fuse_errno(err)),
+                }
+            }),
+        }
     }
 
     fn write(
@@ -630,16 +655,30 @@ impl Filesystem for Device {
                 invalidator.invalidate_after_reply(pages);
             }
         };
-        self.run_mutating_request(request, ino, |bridge| {
-            let caller = identify_caller(request);
-            if let Some(local) = bridge.write(caller, target, data, write_flags, flush, done) {
-                let (replicated_dir, span) =
-                    (bridge.replicated_dir.clone(), tracing::Span::current());
-                self.flushers.run(Box::new(move || {
-                    span.in_scope(|| replicated_dir.finish_flush(local))
-                }));
-            }
-        });
+        let (caller, range) = (identify_caller(request), target.range(data.len()));
+        let replicated_dir = &self.bridge.replicated_dir;
+        let (plan, may_block) = replicated_dir.plan_write(target.id, range.clone());
+        let options = WriteOptions {
+            kill_suidgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            is_writeback,
+            flush,
+            plan,
+        };
+        if may_block {
+            let data = data.to_vec();
+            return self.dispatch(request, ino, move |bridge| {
+                bridge.replicated_dir.prepare_write(target.id, range, plan);
+                if let Some(local) = bridge.write(caller, target, &data, options, done) {
+                    bridge.replicated_dir.finish_flush(local);
+                }
+            });
+        }
+        let _span = enter_request_span(request, ino);
+        if let Some(local) = self.bridge.write(caller, target, data, options, done) {
+            let flush = move |bridge: &Arc<Bridge>| bridge.replicated_dir.finish_flush(local);
+            self.dispatcher
+                .run_flush(self.build_job(request, ino, flush));
+        }
     }
 
     /// Replies ENOSYS so that the kernel stops sending FLUSH. Writes are not buffered here, so
@@ -685,17 +724,18 @@ impl Filesystem for Device {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let _span = enter_request_span(request, ino);
-        let result = self.bridge.readdir(
-            to_object_id(ino),
-            offset,
-            false,
-            |next, id, _, mode, name| reply.add(INodeNo(id.0), next, to_file_type(mode), name),
-        );
-        match result {
-            Ok(()) => reply.ok(),
-            Err(err) => reply.error(to_fuse_errno(err)),
-        }
+        self.dispatch(request, ino, move |bridge| {
+            let result = bridge.readdir(
+                to_object_id(ino),
+                offset,
+                false,
+                |next, id, _, mode, name| reply.add(INodeNo(id.0), next, to_file_type(mode), name),
+            );
+            match result {
+                Ok(()) => reply.ok(),
+                Err(err) => reply.error(to_fuse_errno(err)),
+            }
+        });
     }
 
     fn readdirplus(
@@ -706,27 +746,28 @@ impl Filesystem for Device {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let _span = enter_request_span(request, ino);
-        let result = self.bridge.readdir(
-            to_object_id(ino),
-            offset,
-            true,
-            |next, id, stat, mode, name| {
-                let attr = stat.map_or_else(
-                    || fuser::FileAttr {
-                        ino: INodeNo(id.0),
-                        kind: to_file_type(mode),
-                        ..negative_entry_attr()
-                    },
-                    |stat| to_file_attr(id, stat),
-                );
-                reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
-            },
-        );
-        match result {
-            Ok(()) => reply.ok(),
-            Err(err) => reply.error(to_fuse_errno(err)),
-        }
+        self.dispatch(request, ino, move |bridge| {
+            let result = bridge.readdir(
+                to_object_id(ino),
+                offset,
+                true,
+                |next, id, stat, mode, name| {
+                    let attr = stat.map_or_else(
+                        || fuser::FileAttr {
+                            ino: INodeNo(id.0),
+                            kind: to_file_type(mode),
+                            ..negative_entry_attr()
+                        },
+                        |stat| to_file_attr(id, stat),
+                    );
+                    reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
+                },
+            );
+            match result {
+                Ok(()) => reply.ok(),
+                Err(err) => reply.error(to_fuse_errno(err)),
+            }
+        });
     }
 
     fn statfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
@@ -752,12 +793,13 @@ impl Filesystem for Device {
             Err(rustix::io::Errno::NOSPC) => reply.error(FuseErrno::ENOSPC),
             _ => empty_reply_callback(reply)(result),
         };
-        self.run_mutating_request(request, ino, |bridge| {
+        let (caller, name, value) = (identify_caller(request), name.to_owned(), value.to_vec());
+        self.dispatch(request, ino, move |bridge| {
             bridge.replicated_dir.setxattr(
-                identify_caller(request),
+                caller,
                 to_object_id(ino),
-                name,
-                Some(value),
+                &name,
+                Some(&value),
                 flags,
                 done,
             )
@@ -765,11 +807,12 @@ impl Filesystem for Device {
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.run_mutating_request(request, ino, |bridge| {
+        let (caller, name) = (identify_caller(request), name.to_owned());
+        self.dispatch(request, ino, move |bridge| {
             bridge.replicated_dir.setxattr(
-                identify_caller(request),
+                caller,
                 to_object_id(ino),
-                name,
+                &name,
                 None,
                 0,
                 empty_reply_callback(reply),
@@ -785,19 +828,22 @@ impl Filesystem for Device {
         size: u32,
         reply: ReplyXattr,
     ) {
-        let _span = enter_request_span(request, ino);
-        reply_xattr(size, reply, |value| {
-            self.bridge
-                .replicated_dir
-                .getxattr(to_object_id(ino), name, value)
+        let name = name.to_owned();
+        self.dispatch(request, ino, move |bridge| {
+            reply_xattr(size, reply, |value| {
+                bridge
+                    .replicated_dir
+                    .getxattr(to_object_id(ino), &name, value)
+            });
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let _span = enter_request_span(request, ino);
-        reply_xattr(size, reply, |value| {
-            self.bridge
-                .listxattr(identify_caller(request), to_object_id(ino), value)
+        let caller = identify_caller(request);
+        self.dispatch(request, ino, move |bridge| {
+            reply_xattr(size, reply, |value| {
+                bridge.listxattr(caller, to_object_id(ino), value)
+            });
         });
     }
 
@@ -812,12 +858,13 @@ impl Filesystem for Device {
         out_size: u32,
         reply: ReplyIoctl,
     ) {
-        self.run_mutating_request(request, ino, |bridge| {
+        let (caller, in_data) = (identify_caller(request), in_data.to_vec());
+        self.dispatch(request, ino, move |bridge| {
             bridge.ioctl(
-                identify_caller(request),
+                caller,
                 to_object_id(ino),
                 cmd,
-                in_data,
+                &in_data,
                 out_size,
                 move |result| match result {
                     Ok(data) => reply.ioctl(0, &data),
@@ -849,15 +896,11 @@ impl Filesystem for Device {
             }
             _ => empty_reply_callback(reply)(result),
         };
-        self.run_mutating_request(request, ino, |bridge| {
-            bridge.replicated_dir.fallocate(
-                identify_caller(request),
-                to_object_id(ino),
-                offset,
-                length,
-                mode,
-                done,
-            )
+        let caller = identify_caller(request);
+        self.dispatch(request, ino, move |bridge| {
+            bridge
+                .replicated_dir
+                .fallocate(caller, to_object_id(ino), offset, length, mode, done)
         });
     }
 
@@ -870,15 +913,15 @@ impl Filesystem for Device {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _span = enter_request_span(request, ino);
-        match self
-            .bridge
-            .replicated_dir
-            .seek(to_object_id(ino), offset, whence)
-        {
-            Ok(position) => reply.offset(position),
-            Err(err) => reply.error(to_fuse_errno(err)),
-        }
+        self.dispatch(request, ino, move |bridge| {
+            match bridge
+                .replicated_dir
+                .seek(to_object_id(ino), offset, whence)
+            {
+                Ok(position) => reply.offset(position),
+                Err(err) => reply.error(to_fuse_errno(err)),
+            }
+        });
     }
 
     /// Replies ENOSYS so that the kernel copies with ordinary reads and writes. XFS and Btrfs would
@@ -897,53 +940,5 @@ impl Filesystem for Device {
         reply: ReplyWrite,
     ) {
         reply.error(FuseErrno::ENOSYS);
-    }
-}
-
-type Job = Box<dyn FnOnce() + Send>;
-
-/// Runs requests that can block for a long time, without occupying all request threads.
-struct BlockingPool {
-    /// The number of request threads that are running a job inline.
-    inline_jobs: Arc<AtomicUsize>,
-    /// The limit for `inline_jobs`. Running a job in the request's own thread saves a thread
-    /// switch.
-    max_inline_jobs: usize,
-    pool: Sender<Job>,
-}
-
-impl BlockingPool {
-    /// Starts `threads` worker threads. A job goes to them only if `max_inline_jobs` FUSE request
-    /// threads are already running a job inline.
-    fn new(name: &str, threads: usize, max_inline_jobs: usize) -> BlockingPool {
-        let (pool, jobs) = bounded::<Job>(FLUSH_QUEUE);
-        for number in 0..threads {
-            let jobs = jobs.clone();
-            let work = move || jobs.iter().for_each(|job| job());
-            if let Err(err) = std::thread::Builder::new()
-                .name(format!("{name}-{number}"))
-                .spawn(work)
-            {
-                tracing::warn!(%err, name, "failed to start a FUSE worker thread");
-            }
-        }
-        BlockingPool {
-            inline_jobs: Arc::default(),
-            max_inline_jobs,
-            pool,
-        }
-    }
-
-    fn run(&self, job: Job) {
-        if self.inline_jobs.fetch_add(1, Ordering::Relaxed) >= self.max_inline_jobs {
-            self.inline_jobs.fetch_sub(1, Ordering::Relaxed);
-            match self.pool.try_send(job) {
-                Ok(()) => {}
-                Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) => job(),
-            }
-            return;
-        }
-        job();
-        self.inline_jobs.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -13,11 +13,9 @@
 
 use super::Bridge;
 use crate::id::ObjectId;
+use crate::io::Pool;
 use crate::limits::{INVALIDATION_QUEUE, INVALIDATION_THREADS};
-use crossbeam::channel::{Sender, unbounded};
 use std::sync::Arc;
-
-type Job = Box<dyn FnOnce(&Bridge) + Send>;
 
 /// A byte range of one file.
 #[derive(Clone, Copy)]
@@ -35,21 +33,18 @@ impl Pages {
 
 /// A pool of threads that drop cached pages.
 pub(super) struct Invalidator {
-    /// The job queue. The kernel bounds the number of jobs that delay a FUSE reply, and
-    /// [`INVALIDATION_QUEUE`] bounds the others.
-    jobs: Sender<Job>,
+    bridge: Arc<Bridge>,
+    /// The kernel bounds the number of jobs that delay a FUSE reply, and [`INVALIDATION_QUEUE`] bounds
+    /// the others.
+    pool: Pool,
 }
 
 impl Invalidator {
     pub(super) fn new(bridge: &Arc<Bridge>) -> std::io::Result<Invalidator> {
-        let (jobs, receiver) = unbounded::<Job>();
-        for number in 0..INVALIDATION_THREADS {
-            let (receiver, bridge) = (receiver.clone(), bridge.clone());
-            std::thread::Builder::new()
-                .name(format!("invalidate-{number}"))
-                .spawn(move || receiver.iter().for_each(|job| job(&bridge)))?;
-        }
-        Ok(Invalidator { jobs })
+        Ok(Invalidator {
+            bridge: bridge.clone(),
+            pool: Pool::new("invalidate", INVALIDATION_THREADS)?,
+        })
     }
 
     /// Drops `pages` and then calls `reply`. The request must not hold a page lock.
@@ -58,29 +53,28 @@ impl Invalidator {
         pages: Pages,
         reply: impl FnOnce() + Send + 'static,
     ) {
-        self.submit(Box::new(move |bridge| {
-            pages.invalidate(bridge);
+        let bridge = self.bridge.clone();
+        self.pool.submit(move || {
+            pages.invalidate(&bridge);
             reply();
-        }));
+        });
     }
 
     /// Drops `pages` in the background. If the request may hold a page lock, the caller must reply
     /// to it first, because every thread of the pool may be waiting for that lock.
     pub(super) fn invalidate_after_reply(&self, pages: Pages) {
-        if self.jobs.len() < INVALIDATION_QUEUE {
-            self.submit(Box::new(move |bridge| pages.invalidate(bridge)));
-        } else {
+        let bridge = self.bridge.clone();
+        let invalidate = move || pages.invalidate(&bridge);
+        if self
+            .pool
+            .try_submit(INVALIDATION_QUEUE, invalidate)
+            .is_err()
+        {
             tracing::warn!(
                 object_id = %pages.id,
                 "failed to invalidate the page cache after a failed write; reads may return the \
                  unwritten data"
             );
         }
-    }
-
-    fn submit(&self, job: Job) {
-        self.jobs
-            .send(job)
-            .expect("the invalidation threads should still be running");
     }
 }

@@ -1,12 +1,14 @@
 //! The FUSE front end of a [`ReplicatedDir`].
 //!
-//! `session.rs` mounts and unmounts, and `device.rs` adapts the requests that `fuser` decodes.
+//! `session.rs` mounts and unmounts, `device.rs` adapts the requests that `fuser` decodes, and
+//! `dispatch.rs` chooses their threads.
 //! [`Bridge`] maintains the kernel's caches and lookup counts. It is shared, because a request may
 //! complete on a different thread from the one that received it.
 
 pub(crate) mod activity;
 pub(crate) mod attr;
 mod device;
+mod dispatch;
 mod invalidate;
 mod session;
 
@@ -14,13 +16,15 @@ pub use session::{FuseMount, abort_connection, mount};
 
 use crate::apply::{Caller, LocalFlush, NewObject, ObjectStat, ReplicatedDir, WriteOptions};
 use crate::id::ObjectId;
+use crate::io::page_cache;
 use crate::limits::XATTR_LIST;
-use crate::objects::FlushKind;
+use crate::objects::OpenObject;
 use crate::sys::{self, Sys};
-use fuser::{INodeNo, Notifier, WriteFlags};
+use fuser::{INodeNo, Notifier};
 use rustix::fs::Stat;
 use rustix::io::Errno;
 use std::ffi::OsStr;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
@@ -44,6 +48,12 @@ struct Transfer {
     /// True if the data does not pass through the page cache. `direct` alone does not prove that,
     /// because the file may be mapped, or a write may have fallen back to buffered I/O.
     bypasses_cache: bool,
+}
+
+impl Transfer {
+    fn range(self, length: usize) -> Range<u64> {
+        self.offset..self.offset + length as u64
+    }
 }
 
 impl Bridge {
@@ -169,7 +179,7 @@ impl Bridge {
     /// An image is exempt, because its loop device has a sector size of its own.
     fn is_misaligned(&self, transfer: Transfer, length: usize) -> bool {
         transfer.direct
-            && self.replicated_dir.image.is_none()
+            && !self.replicated_dir.has_loop_device
             && self
                 .replicated_dir
                 .is_misaligned(transfer.id, transfer.offset, length as u64)
@@ -196,19 +206,33 @@ impl Bridge {
         }
         // The kernel keeps the old modification time after an asynchronous write. A loop device
         // does not use it.
-        if self.replicated_dir.image.is_none() {
+        if !self.replicated_dir.has_loop_device {
             self.invalidate_kernel_cache(id, -1, 0);
         }
         true
     }
 
-    fn read(&self, transfer: Transfer, buf: &mut [u8]) -> Sys<usize> {
+    /// Serves a read if its data is cached, and otherwise starts fetching that data.
+    fn try_read(&self, transfer: Transfer, buf: &mut [u8]) -> Option<(Arc<OpenObject>, usize)> {
+        let file = self.replicated_dir.objects.get_if_open(transfer.id)?;
         if self.is_misaligned(transfer, buf.len()) {
-            Err(Errno::INVAL)
-        } else {
-            self.record_cache_use(transfer);
-            self.replicated_dir.read(transfer.id, transfer.offset, buf)
+            return None;
         }
+        self.record_cache_use(transfer);
+        // Without this, a miss would start the kernel's readahead, whose pages would stay cached.
+        page_cache::prefetch(&*file, transfer.range(buf.len()));
+        page_cache::read_cached(&*file, transfer.offset, buf).map(|length| (file, length))
+    }
+
+    /// Serves a read, and waits for the disk if necessary.
+    fn read(&self, transfer: Transfer, buf: &mut [u8]) -> Sys<(Arc<OpenObject>, usize)> {
+        if self.is_misaligned(transfer, buf.len()) {
+            return Err(Errno::INVAL);
+        }
+        self.record_cache_use(transfer);
+        let file = self.replicated_dir.objects.get_or_open(transfer.id)?;
+        page_cache::prefetch(&*file, transfer.range(buf.len()));
+        page_cache::read(&*file, transfer.offset, buf).map(|length| (file, length))
     }
 
     fn write(
@@ -216,23 +240,20 @@ impl Bridge {
         mut caller: Caller,
         transfer: Transfer,
         data: &[u8],
-        flags: WriteFlags,
-        flush: Option<FlushKind>,
+        options: WriteOptions,
         done: impl FnOnce(Sys<u32>) + Send + 'static,
     ) -> Option<LocalFlush> {
-        let kill_suidgid = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         if caller.uid == Caller::INVALID_ID {
             // The kernel sent no caller IDs, and writes are too frequent to look them up. Only the
             // caller's privilege matters here, and `FUSE_WRITE_KILL_SUIDGID` is set if it is
             // unprivileged.
-            (caller.uid, caller.gid) = if kill_suidgid {
+            (caller.uid, caller.gid) = if options.kill_suidgid {
                 Caller::UNPRIVILEGED
             } else {
                 (0, 0)
             };
         }
-        let is_writeback = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        if is_writeback {
+        if options.is_writeback {
             // The writeback of a mapping is issued by the kernel, not on behalf of a user.
             (caller.uid, caller.gid) = (0, 0);
         } else if self.is_misaligned(transfer, data.len()) {
@@ -241,18 +262,8 @@ impl Bridge {
         }
         crate::faults::inject_fault_at("write");
         self.record_cache_use(transfer);
-        self.replicated_dir.write(
-            caller,
-            transfer.id,
-            transfer.offset,
-            data,
-            WriteOptions {
-                kill_suidgid,
-                is_writeback,
-                flush,
-            },
-            done,
-        )
+        self.replicated_dir
+            .write(caller, transfer.id, transfer.offset, data, options, done)
     }
 
     /// Returns the reply to a writeback of `requested` bytes, and remembers any failure so that

@@ -7,6 +7,7 @@
 use super::Kind;
 use super::flush_state::FlushState;
 use crate::id::ObjectId;
+use crate::io::pattern::AccessPattern;
 use crate::limits::{OPEN_OBJECTS, ORPHAN_FORGET_DELAY};
 use crate::sys::{self, Sys};
 use parking_lot::{Mutex, RwLock};
@@ -45,6 +46,10 @@ pub struct OpenObject {
     known_no_set_id: AtomicBool,
     known_no_sync_flag: AtomicBool,
     pub flushes: FlushState,
+    /// A leaf lock.
+    pub(crate) pattern: Mutex<AccessPattern>,
+    /// Held while a thread starts writeback, so that a congested disk blocks only one.
+    writeback: Mutex<()>,
     /// Serialises directory reads, which share the position of the descriptor.
     pub position: Mutex<ReaddirCursor>,
 }
@@ -109,6 +114,8 @@ impl OpenObject {
             known_no_set_id: AtomicBool::new(false),
             known_no_sync_flag: AtomicBool::new(false),
             flushes: FlushState::default(),
+            pattern: Mutex::default(),
+            writeback: Mutex::default(),
             position: Mutex::default(),
         }
     }
@@ -159,6 +166,14 @@ impl OpenObject {
     /// Invalidates the cached result of `has_sync_flag`.
     pub fn invalidate_cached_flags(&self) {
         self.known_no_sync_flag.store(false, Ordering::Relaxed);
+    }
+
+    /// Starts writeback of the file. This may block, so the caller must not hold an object lock.
+    pub fn start_writeback(&self) {
+        if let Some(_guard) = self.writeback.try_lock() {
+            // The next flush reports any error.
+            let _ = sys::start_writeback(self, 0);
+        }
     }
 
     /// Discards buffered directory entries after the directory has changed.

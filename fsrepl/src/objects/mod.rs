@@ -240,6 +240,13 @@ impl Objects {
         }
     }
 
+    /// Like [`Objects::get_or_open`], but returns `None` instead of accessing the disk.
+    pub fn get_if_open(&self, id: ObjectId) -> Option<Arc<OpenObject>> {
+        self.descriptors
+            .get(id)
+            .filter(|object| object.is_flushable())
+    }
+
     /// Caches the descriptor of a newly created object. A file must be open for reading and
     /// writing.
     pub fn cache_new_descriptor(&self, id: ObjectId, kind: Kind, fd: OwnedFd) -> Arc<OpenObject> {

@@ -1,7 +1,7 @@
 //! The secondary's side of a session.
 //!
 //! One thread applies the operations of all directories in the order of arrival. Each directory has
-//! a small pool that performs its flushes, so that only the operations that requested one wait for
+//! a pool that performs its flushes, so that only the operations that requested one wait for
 //! that disk. One acknowledgement covers all frames of one receive.
 //!
 //! This node always holds a prefix of the primary's operations. Each operation carries in `after`
@@ -15,9 +15,10 @@ use crate::apply::{Exclude, flush_object};
 use crate::event_flag::EventFlag;
 use crate::faults::inject_fault_at;
 use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
+use crate::io::{Pool, page_cache};
 use crate::limits::{
-    APPLY_FLUSHERS, FLUSH_QUEUE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, RESYNC_WRITEBACK_BYTES,
-    VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
+    INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS, RESYNC_WRITEBACK_BYTES,
+    VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT, WRITEBACK_JOBS,
 };
 use crate::objects::{Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
@@ -25,7 +26,6 @@ use crate::parallel::map_in_parallel;
 use crate::probe_file::write_probe_file;
 use crate::resync::target::{PendingObjects, Purger, ResyncTarget, is_tree_mismatch};
 use crate::sys;
-use crossbeam::channel::{Receiver, Sender, bounded};
 use fsrepl_net::transport::{self, Link, TransportStatus};
 use fsrepl_net::wire::{Frame, FrameReader, Header, Sealer, WireError};
 use fsrepl_types::report::{EngineReason, Failure, FailureKind};
@@ -36,7 +36,6 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Callbacks through which a session updates its node's durable state. They are called from the
@@ -188,13 +187,6 @@ struct Flush {
 }
 
 enum FlushScope {
-    /// Starts writeback of the data before this offset (0 for the whole file), while more
-    /// arrives. No request waits for it.
-    StartWriteback(Arc<OpenObject>, u64),
-    /// Writes and flushes the probe file of every directory. No request waits for it.
-    Probe,
-    /// Flushes the record of the primary's log position. No request waits for it.
-    Position,
     Objects(FlushSet),
     /// Flushes all directories. The list holds the ID high-water mark of each.
     All(Barrier, Vec<ObjectId>),
@@ -210,12 +202,28 @@ enum Barrier {
     CleanShutdown(u32),
 }
 
-/// The queues of the flush threads.
-struct FlushQueues {
-    /// One queue for each directory, so that a slow disk does not delay the flushes of another.
-    directories: Vec<Sender<Flush>>,
-    /// The queue for flushes of all directories.
-    all: Sender<Flush>,
+/// The threads that perform the flushes of a session.
+struct FlushPools {
+    /// One pool for each directory, so that a slow disk does not delay the flushes of another.
+    directories: Vec<Pool>,
+    /// One thread for the flushes of all directories, which must complete in order.
+    all: Pool,
+}
+
+impl FlushPools {
+    fn new(directories: usize) -> io::Result<FlushPools> {
+        Ok(FlushPools {
+            directories: (0..directories)
+                .map(|_| Pool::new("flush", IO_THREADS))
+                .collect::<io::Result<_>>()?,
+            all: Pool::new("checkpoint", 1)?,
+        })
+    }
+
+    fn wait_until_idle(&self) {
+        let pools = self.directories.iter().chain([&self.all]);
+        pools.for_each(Pool::wait_until_idle);
+    }
 }
 
 /// A directory into which a session applies operations.
@@ -294,6 +302,8 @@ pub struct Session {
     /// True while a probe is queued or running. Further probes are ignored, so that a hung disk
     /// blocks only one flush thread with them.
     is_probing: AtomicBool,
+    /// True once a flush of all directories has failed. A later one would succeed without its data.
+    has_barrier_failed: AtomicBool,
     /// Locked while frames are applied. It is false if the last operation is incomplete.
     is_between_operations: Mutex<bool>,
 }
@@ -327,6 +337,7 @@ impl Session {
             start: Instant::now(),
             flush_us: AtomicU64::new(u64::MAX),
             is_probing: AtomicBool::new(false),
+            has_barrier_failed: AtomicBool::new(false),
             is_between_operations: Mutex::new(true),
         })
     }
@@ -574,12 +585,12 @@ impl Session {
 
     /// Serves the session until it ends.
     pub fn serve(self: &Arc<Session>, mut reader: FrameReader<transport::Receiver>) -> SessionEnd {
-        let mut workers = Vec::new();
-        let flushes = FlushQueues {
-            directories: (self.directories.iter())
-                .map(|_| self.start_flush_workers(APPLY_FLUSHERS, &mut workers))
-                .collect(),
-            all: self.start_flush_workers(1, &mut workers),
+        let flushes = match FlushPools::new(self.directories.len()) {
+            Ok(flushes) => flushes,
+            Err(err) => {
+                let reason = format!("the secondary failed to start a thread: {err}");
+                return self.decline_session(reader, &reason);
+            }
         };
         let mut applier = Applier {
             session: self,
@@ -638,13 +649,10 @@ impl Session {
             }
             _ => self.report_failure_to_primary(&format!("the secondary cannot continue: {ended}")),
         }
-        drop(flushes);
         self.has_ended.store(true, SeqCst);
         self.end_flag.set();
         self.close();
-        for worker in workers {
-            let _ = worker.join();
-        }
+        flushes.wait_until_idle();
         if has_diverged {
             // Mark everything dirty again, because a flush thread may just have cleared the
             // activity log.
@@ -658,23 +666,6 @@ impl Session {
             }
         }
         ended
-    }
-
-    /// Starts `count` flush threads that share one queue, and adds them to `workers`.
-    fn start_flush_workers(
-        self: &Arc<Session>,
-        count: usize,
-        workers: &mut Vec<JoinHandle<()>>,
-    ) -> Sender<Flush> {
-        let (queue, jobs) = bounded(FLUSH_QUEUE);
-        for _ in 0..count {
-            let (session, jobs) = (self.clone(), jobs.clone());
-            let thread = std::thread::Builder::new().name(format!("disk-{}", workers.len()));
-            // A failure to spawn is ignored. If no thread starts at all, the first flush sent to
-            // the queue ends the session.
-            workers.extend(thread.spawn(move || session.run_flush_worker(&jobs)));
-        }
-        queue
     }
 
     /// Rejects the session without applying anything. Reports `reason` to the primary and discards
@@ -709,24 +700,27 @@ impl Session {
         })
     }
 
-    fn run_flush_worker(&self, jobs: &Receiver<Flush>) {
-        for job in jobs {
-            if let FlushScope::StartWriteback(object, end_flag) = &job.scope {
-                // Any error is reported by the flush at the end of the resync.
-                let _ = sys::start_writeback(&**object, *end_flag);
-            } else if matches!(job.scope, FlushScope::Probe) {
-                self.perform_probe();
-            } else if matches!(job.scope, FlushScope::Position) {
-                if self.flush_or_close(&job).is_err() {
-                    break;
+    /// Performs a flush in a pool. A failure closes the connection, which the session's thread notices.
+    fn run_queued_flush(&self, job: &Flush) {
+        match job.scope {
+            // Nothing waits for these flushes any more, and they would delay a takeover.
+            FlushScope::Objects(_) if self.has_ended() => {}
+            FlushScope::Objects(_) => drop(self.flush_and_acknowledge(job)),
+            FlushScope::All(..) => {
+                if !self.has_barrier_failed.load(SeqCst) && self.flush_and_acknowledge(job).is_err()
+                {
+                    self.has_barrier_failed.store(true, SeqCst);
                 }
-            } else if self.flush_and_acknowledge(&job).is_err() {
-                break;
             }
         }
-        // The connection is closed. Keep the queue open until the session thread has noticed that,
-        // so that it does not mistake a lost primary for a local failure.
-        jobs.iter().for_each(drop);
+    }
+
+    /// Flushes the record of the primary's log position. No request waits for it.
+    fn flush_position(&self, directory: usize) {
+        let record = &self.directories[directory].peer_position;
+        if let Err(err) = record.run_scheduled_flush() {
+            self.close_after_flush_failure(directory, &self.record_flush_failure(directory, err));
+        }
     }
 
     /// Performs a probe, and acknowledges it if it succeeds. A failure does not end the session,
@@ -747,43 +741,33 @@ impl Session {
     fn flush_and_acknowledge(&self, job: &Flush) -> Result<(), SessionEnd> {
         let began = Instant::now();
         crate::faults::delay_flush(&self.directories[job.directory].name);
-        self.flush_or_close(job)?;
+        self.perform_flush(job).map_err(|err| {
+            self.close_after_flush_failure(job.directory, &err);
+            SessionEnd::FlushFailed
+        })?;
         self.flush_us
             .store(began.elapsed().as_micros() as u64, SeqCst);
         let sent = self.send_frame(kind::ACK, &job.seq.to_le_bytes());
         Ok(sent.inspect_err(|_| self.close())?)
     }
 
-    /// Performs a flush. If it fails, notifies the primary and closes the connection.
-    fn flush_or_close(&self, job: &Flush) -> Result<(), SessionEnd> {
-        self.perform_flush(job).map_err(|err| {
-            tracing::error!(reason = %err, "failed to flush the local disk");
-            let reason = format!("the secondary failed to flush its disk: {err}");
-            match err {
-                // These are consequences of the end of the session, not failures of the disk.
-                FlushError::SessionFailed | FlushError::Record(RecordError::SessionClosed) => {
-                    self.report_failure_to_primary(&reason)
-                }
-                _ => self.report_store_failure(&reason, job.directory, None),
+    /// Notifies the primary of a failed flush, and closes the connection.
+    fn close_after_flush_failure(&self, directory: usize, err: &FlushError) {
+        tracing::error!(reason = %err, "failed to flush the local disk");
+        let reason = format!("the secondary failed to flush its disk: {err}");
+        match err {
+            // These are consequences of the end of the session, not failures of the disk.
+            FlushError::SessionFailed | FlushError::Record(RecordError::SessionClosed) => {
+                self.report_failure_to_primary(&reason)
             }
-            self.close();
-            SessionEnd::FlushFailed
-        })
+            _ => self.report_store_failure(&reason, directory, None),
+        }
+        self.close();
     }
 
     fn perform_flush(&self, job: &Flush) -> Result<(), FlushError> {
         let (barrier, high_water) = match &job.scope {
-            FlushScope::Objects(FlushSet::Nothing)
-            | FlushScope::StartWriteback(..)
-            | FlushScope::Probe => {
-                return Ok(());
-            }
-            FlushScope::Position => {
-                let flushed = self.directories[job.directory]
-                    .peer_position
-                    .run_scheduled_flush();
-                return flushed.map_err(|err| self.record_flush_failure(job.directory, err));
-            }
+            FlushScope::Objects(FlushSet::Nothing) => return Ok(()),
             FlushScope::Objects(FlushSet::Objects(objects)) => {
                 return self.flush_counters[job.directory]
                     .count_as_pending_during(|| {
@@ -851,10 +835,10 @@ impl Session {
 
 /// Validates and applies the operations of a session in sequence order.
 struct Applier<'a> {
-    session: &'a Session,
+    session: &'a Arc<Session>,
     /// The state of each directory's resync, until it ends.
     targets: Vec<Option<ResyncTarget>>,
-    flushes: FlushQueues,
+    flushes: FlushPools,
     /// The directory of the latest frame.
     directory: usize,
     /// The partly received operation, if its remaining frames are still to come.
@@ -943,11 +927,17 @@ impl Applier<'_> {
         let before = self.session.applied.load(SeqCst);
         self.no_waiter_ops = 0;
         let mut got_ping = false;
+        let frames = reader.frames().collect::<Result<Vec<_>, _>>()?;
+        if frames.len() > 1 && self.session.has_been_in_sync() {
+            frames
+                .iter()
+                .for_each(|frame| self.prefetch_old_data(frame));
+        }
         let mut is_between_operations = self.session.is_between_operations.lock();
         *is_between_operations = false;
-        while let Some(frame) = reader.next_frame()? {
+        for frame in &frames {
             got_ping |= frame.header.kind == kind::PING;
-            self.process_frame(&frame)?;
+            self.process_frame(frame)?;
         }
         *is_between_operations = self.open.is_none();
         drop(is_between_operations);
@@ -981,45 +971,61 @@ impl Applier<'_> {
         for flush in self.pending_flushes.drain(..) {
             // The queue is bounded. If the disk falls far behind, receiving blocks, which throttles
             // the primary.
-            let queue = match flush.scope {
+            let pool = match flush.scope {
                 FlushScope::All(..) => &self.flushes.all,
-                _ => &self.flushes.directories[flush.directory],
+                FlushScope::Objects(_) => &self.flushes.directories[flush.directory],
             };
-            if queue.send(flush).is_err() {
-                return Err(SessionEnd::FlushFailed);
-            }
+            let session = self.session.clone();
+            pool.wait_and_submit(POOL_JOBS, move || session.run_queued_flush(&flush));
         }
         Ok(())
     }
 
+    /// Starts reading the data for which applying `frame` would wait, so that the reads of a whole batch
+    /// overlap. The frame has not been validated yet.
+    fn prefetch_old_data(
+        &self,
+        Frame {
+            header, payload, ..
+        }: &Frame<'_>,
+    ) {
+        let directory = usize::from(header.directory.get());
+        if header.kind == kind::WRITE
+            && let Some(SessionDirectory { objects, .. }) = self.session.directories.get(directory)
+            && let Ok((id, offset)) =
+                validate_object_and_offset(header.object.get(), header.offset.get(), payload.len())
+            && let Some(file) = objects.get_if_open(id)
+        {
+            let range = offset..offset + payload.len() as u64;
+            // The view of a backup saves all data that is overwritten.
+            if objects.snapshot_writer().is_some() {
+                return page_cache::prefetch(&*file, range);
+            }
+            for offset in page_cache::list_partial_pages(range) {
+                page_cache::prefetch(&*file, offset..offset + 1);
+            }
+        }
+    }
+
     /// Passes a probe to the flush threads, unless one is pending or their queue is full.
     fn queue_probe(&self) {
-        let probe = Flush {
-            seq: 0,
-            directory: 0,
-            data_only: true,
-            scope: FlushScope::Probe,
-        };
+        let session = self.session.clone();
+        let probe = move || session.perform_probe();
         if !self.session.is_probing.swap(true, SeqCst)
-            && self.flushes.directories[0].try_send(probe).is_err()
+            && self.flushes.directories[0]
+                .try_submit(POOL_JOBS, probe)
+                .is_err()
         {
             self.session.is_probing.store(false, SeqCst);
         }
     }
 
     fn record_log_position(&self, position: LogPosition) -> Result<(), ApplyError> {
-        let record = &self.session.directories[self.directory].peer_position;
+        let directory = self.directory;
+        let record = &self.session.directories[directory].peer_position;
         let recorded = record.record(position, self.peer_acked, || {
-            let flush = Flush {
-                seq: 0,
-                directory: self.directory,
-                data_only: true,
-                scope: FlushScope::Position,
-            };
-            // If the queue is full, the flushes in it include the position.
-            self.flushes.directories[self.directory]
-                .try_send(flush)
-                .is_ok()
+            let session = self.session.clone();
+            self.flushes.directories[directory].submit(move || session.flush_position(directory));
         });
         with_context("writing .understudy/peer-position", recorded)
     }
@@ -1158,17 +1164,15 @@ impl Applier<'_> {
             && op.offset / RESYNC_WRITEBACK_BYTES < end / RESYNC_WRITEBACK_BYTES;
         let is_requested =
             op.kind == kind::WRITE && op.flags & (op::WRITEBACK | op::MORE) == op::WRITEBACK;
-        let flushes = &self.flushes.directories[self.directory];
         if (streamed || is_requested)
-            && flushes.is_empty()
             && let Ok(object) = objects.get_or_open(op.object)
         {
-            let _ = flushes.try_send(Flush {
-                seq: 0,
-                directory: self.directory,
-                data_only: true,
-                scope: FlushScope::StartWriteback(object, if streamed { end } else { 0 }),
-            });
+            let start_writeback = move || {
+                // The next flush reports any error.
+                let _ = sys::start_writeback(&*object, if streamed { end } else { 0 });
+            };
+            let _ = self.flushes.directories[self.directory]
+                .try_submit(WRITEBACK_JOBS, start_writeback);
         }
         Ok(stable.then_some(FlushScope::Objects(touched)))
     }

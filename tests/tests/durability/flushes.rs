@@ -165,9 +165,9 @@ fn flush_of_a_durable_file_waits_for_earlier_writes_to_other_files() {
         let flush = std::thread::spawn(move || file.sync_data());
         rig.wait_for_lag_limit();
         // This write is throttled, and waits for fewer operations than the flush before it.
-        let sent = rig.read_counter("sequence");
+        let sent = rig.pair.read_counter("sequence");
         let write = std::thread::spawn(move || other.write_all_at(b"y", 0));
-        let is_sent = || (rig.read_counter("sequence") > sent).then_some(());
+        let is_sent = || (rig.pair.read_counter("sequence") > sent).then_some(());
         poll_until_some(DEFAULT_TIMEOUT, is_sent).expect("the write is sent");
         assert!(!flush.is_finished(), "the flush did not wait");
         rig.pair.secondary().thaw();

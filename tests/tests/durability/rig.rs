@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tests::disk::{Disk, configured_fs_type};
 use tests::durability::{Cell, Writer};
-use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::lab::Lab;
 use tests::pair::Pair;
 
@@ -104,17 +104,6 @@ impl Rig {
         writers
     }
 
-    /// Returns one of the primary's counters, from `status`.
-    pub fn read_counter(&self, name: &str) -> u64 {
-        let mut status = understudy_command(&self.pair.a);
-        let output = status.args(["status", "pair", "--json"]).output();
-        let status: serde_json::Value =
-            serde_json::from_slice(&output.expect("run nsenter").stdout).expect("JSON");
-        status["modules"][0]["counters"][name]
-            .as_u64()
-            .unwrap_or_else(|| panic!("no {name} in {status}"))
-    }
-
     /// Waits until the lag has reached its limit, after which nothing is acknowledged early.
     pub fn wait_for_lag_limit(&self) {
         self.wait_for_lag(1000);
@@ -122,7 +111,7 @@ impl Rig {
 
     pub fn wait_for_lag(&self, milliseconds: u64) {
         let has_reached =
-            || (self.read_counter("on_way_milliseconds") > milliseconds).then_some(());
+            || (self.pair.read_counter("on_way_milliseconds") > milliseconds).then_some(());
         poll_until_some(DEFAULT_TIMEOUT, has_reached).expect("the lag grows");
     }
 

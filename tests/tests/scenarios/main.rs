@@ -63,6 +63,7 @@ mod second_sender;
 mod session_cut;
 mod sigstop_primary;
 mod sigstop_secondary;
+mod slow_disks;
 mod slow_fsync_secondary;
 mod snapshot_faults;
 mod snapshot_restore;

@@ -438,22 +438,30 @@ impl<R: Recv> FrameReader<R> {
 
     /// Returns the next complete frame, or `None` if `fill_buffer` must be called first.
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, WireError> {
-        if self.failed {
-            return Err(WireError::Failed);
-        }
-        let (field, length) = match self.peek_length() {
-            Ok(Some(announced)) if self.end - self.start >= LENGTH_LEN + announced.1 => announced,
-            Ok(_) => return Ok(None),
-            Err(error) => {
-                self.failed = true;
-                return Err(error);
+        self.frames().next().transpose()
+    }
+
+    /// Consumes the complete frames in the buffer. Unlike those of `next_frame`, they can all be
+    /// held at once. Do not continue after an error, which repeats forever.
+    pub fn frames(&mut self) -> impl Iterator<Item = Result<Frame<'_>, WireError>> {
+        let mut rest = &mut self.buffer[self.start..self.end];
+        let (opener, start, failed) = (&mut self.opener, &mut self.start, &mut self.failed);
+        std::iter::from_fn(move || {
+            if *failed {
+                return Some(Err(WireError::Failed));
             }
-        };
-        let at = self.start + LENGTH_LEN;
-        self.start = at + length;
-        let frame = self.opener.open(field, &mut self.buffer[at..at + length]);
-        self.failed = frame.is_err();
-        frame.map(Some)
+            let field = *rest.first_chunk::<LENGTH_LEN>()?;
+            let frame = match Opener::parse_length(field) {
+                Ok(length) => {
+                    let sealed = rest.split_off_mut(..LENGTH_LEN + length)?;
+                    *start += sealed.len();
+                    opener.open(field, &mut sealed[LENGTH_LEN..])
+                }
+                Err(err) => Err(err),
+            };
+            *failed = frame.is_err();
+            Some(frame)
+        })
     }
 
     /// Returns true if `next_frame` would return a frame or an error without another `fill_buffer`.

@@ -354,7 +354,7 @@ fn open_directory(
     )
     .map_err(failed)?;
     replicated_dir.activity_log = Some(activity_log.clone());
-    replicated_dir.image = directory.volume.is_some().then(Default::default);
+    replicated_dir.has_loop_device = directory.volume.is_some();
     replicated_dir.sink = Some(stream.clone());
     let limits = FsLimits::measure(&meta_dir);
     if let Some(peer) = load_peer_limits(&meta_dir).or(limits) {

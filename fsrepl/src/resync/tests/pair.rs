@@ -336,7 +336,7 @@ fn create_replica(
             .unwrap();
     }
     Arc::new(ReplicatedDir {
-        image: None,
+        has_loop_device: false,
         writeback_error: Default::default(),
         peer_limits: Default::default(),
         objects,
@@ -594,7 +594,7 @@ impl Pair {
             .has_leftovers
             .store(!self.exclude.is_empty(), SeqCst);
         let secondary = Arc::new(ReplicatedDir {
-            image: None,
+            has_loop_device: false,
             writeback_error: Default::default(),
             peer_limits: Default::default(),
             objects,

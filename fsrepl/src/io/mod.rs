@@ -1,0 +1,10 @@
+//! Concurrent access to the backing file system (ADR 120).
+//!
+//! A thread that receives requests or operations serves them itself while their data is cached.
+//! Work that waits for the disk goes to a [`Pool`], so that independent work overlaps.
+
+pub(crate) mod page_cache;
+pub(crate) mod pattern;
+mod pool;
+
+pub(crate) use pool::Pool;

@@ -1,0 +1,194 @@
+//! Detects sequential access to a file, and decides what to prepare for it (ADRs 82 and 120).
+//!
+//! This module performs no I/O, and nothing in it affects durability.
+
+use crate::limits::{
+    MARK_AHEAD_BYTES, MAX_FILE_SIZE, PAGE_BYTES, READ_AHEAD_AFTER, READ_AHEAD_BYTES,
+    SEQUENTIAL_MAX_GAP, SEQUENTIAL_REORDERING, SEQUENTIAL_WRITES_AFTER, WRITEBACK_BYTES,
+};
+use std::ops::Range;
+
+/// The recent reads and writes of one file.
+#[derive(Default)]
+pub(crate) struct AccessPattern {
+    reads: Stream,
+    /// The part of the file that was prefetched for `reads`.
+    prefetched: Range<u64>,
+    writes: Stream,
+    bytes_since_writeback: u64,
+    /// True if the application overwrites parts of pages, which must then be cached or read again.
+    has_partial_overwrites: bool,
+}
+
+#[derive(Default)]
+struct Stream {
+    previous_end: u64,
+    /// The bytes transferred since the last seek.
+    bytes: u64,
+}
+
+impl Stream {
+    /// Records a transfer, and returns false if it follows a seek.
+    fn advance(&mut self, range: &Range<u64>) -> bool {
+        let length = range.end - range.start;
+        let max_gap = (length * SEQUENTIAL_REORDERING).min(SEQUENTIAL_MAX_GAP);
+        let is_sequential = range.start.abs_diff(self.previous_end) <= max_gap;
+        self.bytes = if is_sequential { self.bytes } else { 0 } + length;
+        self.previous_end = range.end;
+        is_sequential
+    }
+}
+
+/// The changes to the page cache of the backing file that follow a read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReadPlan {
+    /// Data that was cached only for this read. The mount has a page cache of its own.
+    pub evict: Range<u64>,
+    pub prefetch: Range<u64>,
+}
+
+impl ReadPlan {
+    pub fn is_empty(&self) -> bool {
+        self.evict.is_empty() && self.prefetch.is_empty()
+    }
+}
+
+/// The additional work for one write. The default is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WritePlan {
+    /// The bytes after the write that are marked dirty together with it.
+    pub mark_ahead: u64,
+    /// Whether both nodes start writeback of the file after the write.
+    pub starts_writeback: bool,
+}
+
+impl AccessPattern {
+    /// Records a read. `was_cached` is false if it had to wait for the disk.
+    pub fn plan_after_read(&mut self, range: Range<u64>, was_cached: bool) -> ReadPlan {
+        let is_prefetched = self.prefetched.contains(&range.start);
+        if !self.reads.advance(&range) && !is_prefetched {
+            self.prefetched = 0..0;
+        }
+        // Data that a write has left in the cache may be dirty, and may be written again.
+        if was_cached && !is_prefetched {
+            return ReadPlan::default();
+        }
+        let ahead = self.reads.bytes.min(READ_AHEAD_BYTES);
+        let mut prefetch = self.prefetched.end.max(range.end)..range.end + ahead;
+        if self.reads.bytes < READ_AHEAD_AFTER || prefetch.start > range.end + ahead / 2 {
+            prefetch = 0..0;
+        } else if self.prefetched.is_empty() {
+            self.prefetched = prefetch.clone();
+        } else {
+            self.prefetched.end = prefetch.end;
+        }
+        ReadPlan {
+            evict: if self.has_partial_overwrites {
+                0..0
+            } else {
+                range
+            },
+            prefetch,
+        }
+    }
+
+    /// Records a write. `is_flush_imminent` is true if all writes to the file are flushed soon, as
+    /// are those to the image of a volume, so that even random ones are worth writing back.
+    pub fn plan_write(&mut self, range: Range<u64>, is_flush_imminent: bool) -> WritePlan {
+        let is_seek = range.start != self.writes.previous_end && self.writes.bytes > 0;
+        self.has_partial_overwrites |= is_seek && !range.start.is_multiple_of(PAGE_BYTES);
+        self.writes.advance(&range);
+        self.bytes_since_writeback += range.end - range.start;
+        let is_sequential = self.writes.bytes > SEQUENTIAL_WRITES_AFTER;
+        let mut plan = WritePlan::default();
+        if is_sequential && range.end < MAX_FILE_SIZE {
+            plan.mark_ahead = range.end.next_multiple_of(MARK_AHEAD_BYTES) - range.end;
+        }
+        if (is_sequential || is_flush_imminent) && self.bytes_since_writeback >= WRITEBACK_BYTES {
+            (plan.starts_writeback, self.bytes_since_writeback) = (true, 0);
+        }
+        plan
+    }
+
+    pub fn record_flush(&mut self) {
+        self.bytes_since_writeback = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn only_sequential_writes_are_marked_ahead() {
+        let mut pattern = AccessPattern::default();
+        let mut mark_ahead = |offset| pattern.plan_write(offset..offset + MIB, true).mark_ahead;
+        for offset in (0..SEQUENTIAL_WRITES_AFTER).step_by(MIB as usize) {
+            assert_eq!(mark_ahead(offset), 0);
+        }
+        let ahead = mark_ahead(SEQUENTIAL_WRITES_AFTER);
+        assert_eq!(SEQUENTIAL_WRITES_AFTER + MIB + ahead, MARK_AHEAD_BYTES);
+        for step in 1..100 {
+            assert_eq!(mark_ahead(step * 100 * MIB), 0);
+        }
+    }
+
+    #[test]
+    fn writeback_starts_when_unflushed_writes_accumulate() {
+        let mut pattern = AccessPattern::default();
+        let write_half = |pattern: &mut AccessPattern, is_image| {
+            let range = 100 * MIB..100 * MIB + WRITEBACK_BYTES / 2;
+            pattern.writes = Stream::default();
+            pattern.plan_write(range, is_image).starts_writeback
+        };
+        let started = [(); 3].map(|()| write_half(&mut pattern, true));
+        assert_eq!(started, [false, true, false]);
+        pattern.record_flush();
+        assert!(!write_half(&mut pattern, true));
+        assert!(!write_half(&mut pattern, false), "random writes to a file");
+    }
+
+    #[test]
+    fn sequential_reads_are_prefetched_once_and_evicted() {
+        const STEP: u64 = 128 << 10;
+        let (mut pattern, mut cached_until) = (AccessPattern::default(), 0);
+        for offset in (0..64 * MIB).step_by(STEP as usize) {
+            let range = offset..offset + STEP;
+            let was_cached = range.end <= cached_until;
+            assert!(was_cached || offset < READ_AHEAD_AFTER);
+            let plan = pattern.plan_after_read(range.clone(), was_cached);
+            assert_eq!(plan.evict, range);
+            if !plan.prefetch.is_empty() {
+                assert_eq!(plan.prefetch.start, cached_until.max(range.end));
+                cached_until = plan.prefetch.end;
+            }
+            assert!(cached_until <= range.end + READ_AHEAD_BYTES);
+        }
+    }
+
+    #[test]
+    fn pages_stay_cached_if_they_are_overwritten_in_part() {
+        let mut pattern = AccessPattern::default();
+        for (write, is_evicted) in [(700..800, true), (800..900, true), (512..1024, false)] {
+            pattern.plan_write(write, false);
+            let plan = pattern.plan_after_read(0..4096, false);
+            assert_eq!(!plan.evict.is_empty(), is_evicted);
+        }
+    }
+
+    #[test]
+    fn random_or_cached_reads_prefetch_nothing() {
+        let mut pattern = AccessPattern::default();
+        for index in 0..1000 {
+            let offset = index * 37 % 101 * MIB;
+            let plan = pattern.plan_after_read(offset..offset + 8192, false);
+            assert!(plan.prefetch.is_empty() && !plan.evict.is_empty());
+        }
+        for offset in (0..64 * MIB).step_by(MIB as usize) {
+            let plan = pattern.plan_after_read(offset..offset + MIB, true);
+            assert!(plan.is_empty());
+        }
+    }
+}

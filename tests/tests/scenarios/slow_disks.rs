@@ -1,0 +1,202 @@
+//! The primary's disk has latency and its cache is cold. Independent requests must overlap, and data
+//! must be cached only once.
+
+use crate::LIMIT;
+use rustix::fs::{Advice, fadvise};
+use rustix::process::Signal;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
+use tests::hosts::send_signal;
+use tests::lab::{Lab, run_scenario};
+use tests::pair::Pair;
+use tests::slow_disk::{Profile, SlowDisk};
+
+const MIB: usize = 1 << 20;
+
+struct Rig {
+    pair: Pair,
+    /// The primary's backing directory, through a mount that the engine does not cover.
+    backing: PathBuf,
+    disk: SlowDisk,
+}
+
+impl Rig {
+    /// Starts a pair whose primary has the file `cold`, of which nothing is cached.
+    fn start(lab: &Arc<Lab>, content: &[u8]) -> Rig {
+        let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
+        let disk = SlowDisk::create_with_ext4(1).expect("create a disk");
+        let [mounted, alias] = ["disk", "alias"].map(|name| a.dir.join(name));
+        for path in [&mounted, &alias] {
+            a.run([
+                Path::new("mount"),
+                "--mkdir".as_ref(),
+                disk.device_path(),
+                path,
+            ]);
+        }
+        let (dir_a, dir_b) = (mounted.join("data"), b.dir.join("data"));
+        let backing = a.path_from_test_process(&alias).join("data");
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+        pair.start_with_mount_options(&["--ack", "fsync"]);
+        fs::write(pair.mount_path().join("cold"), content).expect("write");
+        let mut rig = Rig {
+            pair,
+            backing,
+            disk,
+        };
+        rig.evict();
+        rig.disk.set_profile(Some(Profile::CLOUD)).expect("set");
+        rig
+    }
+
+    fn list_copies(&self) -> [PathBuf; 2] {
+        [&self.pair.mount_path(), &self.backing].map(|dir| dir.join("cold"))
+    }
+
+    fn evict(&self) {
+        for path in self.list_copies() {
+            let file = File::open(path).expect("open");
+            file.sync_all().expect("flush");
+            fadvise(file, 0, None, Advice::DontNeed).expect("evict");
+        }
+        assert_eq!(self.measure_cached_bytes(), 0);
+    }
+
+    fn measure_cached_bytes(&self) -> usize {
+        let mut fincore = Command::new("fincore");
+        let output = fincore.args(["-bno", "RES"]).args(self.list_copies());
+        let text = String::from_utf8(output.output().expect("run fincore").stdout).expect("UTF-8");
+        let sizes = text.split_whitespace().map(str::parse::<usize>);
+        sizes.map(|size| size.expect("a size")).sum()
+    }
+
+    fn count_reads_in_flight(&self) -> usize {
+        let name = self.disk.device_path().file_name().expect("a name");
+        let path = Path::new("/sys/block").join(name).join("inflight");
+        let text = fs::read_to_string(path).expect("read sysfs");
+        let reads = text.split_whitespace().next().expect("two numbers");
+        reads.parse().expect("a number")
+    }
+}
+
+/// Keeps a disk from completing requests until it is dropped.
+struct PausedDisk(i32);
+
+impl PausedDisk {
+    fn new(disk: &SlowDisk) -> PausedDisk {
+        let server = disk.server_pid().cast_signed();
+        send_signal(server, Signal::STOP);
+        PausedDisk(server)
+    }
+}
+
+impl Drop for PausedDisk {
+    fn drop(&mut self) {
+        send_signal(self.0, Signal::CONT);
+    }
+}
+
+fn generate_content(length: usize) -> Vec<u8> {
+    (0..length).map(|index| (index % 251) as u8).collect()
+}
+
+fn open_direct(path: &Path) -> File {
+    let mut options = File::options();
+    options.read(true).custom_flags(libc::O_DIRECT);
+    options.open(path).expect("open")
+}
+
+/// Regression test: four reads occupied all request threads.
+#[test]
+fn reads_overlap_and_do_not_delay_cached_requests() {
+    const READERS: usize = 24;
+    run_scenario("slow-reads", LIMIT, |lab| {
+        let content = generate_content(READERS * MIB);
+        let rig = Rig::start(lab, &content);
+        let mount = rig.pair.mount_path();
+        fs::write(mount.join("warm"), [7; 4096]).expect("write");
+        let [cold, warm] = ["cold", "warm"].map(|name| open_direct(&mount.join(name)));
+        let read = |file: &File, offset: usize| {
+            let mut page = vec![0; 4096];
+            file.read_exact_at(&mut page, offset as u64).expect("read");
+            page
+        };
+        // The first read of a file updates its access time, which needs the journal.
+        read(&warm, 0);
+        read(&cold, 8192);
+        std::thread::scope(|scope| {
+            let _paused = PausedDisk::new(&rig.disk);
+            for offset in (0..content.len()).step_by(MIB) {
+                let (cold, expected) = (&cold, &content[offset..][..4096]);
+                scope.spawn(move || assert_eq!(read(cold, offset), expected));
+            }
+            let overlap = || (rig.count_reads_in_flight() >= READERS).then_some(());
+            poll_until_some(DEFAULT_TIMEOUT, overlap).expect("all reads reach the disk");
+            assert_eq!(read(&warm, 0), [7; 4096]);
+            assert!(!mount.join("missing").exists());
+        });
+        drop((cold, warm));
+        rig.pair.stop_and_compare();
+    });
+}
+
+/// Regression test: the backing file kept a second copy of all data that was read.
+#[test]
+fn data_is_cached_once_and_not_at_all_with_direct_io() {
+    run_scenario("cached-once", LIMIT, |lab| {
+        let content = generate_content(32 * MIB);
+        let rig = Rig::start(lab, &content);
+        let path = rig.pair.mount_path().join("cold");
+        // The engine evicts pages after its reply.
+        let wait_until_cache_holds = |percent: usize| {
+            let limit = content.len() * percent / 100;
+            let is_within_limit = || (rig.measure_cached_bytes() <= limit).then_some(());
+            let result = poll_until_some(DEFAULT_TIMEOUT, is_within_limit);
+            assert!(result.is_some(), "{} bytes", rig.measure_cached_bytes());
+        };
+        assert!(fs::read(&path).expect("read") == content);
+        wait_until_cache_holds(115);
+        rig.evict();
+        let (file, mut found) = (open_direct(&path), vec![0; MIB]);
+        for index in (0..32).map(|index| index * 13 % 32) {
+            let offset = index * MIB;
+            file.read_exact_at(&mut found, offset as u64).expect("read");
+            assert!(found == content[offset..][..MIB]);
+        }
+        wait_until_cache_holds(15);
+    });
+}
+
+/// Regression test: each newly dirty region of a file took a write of the activity log, under the
+/// file's lock.
+#[test]
+fn writers_of_one_file_share_writes_of_the_activity_log() {
+    const REGIONS: u64 = 256;
+    run_scenario("shared-marks", LIMIT, |lab| {
+        let mut rig = Rig::start(lab, b"");
+        let path = rig.pair.mount_path().join("cold");
+        let file = File::options().write(true).open(&path).expect("open");
+        file.set_len(REGIONS << 22).expect("extend");
+        drop(file);
+        // After a clean stop, no region is active.
+        rig.pair.primary.take().expect("it is running").stop();
+        rig.pair.secondary.take().expect("it is running").stop();
+        rig.pair.start_with_mount_options(&["--ack", "fsync"]);
+        rig.disk.set_profile(Some(Profile::HDD)).expect("set");
+        let before = rig.pair.read_counter("dirty_log_flushes");
+        let mut fio = Command::new("fio");
+        fio.args(["--name=scatter", "--ioengine=libaio", "--iodepth=32"])
+            .args(["--direct=1", "--bs=4k", "--rw=write:4092k"])
+            .args([format!("--number_ios={REGIONS}"), "--fallocate=none".into()])
+            .args(["--filename".as_ref(), path.as_os_str()]);
+        testbed::run_checked(&mut fio, "").expect("fio succeeds");
+        let flushes = rig.pair.read_counter("dirty_log_flushes") - before;
+        assert!((1..=REGIONS / 2).contains(&flushes), "{flushes}");
+        assert!(rig.pair.read_counter("dirty_log_slots") >= REGIONS);
+        rig.pair.stop_and_compare();
+    });
+}
