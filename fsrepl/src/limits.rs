@@ -293,6 +293,8 @@ pub const RESYNC_PIPELINE_DEPTH: usize = 2;
 pub const RESYNC_CREATED_RANGES: usize = 8 * 1024;
 /// How often an operation may fail to apply to one object before the session is closed.
 pub const RESYNC_MAX_OBJECT_FAILURES: u32 = 3;
+/// How long a primary whose bulk connection has failed waits for the secondary to report the cause.
+pub const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A resync is restarted if nothing is acknowledged, sent or processed for this long.
 pub const RESYNC_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying a resync that has stalled twice.

@@ -5,7 +5,10 @@ use crate::activity_log::DirtySet;
 use crate::engine::options::MountOptions;
 use crate::faults;
 use crate::id::Seq;
-use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT};
+use crate::limits::{
+    ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT, DRAIN_POLL_INTERVAL, FAILURE_REPORT_TIMEOUT,
+    HANDSHAKE_TIMEOUT,
+};
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::replica::primary::Primary;
 use crate::replica::{DirectoryHello, Hello, Refusal, Welcome};
@@ -270,6 +273,18 @@ impl BulkClient {
         self.link.clone()
     }
 
+    /// Waits briefly for the end of the session. A secondary that fails closes both connections, but
+    /// reports the cause only on the ordered one.
+    fn wait_for_cause_of_failure(&self) {
+        let deadline = Instant::now() + FAILURE_REPORT_TIMEOUT;
+        while let Some((primary, _)) = &self.primary
+            && self.is_session_alive()
+            && Instant::now() < deadline
+        {
+            primary.wait_for_next_ack(DRAIN_POLL_INTERVAL);
+        }
+    }
+
     fn is_session_alive(&self) -> bool {
         self.primary
             .as_ref()
@@ -344,7 +359,10 @@ impl BulkChannel for BulkClient {
                     return Err(BulkError::SessionClosed);
                 }
             }
-            self.reader.fill_buffer()?;
+            if let Err(err) = self.reader.fill_buffer() {
+                self.wait_for_cause_of_failure();
+                return Err(err.into());
+            }
         }
     }
 }
