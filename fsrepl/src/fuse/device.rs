@@ -294,7 +294,8 @@ impl Filesystem for Device {
     }
 
     fn destroy(&self) {
-        // The engine closes the activity log next, so no change may still be in progress.
+        // `fuser` waits only for its own threads. Flushes and large links are not awaited: they can take
+        // any time, and the activity log refuses a clean close while an operation is open.
         self.dispatcher.wait_for_requests();
     }
 

@@ -73,9 +73,11 @@ impl AccessPattern {
         if was_cached && !is_prefetched {
             return ReadPlan::default();
         }
-        let ahead = self.reads.bytes.min(READ_AHEAD_BYTES);
+        // Large random reads must not waste much of the disk's bandwidth.
+        let earlier_bytes = self.reads.bytes - (range.end - range.start);
+        let ahead = (earlier_bytes / 2).min(READ_AHEAD_BYTES);
         let mut prefetch = self.prefetched.end.max(range.end)..range.end + ahead;
-        if self.reads.bytes < READ_AHEAD_AFTER || prefetch.start > range.end + ahead / 2 {
+        if earlier_bytes < READ_AHEAD_AFTER || prefetch.start > range.end + ahead / 2 {
             prefetch = 0..0;
         } else if self.prefetched.is_empty() {
             self.prefetched = prefetch.clone();
@@ -157,7 +159,7 @@ mod tests {
         for offset in (0..64 * MIB).step_by(STEP as usize) {
             let range = offset..offset + STEP;
             let was_cached = range.end <= cached_until;
-            assert!(was_cached || offset < READ_AHEAD_AFTER);
+            assert!(was_cached || offset <= READ_AHEAD_AFTER);
             let plan = pattern.plan_after_read(range.clone(), was_cached);
             assert_eq!(plan.evict, range);
             if !plan.prefetch.is_empty() {
@@ -183,7 +185,8 @@ mod tests {
         let mut pattern = AccessPattern::default();
         for index in 0..1000 {
             let offset = index * 37 % 101 * MIB;
-            let plan = pattern.plan_after_read(offset..offset + 8192, false);
+            let length = [8192, MIB][index as usize % 2];
+            let plan = pattern.plan_after_read(offset..offset + length, false);
             assert!(plan.prefetch.is_empty() && !plan.evict.is_empty());
         }
         for offset in (0..64 * MIB).step_by(MIB as usize) {

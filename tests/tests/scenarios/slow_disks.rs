@@ -161,11 +161,11 @@ fn data_is_cached_once_and_not_at_all_with_direct_io() {
         assert!(fs::read(&path).expect("read") == content);
         wait_until_cache_holds(115);
         rig.evict();
-        let (file, mut found) = (open_direct(&path), vec![0; MIB]);
-        for index in (0..32).map(|index| index * 13 % 32) {
-            let offset = index * MIB;
+        let (file, mut found) = (open_direct(&path), vec![0; MIB / 2]);
+        for index in (0..64).map(|index| index * 27 % 64) {
+            let offset = index * found.len();
             file.read_exact_at(&mut found, offset as u64).expect("read");
-            assert!(found == content[offset..][..MIB]);
+            assert!(content[offset..].starts_with(&found));
         }
         wait_until_cache_holds(15);
     });
