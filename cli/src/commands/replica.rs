@@ -265,8 +265,18 @@ pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult 
 fn uncover_mount_points(name: &str, global: &Global) -> EngineResult {
     let module = load_cluster(&global.config)
         .and_then(|cluster| load_module(&global.config, name, &cluster));
-    let directories = module.map_or(Vec::new(), |module| module.directory_options());
-    directories
+    let Ok(module) = module else {
+        // An invalid configuration must not prevent the removal of the package.
+        if global.config.join("modules").join(name).exists() {
+            tracing::warn!(
+                "cannot read the configuration of {name}; if it has volumes, their mount points \
+                 stay read-only until you unmount them"
+            );
+        }
+        return Ok(());
+    };
+    module
+        .directory_options()
         .iter()
         .filter_map(|directory| directory.volume_mount_point())
         .try_for_each(|path| remove_stale_mounts(path).map(drop))
