@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Returns the IDs of all processes but this one.
@@ -20,15 +21,17 @@ pub(crate) fn list_other_pids() -> impl Iterator<Item = u32> {
         .filter(|pid| *pid != std::process::id())
 }
 
-/// Returns true if `pid` is running with the real user ID `uid`.
-fn is_process_of_user(pid: u32, uid: u32) -> bool {
-    let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
-    String::from_utf8_lossy(&status).contains(&format!("\nUid:\t{uid}\t"))
+/// Returns the real user ID of `pid`, or `None` if the process has exited.
+fn read_real_uid(pid: u32) -> Option<u32> {
+    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let (_, ids) = status.split_once("\nUid:\t")?;
+    ids.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns true if `pid` is running with the real user ID of root.
 pub(crate) fn is_root_process(pid: u32) -> bool {
-    is_process_of_user(pid, 0)
+    read_real_uid(pid) == Some(0)
 }
 
 /// Sends SIGKILL to `pid`. Returns false instead if it is a process of root.
@@ -49,10 +52,11 @@ pub(crate) fn kill_unless_root(pid: u32) -> bool {
 pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd> {
     let (leased, began) = (fstat(&file)?, Instant::now());
     let (sender, opened) = std::sync::mpsc::channel();
+    let (file, flags) = (Arc::new(file), flags & !libc::O_NOFOLLOW);
+    let shared_file = file.clone();
     // Only a blocking call keeps the owner from taking a new lease. It cannot be cancelled.
     let open = move || {
-        let flags = flags & !(libc::O_NONBLOCK | libc::O_NOFOLLOW);
-        let _ = sender.send(reopen_once(file.as_fd(), flags));
+        let _ = sender.send(reopen_once(shared_file.as_fd(), flags & !libc::O_NONBLOCK));
     };
     std::thread::Builder::new()
         .name("lease".into())
@@ -74,6 +78,11 @@ pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd
         if searches > LEASE_HOLDER_SEARCHES && !holders.iter().copied().any(is_root_process) {
             holders.extend(list_suspects_of_hidden_lease(&leased));
         }
+        // The search takes time. If the lease has ended meanwhile, its absence is no sign of hiding.
+        match reopen_once(file.as_fd(), flags | libc::O_NONBLOCK) {
+            Err(Errno::WOULDBLOCK) => {}
+            result => return result,
+        }
         for pid in holders.into_iter().filter(|pid| kill_unless_root(*pid)) {
             tracing::warn!(
                 pid,
@@ -86,15 +95,17 @@ pub(super) fn open_leased_file(file: OwnedFd, flags: libc::c_int) -> Sys<OwnedFd
 
 /// Returns the processes that may hold a lease to which no descriptor leads, for example because the
 /// file is only mapped, or is in an unread socket message. Only root and the file's owner can take a
-/// lease, so these are all processes of the owner, unless the kernel attributes it to root.
+/// lease, so these are all processes of the owner, unless the kernel attributes it to another user.
+/// [`super::break_leases`] keeps a lease from outliving a change of the owner.
 fn list_suspects_of_hidden_lease(leased: &Stat) -> Vec<u32> {
     let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
     // The NFS server holds its delegations without descriptors.
-    if leased.st_uid == 0 || list_lease_takers(&locks, leased.st_ino).any(is_root_process) {
+    let is_other_user = |pid: u32| read_real_uid(pid).is_some_and(|uid| uid != leased.st_uid);
+    if leased.st_uid == 0 || list_lease_takers(&locks, leased.st_ino).any(is_other_user) {
         return Vec::new();
     }
     list_other_pids()
-        .filter(|pid| is_process_of_user(*pid, leased.st_uid))
+        .filter(|pid| read_real_uid(*pid) == Some(leased.st_uid))
         .collect()
 }
 

@@ -8,7 +8,7 @@ use crate::backup::{build_script, run, wait_until};
 use crate::volumes::{isolate_device_nodes, move_directory_into_volume};
 use std::fs;
 use std::sync::Arc;
-use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
+use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
 
@@ -72,14 +72,31 @@ fn metadata_directory_of_a_user_is_refused() {
     });
 }
 
+/// Python statements that keep the file of descriptor 0 open without a descriptor.
+const LEASE_HIDERS: [&str; 2] = [
+    "ctypes.CDLL(None).mmap(None, 1, 1, 1, 0, 0); os.close(0)",
+    "pair = socket.socketpair(); socket.send_fds(pair[0], [bytes(1)], [0]); os.close(0)",
+];
+
+/// Makes the user lease the file `name` on the secondary, and then run the Python statement `hide`.
+fn take_lease(secondary: &Node, name: &str, hide: &str) {
+    // No lease is granted while the engine has the file open.
+    let script = format!(
+        "understudy stop ledger --node b
+         {AS_USER} /usr/bin/python3 -c 'import ctypes, fcntl, os, signal, socket, time
+signal.signal(signal.SIGIO, signal.SIG_IGN)
+fcntl.fcntl(0, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+{hide}
+os.fork() or time.sleep(600)' < $DATA/user/{name} &> /dev/null
+         understudy start ledger --node b"
+    );
+    run(secondary, &script);
+}
+
 /// Regression tests: writes and every resync failed with `EAGAIN`. A lease to which no descriptor led
 /// interrupted replication for 45 s.
 #[test]
 fn lease_on_the_secondary_does_not_interrupt_replication() {
-    const HIDDEN: [&str; 2] = [
-        "ctypes.CDLL(None).mmap(None, 1, 1, 1, 0, 0); os.close(0)",
-        "pair = socket.socketpair(); socket.send_fds(pair[0], [bytes(1)], [0]); os.close(0)",
-    ];
     run_scenario("c-user-lease", SCENARIO_TIMEOUT, |lab| {
         let mut site = create_site(lab);
         site.perform_first_start();
@@ -88,20 +105,8 @@ fn lease_on_the_secondary_does_not_interrupt_replication() {
             b,
             &format!("{AS_USER} sleep 600 &> /dev/null & echo $! > bystander"),
         );
-        for (index, hide) in [""].into_iter().chain(HIDDEN).enumerate() {
-            // No lease is granted while the engine has the file open.
-            run(
-                b,
-                &format!(
-                    "understudy stop ledger --node b
-                     {AS_USER} /usr/bin/python3 -c 'import ctypes, fcntl, os, signal, socket, time
-signal.signal(signal.SIGIO, signal.SIG_IGN)
-fcntl.fcntl(0, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-{hide}
-os.fork() or time.sleep(600)' < $DATA/user/file{index} &> /dev/null
-                     understudy start ledger --node b"
-                ),
-            );
+        for (index, hide) in [""].into_iter().chain(LEASE_HIDERS).enumerate() {
+            take_lease(b, &format!("file{index}"), hide);
             site.wait_in_sync_with_primary(0);
             run(
                 a,
@@ -113,6 +118,31 @@ os.fork() or time.sleep(600)' < $DATA/user/file{index} &> /dev/null
                 .try_run(build_script(b, "[ -e /proc/$(cat bystander)/cwd ]"));
             assert_eq!(is_alive.status.success(), hide.is_empty());
         }
+    });
+}
+
+/// Regression test: a hidden lease outlived a change of the owner, and the processes of the new owner
+/// were killed.
+#[test]
+fn hidden_lease_is_not_attributed_to_a_later_owner() {
+    run_scenario("c-user-lease-chown", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        site.perform_first_start();
+        let [a, b] = &site.nodes;
+        run(
+            b,
+            "setpriv --reuid=7 sleep 600 &> /dev/null & echo $! > bystander",
+        );
+        take_lease(b, "text", LEASE_HIDERS[1]);
+        site.wait_in_sync_with_primary(0);
+        run(
+            a,
+            "chown 7 $DATA/user/text; echo new > $DATA/user/text; understudy sync ledger",
+        );
+        run(
+            b,
+            "timeout 5 grep new $DATA/user/text; [ -e /proc/$(cat bystander)/cwd ]",
+        );
     });
 }
 
