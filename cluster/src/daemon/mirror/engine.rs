@@ -25,6 +25,8 @@ pub(super) enum EngineStartError {
     ApplicationNotStopped,
     #[error("an earlier operation on the replicated directory is still waiting for a disk")]
     DiskBlocked,
+    #[error("{0}")]
+    Unavailable(String),
     #[error(transparent)]
     Spawn(Failure),
     #[error(transparent)]
@@ -47,6 +49,11 @@ impl Mirror {
         }
         if self.disk.is_blocked() {
             return Err(EngineStartError::DiskBlocked);
+        }
+        // The role was chosen before the replica was last read. The directories are polled only while
+        // the module waits, so with a running engine they would remain unavailable.
+        if let Some(reason) = self.disk.unavailable.clone() {
+            return Err(EngineStartError::Unavailable(reason));
         }
         if matches!(role, RoleSpec::Primary(_)) {
             self.disk.mark_primary_engine_running();
