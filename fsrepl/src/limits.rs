@@ -184,6 +184,9 @@ pub const ACTIVITY_LOG_BURST_GROUP: u32 = 4;
 /// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), a large group of 4096 objects is marked dirty
 /// as a whole once this many of its 256-object groups have been.
 pub const ACTIVITY_LOG_BURST_REGION: u32 = 4;
+/// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), 256 consecutive extents of a file are marked dirty
+/// as a whole once this many of them have been.
+pub const ACTIVITY_LOG_BURST_LARGE_SPAN: u32 = 16;
 /// Writes to the start of one file after another count as a sequential walk through the files if
 /// each object ID is at most this far above the previous one.
 pub const ACTIVITY_LOG_WALK_STEP: u64 = 4;

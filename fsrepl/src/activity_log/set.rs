@@ -249,23 +249,24 @@ impl SlotTable {
     }
 
     /// Widens `key` to a group of consecutive object IDs during a burst of new regions, each of
-    /// which would otherwise cost a flush. An extent is widened at most to a span, because a resync must
-    /// not read a whole large file for a few changes.
+    /// which would otherwise cost a flush. An extent is widened only to a span in which many are dirty,
+    /// because a resync must not read a whole large file for a few changes.
     fn coarsen_region_during_burst(&mut self, key: RegionKey) -> RegionKey {
         self.new_regions += 1;
         // First extents are not counted, because most of them belong to small files.
-        if key.level() == Level::Extent
-            && key.object_id_if_extent_index_is_zero().is_none()
-            && self.new_regions > limits::ACTIVITY_LOG_BURST_AFTER
-        {
-            let span = key.at_level(Level::Span);
-            let count = self.recent.entry(span).or_default();
-            *count += 1;
-            return if *count < limits::ACTIVITY_LOG_BURST_GROUP {
-                key
-            } else {
-                span
-            };
+        if key.level() == Level::Extent && key.object_id_if_extent_index_is_zero().is_none() {
+            let mut wide = key;
+            for (level, threshold) in [
+                (Level::Span, limits::ACTIVITY_LOG_BURST_GROUP),
+                (Level::LargeSpan, limits::ACTIVITY_LOG_BURST_LARGE_SPAN),
+            ] {
+                let count = self.recent.entry(key.at_level(level)).or_default();
+                *count += 1;
+                if *count >= threshold && self.new_regions > limits::ACTIVITY_LOG_BURST_AFTER {
+                    wide = key.at_level(level);
+                }
+            }
+            return wide;
         }
         if key.level() != Level::Object || self.new_regions <= limits::ACTIVITY_LOG_BURST_AFTER {
             return key;

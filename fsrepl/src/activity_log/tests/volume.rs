@@ -38,7 +38,22 @@ fn random_writes_over_32_gib_share_flushes() {
             4096,
         );
     }
-    assert!(activity_log.counters().flushes <= 1024 + 4 * 512);
+    assert!(activity_log.counters().flushes <= 1024 + 32);
+}
+
+#[test]
+fn scattered_writes_dirty_at_most_16_extents_each() {
+    for (gib, writes) in [(128, 3000), (1024, 10_000), (8192, 10_000)] {
+        let (activity_log, _) = create_volume_log(16_384);
+        for n in 0..writes {
+            let extent = (u64::wrapping_mul(n, 0x9e37_79b9_7f4a_7c15) >> 32) % (gib * 256);
+            write(&activity_log, extent * EXTENT, 4096);
+        }
+        let marks = activity_log.counters().flushes;
+        let dirty = sum_bytes(&activity_log.dirty_regions().ranges_by_file()[&IMAGE]);
+        assert!(marks <= 16 * gib + 16, "{marks} marks in {gib} GiB");
+        assert!(dirty <= 16 * marks * EXTENT, "{dirty} bytes in {gib} GiB");
+    }
 }
 
 #[test]
