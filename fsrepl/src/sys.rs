@@ -6,7 +6,7 @@
 
 mod eviction;
 
-pub(crate) use eviction::{is_root_process, kill_unless_root, list_other_pids};
+pub(crate) use eviction::{is_root_process, kill_unless_root, list_other_pids, read_real_uid};
 
 use eviction::open_leased_file;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};

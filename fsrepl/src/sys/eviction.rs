@@ -22,7 +22,7 @@ pub(crate) fn list_other_pids() -> impl Iterator<Item = u32> {
 }
 
 /// Returns the real user ID of `pid`, or `None` if the process has exited.
-fn read_real_uid(pid: u32) -> Option<u32> {
+pub(crate) fn read_real_uid(pid: u32) -> Option<u32> {
     let status = fs::read(format!("/proc/{pid}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
     let (_, ids) = status.split_once("\nUid:\t")?;

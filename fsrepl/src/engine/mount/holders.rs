@@ -71,13 +71,9 @@ impl fmt::Display for Holder {
 impl Holder {
     /// Reads the current name and user of process `pid`.
     pub fn from_pid(pid: u32, how: HeldBy) -> Holder {
-        let read = |name: &str| fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default();
-        let command = String::from_utf8_lossy(read("comm").trim_ascii_end()).into_owned();
-        let status = String::from_utf8_lossy(&read("status")).into_owned();
-        let user = status
-            .lines()
-            .find_map(|line| line.strip_prefix("Uid:")?.split_whitespace().next())
-            .unwrap_or("unknown");
+        let command = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+        let command = String::from_utf8_lossy(command.trim_ascii_end()).into_owned();
+        let user = crate::sys::read_real_uid(pid).map_or("unknown".into(), |uid| uid.to_string());
         let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let name = accounts.lines().find_map(|line| {
             let mut fields = line.split(':');
@@ -87,7 +83,7 @@ impl Holder {
         Holder {
             pid,
             command,
-            user: name.unwrap_or(user).to_owned(),
+            user: name.unwrap_or(&user).to_owned(),
             how,
         }
     }
