@@ -273,6 +273,15 @@ pub const RESYNC_WRITEBACK_BYTES: u64 = 16 * 1024 * 1024;
 /// Both nodes start writeback of a volume's image or a sequentially written file after this many bytes
 /// of unflushed writes.
 pub const WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
+/// A smaller write that follows a seek does not count towards [`WRITEBACK_BYTES`]. Writing such data
+/// back early would fill the disk's queue ahead of the activity log.
+pub const WRITEBACK_MIN_WRITE: u64 = 64 * 1024;
+/// The number of writes that a volume flushes individually after a contended flush. It is the queue
+/// depth of a loop device.
+pub const WRITE_THROUGH_WRITES: u32 = 128;
+/// The number of opens after which a mount stops receiving OPEN requests, unless a file has been opened
+/// for synchronous direct writes. Together they take about a tenth of a second.
+pub const OBSERVED_OPENS: u32 = 4096;
 /// Writes count as sequential after this many bytes without a seek.
 pub const SEQUENTIAL_WRITES_AFTER: u64 = 2 * ACTIVITY_LOG_EXTENT;
 /// Sequential writes mark a file dirty up to the next multiple of this many bytes.
@@ -334,8 +343,6 @@ pub const VERIFY_RECHECKS: usize = 5;
 pub const VERIFY_REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Alignment of direct reads, in memory and in the file.
 pub const DIRECT_ALIGN: usize = 4096;
-/// The secondary skips a request to start writeback while this many flushes are pending.
-pub const WRITEBACK_JOBS: usize = 4;
 /// Timeout for connecting to the secondary.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a handshake.

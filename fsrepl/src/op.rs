@@ -76,7 +76,8 @@ pub const STORE_FAILED: u32 = 1;
 /// For WRITE, more frames of the same operation follow. For SYNC_NAMES, more parts of the same
 /// directory follow, each as a separate operation.
 pub const MORE: u8 = 1;
-/// For UNLINK, the name refers to a directory. For FSYNC, `fdatasync` is sufficient.
+/// For UNLINK, the name refers to a directory. For FSYNC, `fdatasync` is sufficient. For WRITE with
+/// [`STABLE`], only the written range must be flushed.
 pub const VARIANT: u8 = 2;
 /// The operation is acknowledged only once it is on stable storage.
 pub const STABLE: u8 = 4;

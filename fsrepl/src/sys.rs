@@ -796,20 +796,13 @@ pub fn set_write_hint(fd: BorrowedFd<'_>, hint: u64) -> Sys<()> {
         .map(drop)
 }
 
-/// Starts writeback of the dirty pages in the first `length` bytes of a file, or in all of it if
-/// `length` is 0. This gives no durability, and does not consume an error that a later flush would
-/// report.
-pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
+/// Starts writeback of the dirty pages of a file. This gives no durability, and does not consume an
+/// error that a later flush would report.
+pub fn start_writeback(fd: impl AsFd) -> Sys<()> {
+    let flags = libc::SYNC_FILE_RANGE_WRITE;
     // SAFETY: touches no memory.
-    int_result_or_errno(unsafe {
-        libc::sync_file_range(
-            fd.as_fd().as_raw_fd(),
-            0,
-            length as i64,
-            libc::SYNC_FILE_RANGE_WRITE,
-        )
-    })
-    .map(drop)
+    int_result_or_errno(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, flags) })
+        .map(drop)
 }
 
 /// Writes back all dirty pages of a file and waits for them, without flushing the disk's cache.
@@ -820,6 +813,35 @@ pub fn write_back_and_wait(fd: impl AsFd) -> Sys<()> {
     // SAFETY: touches no memory.
     int_result_or_errno(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, flags) })
         .map(drop)
+}
+
+/// Returns the writeback error that the next flush of `fd` would report, which it then does not.
+pub fn take_writeback_error(fd: impl AsFd) -> Sys<()> {
+    // No file has data at this offset, so there is nothing to wait for.
+    let (offset, flags) = (i64::MAX - 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE);
+    // SAFETY: touches no memory.
+    int_result_or_errno(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), offset, 1, flags) })
+        .map(drop)
+}
+
+/// Like fdatasync(2), but waits only for the data in `range`, as a write with `O_DSYNC` does.
+///
+/// Linux offers this only as msync(2), so the whole file is flushed if it cannot be mapped. Mapping
+/// updates the access time unless `fd` has `O_NOATIME`.
+pub fn fdatasync_range(fd: BorrowedFd<'_>, range: std::ops::Range<u64>) -> Sys<()> {
+    use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
+    let start = range.start - range.start % crate::limits::PAGE_BYTES;
+    let length = (range.end - start) as usize;
+    // msync would silently ignore the mapping of a read-only descriptor. With `WRITE`, none is made.
+    let (hint, access) = (std::ptr::null_mut(), ProtFlags::WRITE);
+    // SAFETY: the kernel chooses an unused address, and the memory is never accessed.
+    let Ok(address) = (unsafe { mmap(hint, length, access, MapFlags::SHARED, fd, start) }) else {
+        return rustix::fs::fdatasync(fd);
+    };
+    // SAFETY: this is the mapping that was just created.
+    let flushed = unsafe { msync(address, length, MsyncFlags::SYNC) };
+    // SAFETY: nothing else refers to the mapping.
+    flushed.and(unsafe { munmap(address, length) })
 }
 
 /// Closes `fd` and returns the error that dropping it would discard.

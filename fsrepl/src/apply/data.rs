@@ -1,12 +1,12 @@
 //! Operations on file content: read, write, fallocate and seek.
 
-use super::flush::LocalFlush;
+use super::flush::{LocalFlush, SynchronousWrite};
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::activity_log::ActivityLog;
 use crate::id::{ObjectId, Timestamp};
 use crate::io::pattern::WritePlan;
 use crate::limits::{FUSE_MAX_WRITE, MAX_STAGED_RENAME_BYTES};
-use crate::objects::{FlushKind, OpenObject, credentials, mtime};
+use crate::objects::{FlushKind, FlushTicket, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, kind};
 use crate::sys::{self, Sys};
 use fsrepl_types::report::EngineReason;
@@ -20,12 +20,22 @@ use std::sync::Arc;
 pub struct WriteOptions {
     /// True if the kernel requests that the set-ID bits be cleared.
     pub kill_suidgid: bool,
+    /// True if the data has not passed through the page cache of the mount.
+    pub bypasses_cache: bool,
     /// True for the pages of a shared mapping, which have no caller.
     pub is_writeback: bool,
     /// The flush that must precede the acknowledgement.
     pub flush: Option<FlushKind>,
     /// The result of [`ReplicatedDir::plan_write`].
     pub plan: WritePlan,
+}
+
+/// The outcome of a write to the backing file.
+struct LocalWrite {
+    file: Arc<OpenObject>,
+    length: usize,
+    had_set_id: bool,
+    ticket: FlushTicket,
 }
 
 impl ReplicatedDir {
@@ -39,11 +49,10 @@ impl ReplicatedDir {
             .pattern
             .lock()
             .plan_write(range.clone(), self.has_loop_device);
-        let length = range.end - range.start + plan.mark_ahead;
+        let length = plan.count_marked_bytes(range.end - range.start);
         let is_unmarked = |log: &Arc<ActivityLog>| !log.is_extent_active(id, range.start, length);
-        let may_block = plan.starts_writeback
-            || self.activity_log.as_ref().is_some_and(is_unmarked)
-            || self.is_every_change_flushed(&file);
+        let may_block =
+            plan.starts_writeback || self.activity_log.as_ref().is_some_and(is_unmarked);
         (plan, may_block)
     }
 
@@ -56,22 +65,9 @@ impl ReplicatedDir {
             && let Ok(file) = self.objects.get_or_open(id)
             && file.writable_fd().is_ok()
         {
-            let length = range.end - range.start + plan.mark_ahead;
+            let length = plan.count_marked_bytes(range.end - range.start);
             let _ = log.begin_op().mark_extent_dirty(id, range.start, length);
         }
-    }
-
-    /// Returns true if the range violates the direct I/O alignment of the backing file system.
-    pub fn is_misaligned(&self, id: ObjectId, offset: u64, length: u64) -> bool {
-        use rustix::fs::{AtFlags, StatxFlags, statx};
-        let Ok(object) = self.objects.get_or_open(id) else {
-            return false;
-        };
-        // The alignment is 0 if the file system has no requirement or the kernel does not report
-        // it.
-        let align = statx(&*object, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
-            .map_or(0, |file| u64::from(file.stx_dio_offset_align));
-        align > 1 && (offset | length) & (align - 1) != 0
     }
 
     /// Writes `data` at `offset` and passes the number of bytes written to `done`. If the write
@@ -106,40 +102,57 @@ impl ReplicatedDir {
         let plan = options.plan;
         let mut local_flush = None;
         let writer = (!options.is_writeback).then_some(caller);
-        match self.write_local(writer, id, offset, data, plan, &tracked) {
+        match self.write_local(writer, id, offset, data, options, &tracked) {
             Err(err) => self.replicate_attrs_after_failure(
                 id,
                 tracked,
                 err,
                 Box::new(move |_| done(Err(err))),
             ),
-            Ok((file, written, had_set_id)) => {
+            Ok(written) => {
+                let (file, length) = (written.file, written.length);
                 let modified_at = self.compute_mtime_after_write(id, &file);
-                let complete: Completion =
-                    Box::new(move |result| done(result.map(|()| written as u32)));
-                let (complete, flush) =
-                    self.prepare_write_flush(&file, guard.change_count(), options.flush, complete);
-                let build_op = |resync_epoch: Option<u32>| {
-                    let sent =
-                        self.count_write_bytes_to_replicate(resync_epoch, id, offset, written)?;
-                    Some(Op {
-                        offset,
-                        flags: if plan.starts_writeback {
-                            op::WRITEBACK
+                let submit_write = |flush_flags: u8, complete: Completion| {
+                    let build_op = |resync_epoch: Option<u32>| {
+                        let sent =
+                            self.count_write_bytes_to_replicate(resync_epoch, id, offset, length)?;
+                        // The end of a resync flushes everything.
+                        let flags = if resync_epoch.is_none() {
+                            flush_flags
                         } else {
                             0
-                        },
-                        payload: &data[..sent],
-                        ..Op::new(kind::WRITE, id).with_mtime(modified_at)
-                    })
+                        };
+                        Some(Op {
+                            offset,
+                            flags: flags | (u8::from(plan.starts_writeback) * op::WRITEBACK),
+                            payload: &data[..sent],
+                            ..Op::new(kind::WRITE, id).with_mtime(modified_at)
+                        })
+                    };
+                    let is_local = self.is_unreplicated(id);
+                    tracked.finish(self.submit_op_with_payload(is_local, complete, &build_op));
+                    if options.kill_suidgid && written.had_set_id {
+                        self.send_owner_and_mode(id, &file);
+                    }
                 };
-                let seq =
-                    self.submit_op_with_payload(self.is_unreplicated(id), complete, &build_op);
-                tracked.finish(seq);
-                if options.kill_suidgid && had_set_id {
-                    self.send_owner_and_mode(id, &file);
+                let complete: Completion =
+                    Box::new(move |result| done(result.map(|()| length as u32)));
+                let requested = options
+                    .flush
+                    .max(plan.writes_through.then_some(FlushKind::Data));
+                match self.select_write_flush(&file, requested) {
+                    None => submit_write(0, complete),
+                    Some(kind) => {
+                        let write = SynchronousWrite {
+                            file: file.clone(),
+                            range: offset..offset + length as u64,
+                            kind,
+                            ticket: written.ticket,
+                            change: guard.change_count(),
+                        };
+                        local_flush = Some(self.begin_write_flush(write, complete, submit_write));
+                    }
                 }
-                local_flush = flush.and_then(|(kind, done)| self.begin_flush(file, kind, done));
             }
         }
         drop(guard);
@@ -191,29 +204,49 @@ impl ReplicatedDir {
         id: ObjectId,
         offset: u64,
         data: &[u8],
-        plan: WritePlan,
+        options: WriteOptions,
         tracked: &TrackedOp<'_>,
-    ) -> Sys<(Arc<OpenObject>, usize, bool)> {
+    ) -> Sys<LocalWrite> {
         let file = self.objects.get_or_open(id)?;
         let fd = file.writable_fd()?;
         if file.is_append_only() && rustix::fs::fstat(fd)?.st_size as u64 != offset {
             return Err(Errno::PERM);
         }
+        // With `FOPEN_DIRECT_IO`, the kernel sends no SETATTR first. The secondary must not have the new
+        // content together with the old bits.
+        if let Some(caller) = caller
+            && options.kill_suidgid
+            && options.bypasses_cache
+            && file.has_set_id_bits()
+        {
+            self.setattr_local(caller, id, &super::SetAttrRequest::default(), tracked)?;
+            self.send_owner_and_mode(id, &file);
+        }
         let had_set_id = caller.is_some_and(|caller| caller.uid != 0) && file.has_set_id_bits();
         let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
-        tracked.mark_extent_dirty(id, offset, data.len() as u64 + plan.mark_ahead)?;
+        tracked.mark_extent_dirty(
+            id,
+            offset,
+            options.plan.count_marked_bytes(data.len() as u64),
+        )?;
         let write = || {
             self.objects.retry_on_no_space(|| {
                 rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, data, offset))
             })
         };
-        let written = match caller {
+        let ticket = file.flush_errors.take_ticket();
+        let length = match caller {
             Some(caller) => credentials::with_caller_credentials(
                 caller.uid, caller.gid, caller.pid, &file, write,
             ),
             None => credentials::with_writeback_credentials(&file, write),
         }?;
-        Ok((file, written, had_set_id))
+        Ok(LocalWrite {
+            file,
+            length,
+            had_set_id,
+            ticket,
+        })
     }
 
     /// Returns the modification time for a write that has just been applied.

@@ -1,25 +1,37 @@
-//! Flushes that the application requests, with `fsync` or with a synchronous write (ADR 108).
+//! Flushes that the application requests, with `fsync` or with a synchronous write (ADRs 108 and 121).
 //!
-//! A flush writes any deferred mtime and sends FSYNC under the object's lock. After the lock is
-//! released, this node flushes while the secondary does the same. The request completes when both
-//! have finished, with the first error.
+//! The secondary's flush is requested under the object's lock. After the lock is released, this node
+//! flushes while the secondary does the same. The request completes when both have finished, with the
+//! first error.
 
 use super::volume::{Completion, ReplicatedDir};
+use crate::fuse::activity::LOCAL_FLUSHES;
 use crate::id::ObjectId;
-use crate::objects::{FlushKind, Kind, OpenObject};
+use crate::objects::{FlushKind, FlushTarget, FlushTicket, Kind, OpenObject};
 use crate::op::{self, Op, kind};
 use crate::sys::Sys;
 use parking_lot::Mutex;
-use rustix::fd::AsFd;
 use rustix::io::Errno;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// This node's half of a flush. Its request stays pending until [`ReplicatedDir::finish_flush`].
 pub struct LocalFlush {
     file: Arc<OpenObject>,
-    kind: FlushKind,
-    ticket: u64,
+    target: FlushTarget,
+    ticket: FlushTicket,
     done: Completion,
+}
+
+/// A write that has been applied locally, and is acknowledged only after a flush.
+pub(super) struct SynchronousWrite {
+    pub file: Arc<OpenObject>,
+    pub range: Range<u64>,
+    pub kind: FlushKind,
+    /// Taken before the data was written.
+    pub ticket: FlushTicket,
+    /// The change count of the object's lock.
+    pub change: u64,
 }
 
 impl ReplicatedDir {
@@ -43,7 +55,9 @@ impl ReplicatedDir {
         } else {
             FlushKind::Full
         };
-        if file.flushes.is_durable(guard.change_count(), kind) {
+        let is_durable = (file.flush_history.lock()).is_durable(guard.change_count(), kind);
+        let ticket = file.flush_errors.take_ticket_for_earlier_writes();
+        if is_durable && !file.flush_errors.has_failed_since(ticket) {
             // The kernel follows a blocking synchronous write with an FSYNC. It cannot be told from
             // the application's own, which must still wait for the changes to other files.
             self.submit_op(self.is_unreplicated(id), Box::new(done), |resync_epoch| {
@@ -51,70 +65,97 @@ impl ReplicatedDir {
             });
             return;
         }
-        let local = self.begin_flush(file, kind, Box::new(done));
+        let (local, remote_done) =
+            self.split_flush(file, FlushTarget::Object(kind), ticket, Box::new(done));
+        self.submit_fsync(id, kind, remote_done);
         drop(guard);
-        if let Some(local) = local {
-            self.finish_flush(local);
-        }
+        self.finish_flush(local);
     }
 
-    /// Extends the completion of a write to `file` by the flushes that the write needs. Returns the
-    /// completion for the WRITE operation and, unless that suffices, the arguments for
-    /// [`Self::begin_flush`]. `change_count` is that of the object's lock, which the caller holds.
-    pub(super) fn prepare_write_flush(
+    /// Returns the flush that a write to `file` needs, if any. The caller holds the object's lock.
+    pub(super) fn select_write_flush(
         &self,
-        file: &Arc<OpenObject>,
-        change_count: u64,
+        file: &OpenObject,
         requested: Option<FlushKind>,
-        done: Completion,
-    ) -> (Completion, Option<(FlushKind, Completion)>) {
-        let by_ack_mode = self
-            .is_every_change_flushed(file)
-            .then_some(FlushKind::Data);
+    ) -> Option<FlushKind> {
         // The kernel does not know the inode flags of a FUSE file.
-        let by_inode_flag = file.has_sync_flag().then_some(FlushKind::Data);
-        let Some(kind) = requested.max(by_ack_mode).max(by_inode_flag) else {
-            return (done, None);
-        };
+        let is_implied = self.is_every_change_flushed(file) || file.has_sync_flag();
+        requested.max(is_implied.then_some(FlushKind::Data))
+    }
+
+    /// Replicates `write` and requests its flush on the secondary. `submit_write` must submit the WRITE
+    /// operation with the given flags. The caller holds the object's lock.
+    pub(super) fn begin_write_flush(
+        &self,
+        write: SynchronousWrite,
+        done: Completion,
+        submit_write: impl FnOnce(u8, Completion),
+    ) -> LocalFlush {
+        let SynchronousWrite {
+            file, kind, change, ..
+        } = write;
+        let (id, ticket) = (file.id, write.ticket);
+        let is_range_sufficient = file.flush_history.lock().record_synchronous_write(change);
+        if is_range_sufficient && kind == FlushKind::Data {
+            let target = FlushTarget::Range(write.range);
+            let (local, remote_done) = self.split_flush(file, target, ticket, done);
+            submit_write(op::STABLE | op::VARIANT, remote_done);
+            return local;
+        }
         // A strong reference would keep an evicted descriptor open until the acknowledgement.
-        let written = Arc::downgrade(file);
+        let written = Arc::downgrade(&file);
         let done = Box::new(move |result: Sys<()>| {
             if let (Ok(()), Some(file)) = (result, written.upgrade()) {
-                file.flushes.record_durable_write(change_count, kind);
+                file.flush_history.lock().record_flush(change, kind);
             }
             done(result);
         });
-        if by_ack_mode == Some(kind) {
-            return (self.flush_if_disk_ack_mode(file, done), None);
+        let target = FlushTarget::FileAfterWrite(kind);
+        let (local, remote_done) = self.split_flush(file, target, ticket, done);
+        match kind {
+            FlushKind::Data => submit_write(op::STABLE, remote_done),
+            FlushKind::Full => {
+                let (write_done, flush_done) = split_callback_to_await_both(remote_done);
+                submit_write(0, write_done);
+                self.submit_fsync(id, kind, flush_done);
+            }
         }
-        let (write_done, flush_done) = split_callback_to_await_both(done);
-        (write_done, Some((kind, flush_done)))
+        local
     }
 
-    /// Requests the secondary's half of a flush. The caller holds the object's lock. Returns `None`
-    /// if the flush has already failed.
-    pub(super) fn begin_flush(
+    /// Returns this node's half of a flush, and the completion for the secondary's half.
+    fn split_flush(
         &self,
         file: Arc<OpenObject>,
-        kind: FlushKind,
+        target: FlushTarget,
+        ticket: FlushTicket,
         done: Completion,
-    ) -> Option<LocalFlush> {
-        let id = file.id;
+    ) -> (LocalFlush, Completion) {
         file.pattern.lock().record_flush();
+        if self.is_unreplicated(file.id) {
+            self.objects
+                .table
+                .update(file.id, |entry| entry.flushed_locally = true);
+        }
+        let (done, remote_done) = split_callback_to_await_both(done);
+        let local = LocalFlush {
+            file,
+            target,
+            ticket,
+            done,
+        };
+        (local, remote_done)
+    }
+
+    /// Writes any deferred mtime that a flush of `kind` covers, and requests that flush on the
+    /// secondary. The caller holds the object's lock.
+    fn submit_fsync(&self, id: ObjectId, kind: FlushKind, done: Completion) {
         if kind == FlushKind::Full
             && let Err(err) = self.objects.write_mtime_locked(id)
         {
-            done(Err(err));
-            return None;
+            return done(Err(err));
         }
-        let is_local = self.is_unreplicated(id);
-        if is_local {
-            self.objects
-                .table
-                .update(id, |entry| entry.flushed_locally = true);
-        }
-        let (local_done, remote_done) = split_callback_to_await_both(done);
-        self.submit_op(is_local, remote_done, |resync_epoch| {
+        self.submit_op(self.is_unreplicated(id), done, |resync_epoch| {
             resync_epoch.is_none().then(|| Op {
                 flags: match kind {
                     FlushKind::Data => op::STABLE | op::VARIANT,
@@ -123,31 +164,25 @@ impl ReplicatedDir {
                 ..Op::new(kind::FSYNC, id)
             })
         });
-        Some(LocalFlush {
-            ticket: file.flushes.take_ticket(),
-            file,
-            kind,
-            done: local_done,
-        })
     }
 
     /// Performs this node's half of a flush. The caller must not hold an object lock.
     pub fn finish_flush(&self, local: LocalFlush) {
-        let file = &local.file;
-        let flushed = file.flushes.flush_through(
-            local.ticket,
-            local.kind,
-            || flush_object(file, local.kind == FlushKind::Data),
-            || self.objects.locks.lock_one(file.id),
-        );
+        let pending = LOCAL_FLUSHES.begin_request();
+        let flushed = local.file.flush(&local.target, local.ticket);
+        drop(pending);
         if let Err(err) = flushed {
-            tracing::error!(object_id = %file.id, %err, "failed to flush a file to the local disk");
+            if matches!(local.target, FlushTarget::Object(_)) {
+                local.file.flush_errors.mark_reported();
+            }
+            let id = local.file.id;
+            tracing::error!(object_id = %id, %err, "failed to flush a file to the local disk");
             self.report_disk_error();
         }
         (local.done)(flushed);
     }
 
-    pub(super) fn is_every_change_flushed(&self, file: &OpenObject) -> bool {
+    fn is_every_change_flushed(&self, file: &OpenObject) -> bool {
         self.sink
             .as_ref()
             .is_some_and(|sink| sink.acks_are_durable())
@@ -166,18 +201,9 @@ impl ReplicatedDir {
         }
         // Flush before sending, with the object's lock held. This is simple, and `ack = disk` waits
         // for both disks anyway.
-        let flushed = flush_object(file, false);
+        let ticket = file.flush_errors.take_ticket();
+        let flushed = file.flush(&FlushTarget::Object(FlushKind::Full), ticket);
         Box::new(move |result| done(result.and(flushed)))
-    }
-}
-
-/// Calls fdatasync(2) if `data_only` is set, and fsync(2) otherwise.
-pub(crate) fn flush_object(file: &OpenObject, data_only: bool) -> Sys<()> {
-    let fd = file.as_fd();
-    if data_only {
-        rustix::fs::fdatasync(fd)
-    } else {
-        rustix::fs::fsync(fd)
     }
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub type ObjectStat = (ObjectId, Stat);
 
 /// The attribute changes that an application requests. `None` leaves an attribute unchanged.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct SetAttrRequest {
     /// The new permission bits.
     pub mode: Option<u32>,
@@ -149,7 +149,7 @@ impl ReplicatedDir {
         }
     }
 
-    fn setattr_local(
+    pub(super) fn setattr_local(
         &self,
         caller: Caller,
         id: ObjectId,

@@ -22,7 +22,6 @@ pub(crate) use data::failed_fallocate_may_have_zeroed;
 pub use dirs::read_directory;
 pub use exclude::{Exclude, ExcludeError};
 pub use flush::LocalFlush;
-pub(crate) use flush::flush_object;
 pub use meta::{ObjectStat, SetAttrRequest, list_xattr_names, read_xattrs};
 pub(crate) use meta::{build_create_message, update_owner_and_mode, update_xattrs};
 pub use names::NewObject;

@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 /// The requests of all mounts of this process, which serves one module.
 pub(crate) static REQUESTS: RequestActivity = RequestActivity::new();
 
+/// The flushes of the primary's own disks.
+pub(crate) static LOCAL_FLUSHES: RequestActivity = RequestActivity::new();
+
 /// Counts the pending requests in two periods, so that no request reads the clock or takes a lock.
 /// A new period begins only when all requests of the previous one have completed.
 pub(crate) struct RequestActivity {

@@ -7,6 +7,7 @@ use super::attr::{
 };
 use super::dispatch::Dispatcher;
 use super::invalidate::{Invalidator, Pages};
+use super::open::OpenPolicy;
 use super::{Bridge, Transfer};
 use crate::apply::{
     Caller, NewObject, ObjectStat, SetAttrRequest, WriteOptions, failed_fallocate_may_have_zeroed,
@@ -59,6 +60,9 @@ pub(super) struct Device {
     bridge: Arc<Bridge>,
     dispatcher: Dispatcher,
     invalidator: Arc<Invalidator>,
+    open_policy: OpenPolicy,
+    /// Each write, and each read that waits for the disk, holds a reference until it is answered.
+    transfers: Arc<()>,
 }
 
 fn to_object_id(ino: INodeNo) -> ObjectId {
@@ -101,21 +105,20 @@ fn build_io_params(
     flags: OpenFlags,
     owner: Option<LockOwner>,
 ) -> Transfer {
-    let direct = flags.0 & libc::O_DIRECT != 0;
     Transfer {
         id: to_object_id(ino),
         offset,
-        direct,
+        direct: flags.0 & libc::O_DIRECT != 0,
         // The kernel sets a lock owner only if the transfer bypasses the page cache.
-        bypasses_cache: direct && owner.is_some(),
+        bypasses_cache: owner.is_some(),
     }
 }
 
 /// Returns the flush that a WRITE request must perform itself. `flags` includes the effect of
 /// `RWF_SYNC` and `RWF_DSYNC`.
 ///
-/// The kernel sends one FSYNC after all requests of a buffered write. It sends none after an
-/// asynchronous direct write, which looks the same as a blocking one.
+/// The kernel sends one FSYNC after all requests of a buffered write. It sends none with
+/// `FOPEN_DIRECT_IO`, or after an asynchronous direct write, which looks the same as a blocking one.
 fn select_write_flush(flags: OpenFlags, owner: Option<LockOwner>) -> Option<FlushKind> {
     // `fcntl` can clear `O_DIRECT` while a direct write is being submitted.
     let is_direct = flags.0 & libc::O_DIRECT != 0 || owner.is_some();
@@ -133,14 +136,17 @@ fn entry_reply_callback(reply: ReplyEntry) -> impl FnOnce(Sys<ObjectStat>) + Sen
     }
 }
 
-fn create_reply_callback(reply: ReplyCreate) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
+fn create_reply_callback(
+    reply: ReplyCreate,
+    flags: FopenFlags,
+) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
     move |found| match found {
         Ok((id, stat)) => reply.created(
             &KERNEL_TTL,
             &to_file_attr(id, &stat),
             Generation(0),
             FileHandle(0),
-            FopenFlags::FOPEN_KEEP_CACHE,
+            flags,
         ),
         Err(err) => reply.error(to_fuse_errno(err)),
     }
@@ -184,6 +190,8 @@ impl Device {
         Ok(Device {
             invalidator: Arc::new(Invalidator::new(&bridge)?),
             dispatcher: Dispatcher::new(threads)?,
+            open_policy: OpenPolicy::default(),
+            transfers: Arc::default(),
             bridge,
         })
     }
@@ -254,6 +262,13 @@ impl Device {
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
+        let replicated_dir = &self.bridge.replicated_dir;
+        if replicated_dir.has_loop_device
+            && Arc::strong_count(&self.transfers) > 1
+            && let Some(image) = replicated_dir.objects.get_if_open(to_object_id(ino))
+        {
+            image.pattern.lock().record_contended_flush();
+        }
         let done = empty_reply_callback(reply);
         let job = self.build_job(request, ino, move |bridge| {
             bridge
@@ -286,6 +301,14 @@ impl Filesystem for Device {
                     "the kernel does not support this FUSE capability"
                 );
             }
+        }
+        // A loop device submits its writes asynchronously, so they overlap anyway.
+        if !self.bridge.replicated_dir.has_loop_device
+            && config
+                .add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)
+                .is_ok()
+        {
+            self.open_policy.enable_direct_io();
         }
         // Errors are harmless: a kernel with lower limits sends smaller or fewer requests.
         let _ = config.set_max_write(FUSE_MAX_WRITE as u32);
@@ -510,17 +533,20 @@ impl Filesystem for Device {
             .run_link(move || span.in_scope(|| link(&bridge)));
     }
 
-    /// Replies ENOSYS, after which the kernel stops sending OPEN and RELEASE. This makes opening
-    /// and closing free; no file handle is needed because every request names its object.
+    /// After ENOSYS, the kernel stops sending OPEN and RELEASE, which makes opening and closing free. No
+    /// file handle is needed, because every request names its object.
     fn open(
         &self,
         _request: &Request,
         _ino: INodeNo,
-        _flags: OpenFlags,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         reply: ReplyOpen,
     ) {
-        reply.error(FuseErrno::ENOSYS);
+        match self.open_policy.answer_open(flags.0) {
+            Some(flags) => reply.opened(FileHandle(0), flags),
+            None => reply.error(FuseErrno::ENOSYS),
+        }
     }
 
     fn opendir(&self, _request: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
@@ -534,7 +560,7 @@ impl Filesystem for Device {
         name: &OsStr,
         mode: u32,
         umask: u32,
-        _flags: i32,
+        flags: i32,
         _kill_suid_gid: bool,
         owner: Owner,
         reply: ReplyCreate,
@@ -548,7 +574,8 @@ impl Filesystem for Device {
             rdev: 0,
             target: None,
         };
-        self.dispatch_create(request, owner, spec, create_reply_callback(reply));
+        let done = create_reply_callback(reply, self.open_policy.select_flags(flags));
+        self.dispatch_create(request, owner, spec, done);
     }
 
     fn tmpfile(
@@ -557,14 +584,15 @@ impl Filesystem for Device {
         parent: INodeNo,
         mode: u32,
         umask: u32,
-        _flags: i32,
+        flags: i32,
         _kill_suid_gid: bool,
         owner: Owner,
         reply: ReplyCreate,
     ) {
         let caller = identify_idmapped_caller(request, owner);
+        let done = create_reply_callback(reply, self.open_policy.select_flags(flags));
         self.dispatch(request, parent, move |bridge| {
-            create_reply_callback(reply)(bridge.tmpfile(caller, to_object_id(parent), mode, umask));
+            done(bridge.tmpfile(caller, to_object_id(parent), mode, umask));
         });
     }
 
@@ -585,33 +613,43 @@ impl Filesystem for Device {
                 .lock()
                 .plan_after_read(target.range(size), was_cached)
         };
-        let served = READ_BUFFER.with_borrow_mut(|buffer| {
-            let _span = enter_request_span(request, ino);
-            if buffer.len() < size {
-                buffer.resize(size, 0);
+        let span = enter_request_span(request, ino);
+        let file = self.bridge.replicated_dir.objects.get_if_open(target.id);
+        if let Some(file) = &file {
+            if let Err(err) = self.bridge.begin_read(target, file, size) {
+                return reply.error(to_fuse_errno(err));
             }
-            let Some((file, length)) = self.bridge.try_read(target, &mut buffer[..size]) else {
-                return Err(reply);
-            };
-            let plan = plan(&file, true);
-            reply.data(&buffer[..length]);
-            Ok((file, plan))
-        });
-        match served {
-            Ok((_, plan)) if plan.is_empty() => {}
-            Ok((file, plan)) => self.dispatch(request, ino, move |_| apply_read_plan(&file, plan)),
-            Err(reply) => self.dispatch(request, ino, move |bridge| {
-                let mut buffer = vec![0; size];
-                match bridge.read(target, &mut buffer) {
-                    Ok((file, length)) => {
-                        let plan = plan(&file, false);
-                        reply.data(&buffer[..length]);
-                        apply_read_plan(&file, plan);
-                    }
-                    Err(err) => reply.error(to_fuse_errno(err)),
+            let mut buffer = READ_BUFFER.take();
+            buffer.resize(buffer.len().max(size), 0);
+            if let Some(length) = page_cache::read_cached(&**file, offset, &mut buffer[..size]) {
+                let (file, plan) = (file.clone(), plan(file, true));
+                reply.data(&buffer[..length]);
+                READ_BUFFER.set(buffer);
+                drop(span);
+                if !plan.is_empty() {
+                    self.dispatch(request, ino, move |_| apply_read_plan(&file, plan));
                 }
-            }),
+                return;
+            }
+            READ_BUFFER.set(buffer);
         }
+        drop(span);
+        let transfer = self.transfers.clone();
+        self.dispatch(request, ino, move |bridge| {
+            let mut buffer = vec![0; size];
+            let result = file
+                .map_or_else(|| bridge.open_and_begin_read(target, size), Ok)
+                .and_then(|file| Ok((page_cache::read(&*file, offset, &mut buffer)?, file)));
+            drop(transfer);
+            match result {
+                Ok((length, file)) => {
+                    let plan = plan(&file, false);
+                    reply.data(&buffer[..length]);
+                    apply_read_plan(&file, plan);
+                }
+                Err(err) => reply.error(to_fuse_errno(err)),
+            }
+        });
     }
 
     fn write(
@@ -631,10 +669,13 @@ impl Filesystem for Device {
         let bridge = self.bridge.clone();
         let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
         let flush = select_write_flush(flags, owner);
+        let (caller, range) = (identify_caller(request), target.range(data.len()));
+        let (plan, may_block) = bridge.replicated_dir.plan_write(target.id, range.clone());
         // Like an `fsync`, a synchronous write stays pending until both nodes have flushed.
-        let pending = flush.map(|_| REQUESTS.begin_request());
+        let pending = (flush.is_some() || plan.writes_through).then(|| REQUESTS.begin_request());
+        let transfer = self.transfers.clone();
         let done = move |result| {
-            drop(pending);
+            drop((pending, transfer));
             if is_writeback {
                 // Do not invalidate the cached pages: after a failed writeback, they are the only
                 // copy of the data.
@@ -656,11 +697,9 @@ impl Filesystem for Device {
                 invalidator.invalidate_after_reply(pages);
             }
         };
-        let (caller, range) = (identify_caller(request), target.range(data.len()));
-        let replicated_dir = &self.bridge.replicated_dir;
-        let (plan, may_block) = replicated_dir.plan_write(target.id, range.clone());
         let options = WriteOptions {
             kill_suidgid: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            bypasses_cache: target.bypasses_cache,
             is_writeback,
             flush,
             plan,

@@ -10,6 +10,7 @@ pub(crate) mod attr;
 mod device;
 mod dispatch;
 mod invalidate;
+mod open;
 mod session;
 
 pub use session::{FuseMount, abort_connection, mount};
@@ -178,11 +179,10 @@ impl Bridge {
     /// Returns true if the backing file system would reject this `O_DIRECT` transfer as misaligned.
     /// An image is exempt, because its loop device has a sector size of its own.
     fn is_misaligned(&self, transfer: Transfer, length: usize) -> bool {
+        let open = || self.replicated_dir.objects.get_or_open(transfer.id);
         transfer.direct
             && !self.replicated_dir.has_loop_device
-            && self
-                .replicated_dir
-                .is_misaligned(transfer.id, transfer.offset, length as u64)
+            && open().is_ok_and(|file| file.is_misaligned(&transfer.range(length)))
     }
 
     /// Records whether `transfer` fills the page cache. Call this before accessing the file.
@@ -212,27 +212,21 @@ impl Bridge {
         true
     }
 
-    /// Serves a read if its data is cached, and otherwise starts fetching that data.
-    fn try_read(&self, transfer: Transfer, buf: &mut [u8]) -> Option<(Arc<OpenObject>, usize)> {
-        let file = self.replicated_dir.objects.get_if_open(transfer.id)?;
-        if self.is_misaligned(transfer, buf.len()) {
-            return None;
-        }
-        self.record_cache_use(transfer);
-        // Without this, a miss would start the kernel's readahead, whose pages would stay cached.
-        page_cache::prefetch(&*file, transfer.range(buf.len()));
-        page_cache::read_cached(&*file, transfer.offset, buf).map(|length| (file, length))
-    }
-
-    /// Serves a read, and waits for the disk if necessary.
-    fn read(&self, transfer: Transfer, buf: &mut [u8]) -> Sys<(Arc<OpenObject>, usize)> {
-        if self.is_misaligned(transfer, buf.len()) {
+    /// Validates a read of `length` bytes from `file`, and starts fetching its data.
+    fn begin_read(&self, transfer: Transfer, file: &OpenObject, length: usize) -> Sys<()> {
+        if self.is_misaligned(transfer, length) {
             return Err(Errno::INVAL);
         }
         self.record_cache_use(transfer);
+        // Without this, a miss would start the kernel's readahead, whose pages would stay cached.
+        page_cache::prefetch(file, transfer.range(length));
+        Ok(())
+    }
+
+    /// Opens the file of a read, which may wait for the disk, and calls [`Bridge::begin_read`].
+    fn open_and_begin_read(&self, transfer: Transfer, length: usize) -> Sys<Arc<OpenObject>> {
         let file = self.replicated_dir.objects.get_or_open(transfer.id)?;
-        page_cache::prefetch(&*file, transfer.range(buf.len()));
-        page_cache::read(&*file, transfer.offset, buf).map(|length| (file, length))
+        self.begin_read(transfer, &file, length).map(|()| file)
     }
 
     fn write(

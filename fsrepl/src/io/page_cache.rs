@@ -26,6 +26,11 @@ pub(crate) fn evict(file: impl AsFd, range: Range<u64>) {
     }
 }
 
+/// Drops all clean pages of `file`.
+pub(crate) fn evict_all(file: impl AsFd) {
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+}
+
 /// Fills `buffer`, or reads to the end of the file, and returns the number of bytes. Returns `None`
 /// if that would wait for the disk, or if the file system cannot tell.
 pub(crate) fn read_cached(file: impl AsFd, offset: u64, buffer: &mut [u8]) -> Option<usize> {

@@ -1,10 +1,11 @@
-//! Detects sequential access to a file, and decides what to prepare for it (ADRs 82 and 120).
+//! Detects how a file is accessed, and decides what to prepare for it (ADRs 82, 120 and 121).
 //!
 //! This module performs no I/O, and nothing in it affects durability.
 
 use crate::limits::{
     MARK_AHEAD_BYTES, MAX_FILE_SIZE, PAGE_BYTES, READ_AHEAD_AFTER, READ_AHEAD_BYTES,
-    SEQUENTIAL_MAX_GAP, SEQUENTIAL_REORDERING, SEQUENTIAL_WRITES_AFTER, WRITEBACK_BYTES,
+    SEQUENTIAL_MAX_GAP, SEQUENTIAL_REORDERING, SEQUENTIAL_WRITES_AFTER, WRITE_THROUGH_WRITES,
+    WRITEBACK_BYTES, WRITEBACK_MIN_WRITE,
 };
 use std::ops::Range;
 
@@ -16,6 +17,8 @@ pub(crate) struct AccessPattern {
     prefetched: Range<u64>,
     writes: Stream,
     bytes_since_writeback: u64,
+    /// The number of upcoming writes that are flushed before they complete.
+    write_through_writes: u32,
     /// True if the application overwrites parts of pages, which must then be cached or read again.
     has_partial_overwrites: bool,
 }
@@ -60,6 +63,15 @@ pub struct WritePlan {
     pub mark_ahead: u64,
     /// Whether both nodes start writeback of the file after the write.
     pub starts_writeback: bool,
+    /// Whether the write is flushed although the application has not requested that.
+    pub writes_through: bool,
+}
+
+impl WritePlan {
+    /// Returns the number of bytes that a write of `length` bytes marks dirty.
+    pub fn count_marked_bytes(self, length: u64) -> u64 {
+        length + self.mark_ahead
+    }
 }
 
 impl AccessPattern {
@@ -95,14 +107,20 @@ impl AccessPattern {
     }
 
     /// Records a write. `is_flush_imminent` is true if all writes to the file are flushed soon, as
-    /// are those to the image of a volume, so that even random ones are worth writing back.
+    /// are those to the image of a volume, so that large ones are worth writing back in any order.
     pub fn plan_write(&mut self, range: Range<u64>, is_flush_imminent: bool) -> WritePlan {
+        let length = range.end - range.start;
         let is_seek = range.start != self.writes.previous_end && self.writes.bytes > 0;
         self.has_partial_overwrites |= is_seek && !range.start.is_multiple_of(PAGE_BYTES);
-        self.writes.advance(&range);
-        self.bytes_since_writeback += range.end - range.start;
+        if self.writes.advance(&range) || length >= WRITEBACK_MIN_WRITE {
+            self.bytes_since_writeback += length;
+        }
         let is_sequential = self.writes.bytes > SEQUENTIAL_WRITES_AFTER;
-        let mut plan = WritePlan::default();
+        let mut plan = WritePlan {
+            writes_through: self.write_through_writes > 0,
+            ..WritePlan::default()
+        };
+        self.write_through_writes = self.write_through_writes.saturating_sub(1);
         if is_sequential && range.end < MAX_FILE_SIZE {
             plan.mark_ahead = range.end.next_multiple_of(MARK_AHEAD_BYTES) - range.end;
         }
@@ -110,6 +128,12 @@ impl AccessPattern {
             (plan.starts_writeback, self.bytes_since_writeback) = (true, 0);
         }
         plan
+    }
+
+    /// Records that a flush of a volume has arrived while other requests were in progress. Until it
+    /// completes, the loop device submits nothing, so the next writes should leave it nothing to do.
+    pub fn record_contended_flush(&mut self) {
+        self.write_through_writes = WRITE_THROUGH_WRITES;
     }
 
     pub fn record_flush(&mut self) {
@@ -150,6 +174,34 @@ mod tests {
         pattern.record_flush();
         assert!(!write_half(&mut pattern, true));
         assert!(!write_half(&mut pattern, false), "random writes to a file");
+    }
+
+    #[test]
+    fn small_random_writes_start_no_writeback() {
+        let mut pattern = AccessPattern::default();
+        for offset in (1..10_000).map(|index| index * 100 * MIB) {
+            assert!(
+                !pattern
+                    .plan_write(offset..offset + 16384, true)
+                    .starts_writeback
+            );
+        }
+    }
+
+    #[test]
+    fn write_through_ends_unless_flushes_stay_contended() {
+        let mut pattern = AccessPattern::default();
+        let count_written_through = |pattern: &mut AccessPattern| {
+            let plans = (0..1000).map(|_| pattern.plan_write(0..4096, true));
+            plans.filter(|plan| plan.writes_through).count()
+        };
+        pattern.record_flush();
+        assert_eq!(count_written_through(&mut pattern), 0);
+        pattern.record_contended_flush();
+        assert_eq!(
+            count_written_through(&mut pattern),
+            WRITE_THROUGH_WRITES as usize
+        );
     }
 
     #[test]

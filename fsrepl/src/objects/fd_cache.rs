@@ -5,7 +5,7 @@
 //! descriptor keeps them alive.
 
 use super::Kind;
-use super::flush_state::FlushState;
+use super::flush_state::{FlushErrors, FlushHistory};
 use crate::id::ObjectId;
 use crate::io::pattern::AccessPattern;
 use crate::limits::{OPEN_OBJECTS, ORPHAN_FORGET_DELAY};
@@ -13,12 +13,13 @@ use crate::sys::{self, Sys};
 use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxHashMap;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{IFlags, ioctl_getflags};
+use rustix::fs::{AtFlags, IFlags, StatxFlags, ioctl_getflags, statx};
 use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::ffi::OsString;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 const SHARDS: usize = 64;
@@ -45,7 +46,10 @@ pub struct OpenObject {
     append_only: bool,
     known_no_set_id: AtomicBool,
     known_no_sync_flag: AtomicBool,
-    pub flushes: FlushState,
+    direct_io_alignment: OnceLock<u32>,
+    pub flush_errors: FlushErrors,
+    /// A leaf lock.
+    pub flush_history: Mutex<FlushHistory>,
     /// A leaf lock.
     pub(crate) pattern: Mutex<AccessPattern>,
     /// Held while a thread starts writeback, so that a congested disk blocks only one.
@@ -113,7 +117,9 @@ impl OpenObject {
             append_only: false,
             known_no_set_id: AtomicBool::new(false),
             known_no_sync_flag: AtomicBool::new(false),
-            flushes: FlushState::default(),
+            direct_io_alignment: OnceLock::new(),
+            flush_errors: FlushErrors::default(),
+            flush_history: Mutex::default(),
             pattern: Mutex::default(),
             writeback: Mutex::default(),
             position: Mutex::default(),
@@ -168,11 +174,21 @@ impl OpenObject {
         self.known_no_sync_flag.store(false, Ordering::Relaxed);
     }
 
+    /// Returns true if the backing file system would reject direct I/O to `range` as misaligned.
+    pub fn is_misaligned(&self, range: &Range<u64>) -> bool {
+        // The alignment is 0 if the file system has no requirement or the kernel does not report it.
+        let alignment = u64::from(*self.direct_io_alignment.get_or_init(|| {
+            statx(&self.fd, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
+                .map_or(0, |file| file.stx_dio_offset_align)
+        }));
+        alignment > 1 && (range.start | range.end) & (alignment - 1) != 0
+    }
+
     /// Starts writeback of the file. This may block, so the caller must not hold an object lock.
     pub fn start_writeback(&self) {
         if let Some(_guard) = self.writeback.try_lock() {
             // The next flush reports any error.
-            let _ = sys::start_writeback(self, 0);
+            let _ = sys::start_writeback(self);
         }
     }
 

@@ -1,9 +1,10 @@
-//! The primary's record of the flushes of one open object (ADR 108).
+//! The flushes of one open object: their errors, and the changes that they have covered (ADRs 108
+//! and 121). This module performs no I/O.
 
+use crate::sync::{AtomicU64, Mutex};
 use crate::sys::Sys;
-use parking_lot::Mutex;
 use rustix::io::Errno;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 
 /// What a flush makes durable. A greater kind includes a lesser one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,117 +15,97 @@ pub enum FlushKind {
     Full,
 }
 
-/// Merges the concurrent flushes of one descriptor, and remembers the last synchronous write.
+/// The number of flushes that had failed when a request began.
+#[derive(Clone, Copy, Debug)]
+pub struct FlushTicket(u64);
+
+/// Distributes the writeback errors of one descriptor to all requests that they may affect.
+///
+/// The kernel reports such an error only once for each descriptor, whichever write it belongs to.
 #[derive(Default)]
-pub struct FlushState {
-    last_ticket: AtomicU64,
-    /// Held during a local flush. Its holder may take the object's lock.
-    results: Mutex<FlushResults>,
-    /// The change count of the object's lock at the latest completed synchronous write. A leaf lock.
-    durable_write: Mutex<Option<(u64, FlushKind)>>,
+pub struct FlushErrors {
+    count: AtomicU64,
+    /// The value of `count` at the last call of [`FlushErrors::mark_reported`].
+    reported: AtomicU64,
+    /// Locked from before a call takes an error from the descriptor until it is recorded here.
+    latest: Mutex<Option<Errno>>,
 }
 
-/// The highest ticket that each outcome covers.
-#[derive(Default)]
-struct FlushResults {
-    data: u64,
-    full: u64,
-    failed: Option<(u64, Errno)>,
-}
-
-impl FlushState {
-    /// Returns a ticket that stands for all changes so far. The caller holds the object's lock.
-    pub fn take_ticket(&self) -> u64 {
-        self.last_ticket.fetch_add(1, SeqCst) + 1
+impl FlushErrors {
+    /// Returns a ticket for a request. Take it before the request writes anything.
+    pub fn take_ticket(&self) -> FlushTicket {
+        FlushTicket(self.count.load(SeqCst))
     }
 
-    /// Calls `flush`, unless another flush has already covered `ticket`.
-    ///
-    /// The kernel reports a writeback error only once per descriptor, whichever write it affects.
-    /// A failure therefore applies to all outstanding tickets. `lock_object` waits for a write that
-    /// has been applied but has no ticket yet.
-    pub fn flush_through<Guard>(
-        &self,
-        ticket: u64,
-        kind: FlushKind,
-        flush: impl FnOnce() -> Sys<()>,
-        lock_object: impl FnOnce() -> Guard,
-    ) -> Sys<()> {
-        let mut results = self.results.lock();
-        if let Some((_, err)) = results.failed.filter(|(last, _)| ticket <= *last) {
-            return Err(err);
+    /// Returns a ticket for a flush that covers earlier writes. It fails because of any error since
+    /// the last call of [`FlushErrors::mark_reported`], even if another request has taken that.
+    pub fn take_ticket_for_earlier_writes(&self) -> FlushTicket {
+        FlushTicket(self.reported.load(SeqCst))
+    }
+
+    /// Returns true if a flush has failed since `ticket` was taken.
+    pub fn has_failed_since(&self, ticket: FlushTicket) -> bool {
+        self.count.load(SeqCst) != ticket.0
+    }
+
+    /// Records that the errors so far have reached whoever depends on the earlier writes.
+    pub fn mark_reported(&self) {
+        self.reported.fetch_max(self.count.load(SeqCst), SeqCst);
+    }
+
+    /// Calls `take_error`, which must return any writeback error that the descriptor has not reported
+    /// yet. Also fails if another call has failed since `ticket` was taken.
+    pub fn check(&self, ticket: FlushTicket, take_error: impl FnOnce() -> Sys<()>) -> Sys<()> {
+        let mut latest = self.latest.lock();
+        if let Err(err) = take_error() {
+            *latest = Some(err);
+            self.count.fetch_add(1, SeqCst);
         }
-        if ticket <= results.full || kind == FlushKind::Data && ticket <= results.data {
-            return Ok(());
+        let has_failed = self.has_failed_since(ticket);
+        latest.filter(|_| has_failed).map_or(Ok(()), Err)
+    }
+}
+
+/// The primary's record of which changes need no further flush. A change is identified by the change
+/// count of the object's lock, so any change that is not recorded here counts as unflushed.
+#[derive(Default)]
+pub struct FlushHistory {
+    last_synchronous_write: Option<u64>,
+    /// The last change before `last_synchronous_write` that was not a synchronous write.
+    last_other_change: u64,
+    /// The last changes that completed flushes of the whole file have covered on both nodes.
+    data_flushed: Option<u64>,
+    fully_flushed: Option<u64>,
+}
+
+impl FlushHistory {
+    /// Records a write that is acknowledged only after a flush. Returns true if no earlier change
+    /// depends on that flush, which may then be limited to the written range.
+    pub fn record_synchronous_write(&mut self, change: u64) -> bool {
+        let is_range_sufficient = self.is_durable(change - 1, FlushKind::Data);
+        if self.last_synchronous_write.replace(change) != Some(change - 1) {
+            self.last_other_change = change - 1;
         }
-        let covered = self.last_ticket.load(SeqCst);
-        let result = flush();
-        match (result, kind) {
-            (Ok(()), FlushKind::Data) => results.data = covered,
-            (Ok(()), FlushKind::Full) => results.full = covered,
-            (Err(err), _) => {
-                let _guard = lock_object();
-                results.failed = Some((self.last_ticket.load(SeqCst), err));
+        is_range_sufficient
+    }
+
+    /// Records that a flush of the whole file, which began after `change`, has completed.
+    pub fn record_flush(&mut self, change: u64, kind: FlushKind) {
+        self.data_flushed = self.data_flushed.max(Some(change));
+        if kind == FlushKind::Full {
+            self.fully_flushed = self.fully_flushed.max(Some(change));
+        }
+    }
+
+    /// Returns true if a flush of `kind` has nothing to do for any acknowledged change up to
+    /// `last_change`. A synchronous write that is still being flushed has not been acknowledged.
+    pub fn is_durable(&self, last_change: u64, kind: FlushKind) -> bool {
+        match kind {
+            FlushKind::Data => {
+                self.last_synchronous_write == Some(last_change)
+                    && self.data_flushed > Some(self.last_other_change)
             }
+            FlushKind::Full => self.fully_flushed == Some(last_change),
         }
-        result
-    }
-
-    /// Records that the write with this change count, and everything before it, is as durable as an
-    /// `fsync` would make it.
-    pub fn record_durable_write(&self, change_count: u64, kind: FlushKind) {
-        let mut latest = self.durable_write.lock();
-        *latest = (*latest).max(Some((change_count, kind)));
-    }
-
-    /// Returns true if the latest change was a write whose flush has completed and included `kind`.
-    pub fn is_durable(&self, change_count: u64, kind: FlushKind) -> bool {
-        let latest = *self.durable_write.lock();
-        latest.is_some_and(|(count, flushed)| count == change_count && flushed >= kind)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::FlushKind::{Data, Full};
-    use super::*;
-
-    /// Returns true if the ticket needed a flush of its own.
-    fn flush(state: &FlushState, ticket: u64, kind: FlushKind) -> Sys<bool> {
-        let mut has_flushed = false;
-        let flush = || {
-            has_flushed = true;
-            Ok(())
-        };
-        state.flush_through(ticket, kind, flush, || ())?;
-        Ok(has_flushed)
-    }
-
-    #[test]
-    fn flush_covers_only_earlier_tickets_of_no_greater_kind() {
-        let state = FlushState::default();
-        let [first, second, third] = [(); 3].map(|()| state.take_ticket());
-        let mut during = 0;
-        let overlap = || {
-            during = state.take_ticket();
-            Ok(())
-        };
-        state.flush_through(first, Data, overlap, || ()).unwrap();
-        assert_eq!(flush(&state, second, Data), Ok(false));
-        assert_eq!(flush(&state, during, Data), Ok(true));
-        assert_eq!(flush(&state, third, Full), Ok(true));
-    }
-
-    #[test]
-    fn failure_reaches_every_write_that_it_may_have_affected() {
-        let state = FlushState::default();
-        let [first, second] = [(); 2].map(|()| state.take_ticket());
-        let mut late = 0;
-        let finish_write = || late = state.take_ticket();
-        let result = state.flush_through(first, Data, || Err(Errno::IO), finish_write);
-        assert_eq!(result, Err(Errno::IO));
-        assert_eq!(flush(&state, state.take_ticket(), Full), Ok(true));
-        assert_eq!(flush(&state, second, Data), Err(Errno::IO));
-        assert_eq!(flush(&state, late, Data), Err(Errno::IO));
     }
 }

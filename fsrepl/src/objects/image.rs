@@ -148,8 +148,7 @@ impl Objects {
         if self.is_thick_volume()
             && let Ok(file) = self.open_for_reading(id)
         {
-            // This affects only performance.
-            let _ = fadvise(&*file, 0, None, Advice::DontNeed);
+            crate::io::page_cache::evict_all(&*file);
         }
     }
 

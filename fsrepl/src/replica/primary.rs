@@ -54,6 +54,8 @@ struct Stream {
     seq: Seq,
     /// The highest sequence number assigned before the session began.
     session_start_seq: Seq,
+    /// The last operation whose request may complete before the secondary has applied it.
+    last_write_behind_seq: Seq,
     /// `None` while there is no connection.
     queue: Option<Arc<SendQueue>>,
     sealer: Sealer,
@@ -171,6 +173,7 @@ impl Primary {
                 epoch: 0,
                 seq: 0,
                 session_start_seq: 0,
+                last_write_behind_seq: 0,
                 queue: None,
                 sealer: Sealer::insecure(),
                 unflushed: 0,
@@ -597,9 +600,12 @@ impl Primary {
         {
             let mut in_flight = self.acks.lock_in_flight();
             in_flight.record_queued_op(seq, op.size(), stream.offset, now);
+            let point = self.policy.completion_point(op);
+            // Without a completion, as during a resync, no request waits for the secondary.
+            if done.is_none() || point == CompletionPoint::Ordered {
+                stream.last_write_behind_seq = seq;
+            }
             if let Some(done) = done {
-                let point = self.policy.completion_point(op);
-
                 flags |= if point == CompletionPoint::Stable {
                     op::STABLE
                 } else {
@@ -759,7 +765,7 @@ impl Primary {
                 if let Some(op) = build_op(None)
                     && !self
                         .policy
-                        .is_redundant(&op, || self.acks.acked() < stream.seq)
+                        .is_redundant(&op, || self.acks.acked() < stream.last_write_behind_seq)
                 {
                     let queued = self.encrypt_and_enqueue_op(
                         &mut stream,

@@ -10,17 +10,17 @@
 
 use super::flush_monitor::{FlushCounters, FlushMonitor};
 use crate::activity_log::{ActivityLog, Aspect, LogPosition, PeerPosition, RegionKey};
+use crate::apply::Exclude;
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
-use crate::apply::{Exclude, flush_object};
 use crate::event_flag::EventFlag;
 use crate::faults::inject_fault_at;
 use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
 use crate::io::{Pool, page_cache};
 use crate::limits::{
-    INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS, RESYNC_WRITEBACK_BYTES,
-    VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT, WRITEBACK_JOBS,
+    FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS,
+    RESYNC_WRITEBACK_BYTES, VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
 };
-use crate::objects::{Objects, OpenObject};
+use crate::objects::{FlushKind, FlushTarget, Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
 use crate::parallel::map_in_parallel;
 use crate::probe_file::write_probe_file;
@@ -182,12 +182,11 @@ struct Flush {
     seq: Seq,
     /// The index of the directory to flush. It does not apply to a flush of all directories.
     directory: usize,
-    data_only: bool,
     scope: FlushScope,
 }
 
 enum FlushScope {
-    Objects(FlushSet),
+    Objects(FlushSet, FlushTarget),
     /// Flushes all directories. The list holds the ID high-water mark of each.
     All(Barrier, Vec<ObjectId>),
 }
@@ -244,10 +243,10 @@ pub struct SessionDirectory {
 impl SessionDirectory {
     /// Flushes `objects`, and the log position that covers their changes. Another thread has
     /// usually flushed the position in the meantime.
-    fn flush_objects(&self, objects: &[Arc<OpenObject>], data_only: bool) -> sys::Sys<()> {
+    fn flush_objects(&self, objects: &[Arc<OpenObject>], target: &FlushTarget) -> sys::Sys<()> {
         let position = self.peer_position.position();
         for object in objects.iter().filter(|object| object.is_flushable()) {
-            flush_object(object, data_only)?;
+            object.flush(target, object.flush_errors.take_ticket_for_earlier_writes())?;
         }
         self.peer_position.flush_through(position)
     }
@@ -302,8 +301,9 @@ pub struct Session {
     /// True while a probe is queued or running. Further probes are ignored, so that a hung disk
     /// blocks only one flush thread with them.
     is_probing: AtomicBool,
-    /// True once a flush of all directories has failed. A later one would succeed without its data.
-    has_barrier_failed: AtomicBool,
+    /// True once a flush has failed. The kernel reports lost data only once, so a later flush would
+    /// succeed without it.
+    has_flush_failed: AtomicBool,
     /// Locked while frames are applied. It is false if the last operation is incomplete.
     is_between_operations: Mutex<bool>,
 }
@@ -337,7 +337,7 @@ impl Session {
             start: Instant::now(),
             flush_us: AtomicU64::new(u64::MAX),
             is_probing: AtomicBool::new(false),
-            has_barrier_failed: AtomicBool::new(false),
+            has_flush_failed: AtomicBool::new(false),
             is_between_operations: Mutex::new(true),
         })
     }
@@ -598,6 +598,7 @@ impl Session {
             flushes,
             directory: 0,
             open: None,
+            first_offset: 0,
             first: true,
             peer_acked: 0,
             pending_flushes: Vec::new(),
@@ -704,12 +705,11 @@ impl Session {
     fn run_queued_flush(&self, job: &Flush) {
         match job.scope {
             // Nothing waits for these flushes any more, and they would delay a takeover.
-            FlushScope::Objects(_) if self.has_ended() => {}
-            FlushScope::Objects(_) => drop(self.flush_and_acknowledge(job)),
+            FlushScope::Objects(..) if self.has_ended() => {}
+            FlushScope::Objects(..) => drop(self.flush_and_acknowledge(job)),
             FlushScope::All(..) => {
-                if !self.has_barrier_failed.load(SeqCst) && self.flush_and_acknowledge(job).is_err()
-                {
-                    self.has_barrier_failed.store(true, SeqCst);
+                if !self.has_flush_failed.load(SeqCst) && self.flush_and_acknowledge(job).is_err() {
+                    self.has_flush_failed.store(true, SeqCst);
                 }
             }
         }
@@ -767,14 +767,25 @@ impl Session {
 
     fn perform_flush(&self, job: &Flush) -> Result<(), FlushError> {
         let (barrier, high_water) = match &job.scope {
-            FlushScope::Objects(FlushSet::Nothing) => return Ok(()),
-            FlushScope::Objects(FlushSet::Objects(objects)) => {
-                return self.flush_counters[job.directory]
+            FlushScope::Objects(FlushSet::Nothing, _) => return Ok(()),
+            FlushScope::Objects(FlushSet::Objects(objects), target) => {
+                self.flush_counters[job.directory]
                     .count_as_pending_during(|| {
                         inject_fault_at("flush-objects");
-                        self.directories[job.directory].flush_objects(objects, job.data_only)
+                        self.directories[job.directory].flush_objects(objects, target)
                     })
-                    .map_err(|err| self.record_flush_failure(job.directory, err));
+                    .map_err(|err| {
+                        let failure = self.record_flush_failure(job.directory, err);
+                        // This session has now failed, and the next one starts afresh.
+                        for object in objects {
+                            object.flush_errors.mark_reported();
+                        }
+                        failure
+                    })?;
+                if self.has_flush_failed.load(SeqCst) {
+                    return Err(FlushError::SessionFailed);
+                }
+                return Ok(());
             }
             FlushScope::All(barrier, high_water) => (*barrier, high_water),
         };
@@ -822,6 +833,7 @@ impl Session {
 
     /// Records a failed flush of `directory`, and returns the error to report.
     fn record_flush_failure(&self, directory: usize, err: Errno) -> FlushError {
+        self.has_flush_failed.store(true, SeqCst);
         self.observer.record_flush_failure();
         match self.directories.as_slice() {
             [_] => FlushError::Disk(err),
@@ -843,6 +855,8 @@ struct Applier<'a> {
     directory: usize,
     /// The partly received operation, if its remaining frames are still to come.
     open: Option<Seq>,
+    /// The offset in the first frame of the latest operation.
+    first_offset: u64,
     /// True until the first operation, which may have any sequence number.
     first: bool,
     /// The highest acknowledgement that the primary is known to have received.
@@ -958,7 +972,7 @@ impl Applier<'_> {
 
     fn dispatch_flushes(&mut self) -> Result<(), SessionEnd> {
         let is_single_flush = self.pending_flushes.len() == 1
-            && matches!(self.pending_flushes[0].scope, FlushScope::Objects(_));
+            && matches!(self.pending_flushes[0].scope, FlushScope::Objects(..));
         if is_single_flush && self.inline_flush.should_flush_inline(self.session) {
             let result = self
                 .pending_flushes
@@ -973,7 +987,7 @@ impl Applier<'_> {
             // the primary.
             let pool = match flush.scope {
                 FlushScope::All(..) => &self.flushes.all,
-                FlushScope::Objects(_) => &self.flushes.directories[flush.directory],
+                FlushScope::Objects(..) => &self.flushes.directories[flush.directory],
             };
             let session = self.session.clone();
             pool.wait_and_submit(POOL_JOBS, move || session.run_queued_flush(&flush));
@@ -1068,6 +1082,9 @@ impl Applier<'_> {
             body: frame.body,
             payload: frame.payload,
         };
+        if self.open.is_none() {
+            self.first_offset = offset;
+        }
         self.record_log_position(LogPosition(header.aux2.get()))?;
         let scope = self.apply_frame(&op).inspect_err(|ended| {
             // A failing resync is retried repeatedly, and the reason for the end of its session is
@@ -1105,7 +1122,6 @@ impl Applier<'_> {
             let flush = Flush {
                 seq,
                 directory,
-                data_only: op.flags & op::VARIANT != 0 || op.kind == kind::WRITE,
                 scope,
             };
             self.pending_flushes.push(flush);
@@ -1167,14 +1183,19 @@ impl Applier<'_> {
         if (streamed || is_requested)
             && let Ok(object) = objects.get_or_open(op.object)
         {
-            let start_writeback = move || {
-                // The next flush reports any error.
-                let _ = sys::start_writeback(&*object, if streamed { end } else { 0 });
-            };
-            let _ = self.flushes.directories[self.directory]
-                .try_submit(WRITEBACK_JOBS, start_writeback);
+            let start_writeback = move || object.start_writeback();
+            let _ = self.flushes.directories[self.directory].try_submit(POOL_JOBS, start_writeback);
         }
-        Ok(stable.then_some(FlushScope::Objects(touched)))
+        // The range is mapped into memory, so a peer must not be able to choose a huge one.
+        let range = self.first_offset.min(op.offset)..end;
+        let is_small = range.end - range.start <= FUSE_MAX_WRITE as u64;
+        let target = match (op.kind, op.flags & op::VARIANT != 0) {
+            (kind::WRITE, true) if is_small => FlushTarget::Range(range),
+            (kind::WRITE, _) => FlushTarget::FileAfterWrite(FlushKind::Data),
+            (_, true) => FlushTarget::Object(FlushKind::Data),
+            (_, false) => FlushTarget::Object(FlushKind::Full),
+        };
+        Ok(stable.then_some(FlushScope::Objects(touched, target)))
     }
 
     /// Validates a request to flush all directories. `body` lists their ID high-water marks.

@@ -1,8 +1,8 @@
 //! Model-checks the acknowledgement path with loom (ADR 71).
 //!
-//! This crate compiles the shipped source files of `Primary` and `SendQueue` a second time. Their
-//! imports resolve to the real code, except for the primitives (`sync`), the socket (`link`) and
-//! two limits.
+//! This crate compiles the shipped source files of `Primary`, `SendQueue` and the flush state a
+//! second time. Their imports resolve to the real code, except for the primitives (`sync`), the
+//! socket (`link`) and two limits.
 //!
 //! Each model has a control, which must fail. It has either a caller or peer that breaks its
 //! contract, or a defective primitive. Loom reports a request that never completes, or a lost
@@ -15,6 +15,9 @@ extern crate fsrepl_net as shipped_net;
 extern crate self as fsrepl_net;
 
 mod checker;
+mod flush_models;
+#[path = "../../src/objects/flush_state.rs"]
+mod flush_state;
 mod link;
 mod pair;
 mod primary_models;

@@ -11,7 +11,8 @@ mod prerequisite;
 pub mod sql;
 
 pub use prerequisite::{
-    SlowSuite, acquire_serial_test_lock, require_root, scale_case_count_to_test_tier, skip,
+    SlowSuite, acquire_serial_test_lock, is_kernel_at_least, require_root,
+    scale_case_count_to_test_tier, skip,
 };
 
 use std::io::{self, Read, Write};

@@ -100,6 +100,21 @@ impl SlowSuite {
     }
 }
 
+/// Returns true if the running kernel has at least this version, and otherwise calls [`skip`].
+#[must_use]
+#[track_caller]
+pub fn is_kernel_at_least(major: u32, minor: u32) -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let numbers = release
+        .split(['.', '-'])
+        .map_while(|part| part.parse::<u32>().ok());
+    let is_sufficient = numbers.ge([major, minor]);
+    if !is_sufficient {
+        skip(&format!("needs Linux {major}.{minor} or later"));
+    }
+    is_sufficient
+}
+
 /// Returns how many of a randomised test's `full` cases the current tier runs: a tenth in the
 /// quick tier and a third in the default tier, rounded up.
 pub fn scale_case_count_to_test_tier(full: u64) -> u64 {

@@ -5,6 +5,7 @@ use crate::LIMIT;
 use crate::rig::{Ack, Rig, Storage};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
 use tests::durability::{Cell, Interface, Placement, Request};
@@ -18,7 +19,8 @@ const ASYNCHRONOUS_DSYNC: Cell = Cell {
     placement: Placement::Overwrite,
 };
 
-/// Records the flush calls of both engines with strace.
+/// Records the flush calls of both engines with strace. A range is flushed with `msync`, whose file only
+/// the preceding `mmap` shows.
 struct FlushTrace<'a> {
     rig: &'a Rig,
     tracers: [Child; 2],
@@ -35,7 +37,7 @@ impl FlushTrace<'_> {
                         "-f",
                         "-y",
                         "-e",
-                        "fsync,fdatasync",
+                        "fsync,fdatasync,mmap",
                         "-p",
                         &engine.pid().to_string(),
                     ])
@@ -148,6 +150,83 @@ fn change_after_a_synchronous_write_needs_its_own_flush() {
         synchronous.write_all_at(&[1; 4096], 0).expect("write");
         file.sync_all().expect("flush");
         assert_eq!(trace.count("file"), [12; 2], "the metadata was not flushed");
+    });
+}
+
+/// In a directory, all but the first writes flush only their own range. In a volume, the flushes contend,
+/// so that the writes are flushed in their place.
+#[test]
+fn concurrent_commits_to_one_file_are_durable() {
+    const SLOT: usize = 1 << 20;
+    /// The first length takes several frames.
+    const LENGTHS: [usize; 8] = [SLOT - 8192, 512, 4096, 4608, 8192, 16384, 512, 65536];
+    const COMMITS: u8 = 20;
+    let find_offset = |writer: usize| writer * (SLOT + 512);
+    run_scenario("concurrent-commits", LIMIT, move |lab| {
+        for storage in [Storage::Directory, Storage::Volume] {
+            let mut rig = Rig::create(lab, Ack::Fsync, storage).start();
+            let dir = rig.application_path();
+            let file = match storage {
+                Storage::Directory => create_direct_dsync_file(&dir.join("file")),
+                Storage::Volume => File::create(dir.join("file")).expect("create"),
+            };
+            rig.pair.flush_both_nodes();
+            std::thread::scope(|scope| {
+                for (writer, length) in LENGTHS.into_iter().enumerate() {
+                    let (file, offset) = (&file, find_offset(writer) as u64);
+                    scope.spawn(move || {
+                        for commit in 1..=COMMITS {
+                            let data = vec![commit; length];
+                            file.write_all_at(&data, offset).expect("write");
+                            file.sync_data().expect("flush");
+                        }
+                    });
+                }
+            });
+            let has_last_commits = |dir: &Path| {
+                let content = fs::read(dir.join("file")).expect("read");
+                LENGTHS.into_iter().enumerate().all(|(writer, length)| {
+                    let offset = find_offset(writer);
+                    content.get(offset..offset + length) == Some(&vec![COMMITS; length])
+                })
+            };
+            assert_eq!(
+                rig.inspect_disks(has_last_commits),
+                [true; 2],
+                "{storage:?}"
+            );
+            drop(file);
+            rig.pair.primary.take().expect("it runs").stop();
+        }
+    });
+}
+
+/// With `FOPEN_DIRECT_IO`, the kernel leaves both steps to the engine.
+#[test]
+fn synchronous_direct_write_clears_set_id_bits_and_cached_pages() {
+    run_scenario("direct-coherence", LIMIT, |lab| {
+        let rig = Rig::create(lab, Ack::Fsync, Storage::Directory).start();
+        let path = rig.pair.mount_path().join("file");
+        for keeps_direct_flag in [true, false] {
+            let file = create_direct_dsync_file(&path);
+            fs::write(&path, [1; 4096]).expect("write");
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o4777)).expect("chmod");
+            assert_eq!(fs::read(&path).expect("read"), [1; 4096]);
+            if !keeps_direct_flag {
+                rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::empty()).expect("fcntl");
+            }
+            let mut dd = Command::new("dd");
+            dd.args(["if=/dev/zero", "bs=4096", "count=1", "status=none"]);
+            assert!(dd.uid(65534).stdout(file).status().expect("run").success());
+            // Unlike stat(2), `execve` does not request the attributes that a write invalidates.
+            let (flags, mask) = (rustix::fs::AtFlags::empty(), rustix::fs::StatxFlags::MODE);
+            let found = rustix::fs::statx(rustix::fs::CWD, &path, flags, mask).expect("statx");
+            assert_eq!(found.stx_mode & 0o7777, 0o777);
+            let replica = fs::metadata(rig.pair.replica_path().join("file")).expect("stat");
+            assert_eq!(replica.permissions().mode() & 0o7777, 0o777);
+            assert_eq!(fs::read(&path).expect("read"), [0; 4096]);
+            fs::remove_file(&path).expect("remove");
+        }
     });
 }
 

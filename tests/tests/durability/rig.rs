@@ -32,6 +32,7 @@ pub struct Rig {
     pub ack: Ack,
     pub storage: Storage,
     pub disks: [Disk; 2],
+    pub volume_size: &'static str,
 }
 
 impl Rig {
@@ -58,6 +59,7 @@ impl Rig {
             ack,
             storage,
             disks,
+            volume_size: "16MiB",
         }
     }
 
@@ -83,7 +85,7 @@ impl Rig {
             .env("UNDERSTUDY_TEST_CHECKPOINT", "1h");
         if self.storage == Storage::Volume {
             mount = mount
-                .args(["--volume", "16MiB", "--mount-point"])
+                .args(["--volume", self.volume_size, "--mount-point"])
                 .args([self.application_dir()]);
         }
         self.pair.primary = Some(mount.spawn());
@@ -96,6 +98,11 @@ impl Rig {
             Storage::Directory => self.pair.dir_a.clone(),
             Storage::Volume => self.pair.a.dir.join("volume"),
         }
+    }
+
+    /// Returns the directory that the application uses, as this process names it.
+    pub fn application_path(&self) -> PathBuf {
+        self.pair.a.path_from_test_process(&self.application_dir())
     }
 
     pub fn start_writers(&self, cells: &[Cell]) -> Vec<Writer> {
@@ -126,7 +133,7 @@ impl Rig {
         self.pair.secondary.take().expect("it runs").kill();
         self.pair.swap_primary_and_secondary_hosts();
         self.start_primary(&["--alone"]);
-        self.pair.a.path_from_test_process(&self.application_dir())
+        self.application_path()
     }
 
     /// Calls `inspect` with the application's directory, as a power cut would leave it now on the

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
@@ -74,12 +75,14 @@ impl Rig {
         sizes.map(|size| size.expect("a size")).sum()
     }
 
-    fn count_reads_in_flight(&self) -> usize {
+    /// Returns the numbers of reads and of writes that the disk has not completed.
+    fn count_requests_in_flight(&self) -> (usize, usize) {
         let name = self.disk.device_path().file_name().expect("a name");
         let path = Path::new("/sys/block").join(name).join("inflight");
         let text = fs::read_to_string(path).expect("read sysfs");
-        let reads = text.split_whitespace().next().expect("two numbers");
-        reads.parse().expect("a number")
+        let (reads, writes) = text.trim().split_once(' ').expect("two numbers");
+        let parse = |count: &str| count.trim().parse().expect("a number");
+        (parse(reads), parse(writes))
     }
 }
 
@@ -134,12 +137,48 @@ fn reads_overlap_and_do_not_delay_cached_requests() {
                 let (cold, expected) = (&cold, &content[offset..][..4096]);
                 scope.spawn(move || assert_eq!(read(cold, offset), expected));
             }
-            let overlap = || (rig.count_reads_in_flight() >= READERS).then_some(());
+            let overlap = || (rig.count_requests_in_flight().0 >= READERS).then_some(());
             poll_until_some(DEFAULT_TIMEOUT, overlap).expect("all reads reach the disk");
             assert_eq!(read(&warm, 0), [7; 4096]);
             assert!(!mount.join("missing").exists());
         });
         drop((cold, warm));
+        rig.pair.stop_and_compare();
+    });
+}
+
+/// Regression test: the kernel let these writers take turns.
+#[test]
+fn synchronous_direct_writes_to_one_file_overlap() {
+    const WRITERS: usize = 16;
+    if !testbed::is_kernel_at_least(6, 9) {
+        return;
+    }
+    run_scenario("dsync-writers", LIMIT, |lab| {
+        let mut rig = Rig::start(lab, &generate_content(MIB));
+        rig.disk.set_profile(Some(Profile::HDD)).expect("set");
+        let mut options = File::options();
+        options
+            .write(true)
+            .custom_flags(libc::O_DIRECT | libc::O_DSYNC);
+        let file = options.open(&rig.list_copies()[0]).expect("open");
+        let is_done = AtomicBool::new(false);
+        let overlapped = std::thread::scope(|scope| {
+            for offset in (0..MIB as u64).step_by(MIB / WRITERS) {
+                let (file, is_done) = (&file, &is_done);
+                scope.spawn(move || {
+                    while !is_done.load(SeqCst) {
+                        file.write_all_at(&[7; 4096], offset).expect("write");
+                    }
+                });
+            }
+            let overlap = || (rig.count_requests_in_flight().1 >= WRITERS / 2).then_some(());
+            let overlapped = poll_until_some(DEFAULT_TIMEOUT, overlap);
+            is_done.store(true, SeqCst);
+            overlapped
+        });
+        assert!(overlapped.is_some());
+        drop(file);
         rig.pair.stop_and_compare();
     });
 }

@@ -42,8 +42,12 @@ impl AckPolicy {
 
     /// Returns true if `op` is a barrier that has nothing to wait for. Only [`Ack::Fsync`] both
     /// acknowledges changes early and promises that a flush waits for them.
-    pub fn is_redundant(&self, op: &Op<'_>, has_unapplied_ops: impl FnOnce() -> bool) -> bool {
-        op.is_barrier() && !(self.ack == Ack::Fsync && has_unapplied_ops())
+    pub fn is_redundant(
+        &self,
+        op: &Op<'_>,
+        has_unapplied_write_behind: impl FnOnce() -> bool,
+    ) -> bool {
+        op.is_barrier() && !(self.ack == Ack::Fsync && has_unapplied_write_behind())
     }
 
     /// Returns the point at which `op` completes.

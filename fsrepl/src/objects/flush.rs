@@ -1,0 +1,54 @@
+//! The system calls that flush an open object, on either node (ADR 121).
+
+use super::flush_state::{FlushKind, FlushTicket};
+use super::{OpenObject, credentials};
+use crate::sys::{self, Sys};
+use rustix::fd::{AsFd, BorrowedFd};
+use std::ops::Range;
+
+/// What must be flushed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FlushTarget {
+    /// The whole object. Such flushes of one object take turns.
+    Object(FlushKind),
+    /// The whole file, for one synchronous write.
+    FileAfterWrite(FlushKind),
+    /// The data of one synchronous write, and the metadata needed to read it.
+    Range(Range<u64>),
+}
+
+impl OpenObject {
+    /// Flushes `target` to this node's disk. The flushes for writes overlap with each other.
+    ///
+    /// # Errors
+    /// This flush has failed, or another one since `ticket` was taken.
+    pub fn flush(&self, target: &FlushTarget, ticket: FlushTicket) -> Sys<()> {
+        if !matches!(target, FlushTarget::Object(_)) {
+            // The kernel gives a writeback error to one caller on each descriptor, so a concurrent
+            // flush must not use the shared one.
+            credentials::switch_to_root();
+            let flags = libc::O_RDWR | libc::O_NOATIME | libc::O_NONBLOCK;
+            if let Ok(private) = sys::reopen(self.as_fd(), flags) {
+                let flushed = flush_descriptor(private.as_fd(), target);
+                let take_error = || sys::take_writeback_error(self).and(flushed);
+                return self.flush_errors.check(ticket, take_error);
+            }
+        }
+        let whole = match target {
+            FlushTarget::Range(_) => &FlushTarget::Object(FlushKind::Data),
+            whole => whole,
+        };
+        self.flush_errors
+            .check(ticket, || flush_descriptor(self.as_fd(), whole))
+    }
+}
+
+fn flush_descriptor(fd: BorrowedFd<'_>, target: &FlushTarget) -> Sys<()> {
+    match target {
+        FlushTarget::Object(kind) | FlushTarget::FileAfterWrite(kind) => match kind {
+            FlushKind::Data => rustix::fs::fdatasync(fd),
+            FlushKind::Full => rustix::fs::fsync(fd),
+        },
+        FlushTarget::Range(range) => sys::fdatasync_range(fd, range.clone()),
+    }
+}
