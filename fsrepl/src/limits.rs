@@ -53,9 +53,11 @@ pub const DISK_PROBE_MAX_STEP: Duration = Duration::from_millis(1500);
 /// How long a primary with a failed disk waits for the secondary to receive the writes that were
 /// acknowledged early.
 pub const RETIRE_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Replaces [`FLUSH_STALL_TIMEOUT`] for a checkpoint while the secondary completes other work. A
-/// checkpoint also flushes the data of other programs, and no application waits for it.
-pub const CHECKPOINT_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// Replaces [`FLUSH_STALL_TIMEOUT`] while the primary's own flush is slow too, and for a checkpoint
+/// while the secondary completes other work. In both cases, no application waits for the secondary alone.
+pub const LONG_FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// A flush on the primary counts as slow once it has taken this long.
+pub const SLOW_LOCAL_FLUSH: Duration = Duration::from_secs(2);
 /// With `ack = fsync`, the bytes that may be in flight to the secondary before writers block.
 ///
 /// A flush has to wait for this backlog, and a crash of the primary's host can lose it. It amounts

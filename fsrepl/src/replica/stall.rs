@@ -10,7 +10,7 @@
 
 use super::in_flight::PeerProgress;
 use super::keepalive::StallDetector;
-use crate::limits::{APPLY_STALL_TIMEOUT, CHECKPOINT_STALL_TIMEOUT, FLUSH_STALL_TIMEOUT};
+use crate::limits::{APPLY_STALL_TIMEOUT, FLUSH_STALL_TIMEOUT, LONG_FLUSH_STALL_TIMEOUT};
 use std::fmt;
 use std::time::Duration;
 
@@ -46,8 +46,10 @@ pub struct DiskStallDetector {
     flush: StallDetector,
     /// Runs while a checkpoint is pending and the secondary completes nothing else either.
     idle_checkpoint: StallDetector,
-    /// Runs while one checkpoint is pending, regardless of other work.
-    checkpoint: StallDetector,
+    /// Runs while one flush or checkpoint is pending, regardless of anything else.
+    long_flush: StallDetector,
+    /// The last time at which the primary was waiting for a slow flush of its own disk.
+    slow_local_flush_at: Duration,
 }
 
 impl DiskStallDetector {
@@ -58,8 +60,15 @@ impl DiskStallDetector {
             apply: timer(APPLY_STALL_TIMEOUT),
             flush: timer(FLUSH_STALL_TIMEOUT),
             idle_checkpoint: timer(FLUSH_STALL_TIMEOUT),
-            checkpoint: timer(CHECKPOINT_STALL_TIMEOUT),
+            long_flush: timer(LONG_FLUSH_STALL_TIMEOUT),
+            slow_local_flush_at: Duration::ZERO,
         }
+    }
+
+    /// Records that the primary's own flush is slow at `now`. The secondary has the same data to write,
+    /// and disconnecting it would not help the application.
+    pub fn record_slow_local_flush(&mut self, now: Duration) {
+        self.slow_local_flush_at = now;
     }
 
     /// Checks for a stall at `now`. Time before `grace_start` does not count, and unapplied
@@ -83,17 +92,20 @@ impl DiskStallDetector {
             is_waiting && delivered.is_some(),
             completed.wrapping_add(delivered.unwrap_or_default()),
         );
-        let check = |timer: &mut StallDetector, progress: Option<u64>| {
+        let check = |timer: &mut StallDetector, grace_start, progress: Option<u64>| {
             let is_pending = progress.is_some();
             timer.check_for_stall(now, grace_start, is_pending, progress.unwrap_or_default())
         };
-        let flush = check(&mut self.flush, peer.oldest_flush);
+        let waiting_since = grace_start.max(self.slow_local_flush_at);
+        let flush = check(&mut self.flush, waiting_since, peer.oldest_flush);
         let idle_checkpoint = check(
             &mut self.idle_checkpoint,
+            waiting_since,
             peer.oldest_checkpoint.map(|_| completed),
         );
-        let checkpoint = check(&mut self.checkpoint, peer.oldest_checkpoint);
-        let flush = flush.or(idle_checkpoint).or(checkpoint);
+        let oldest = peer.oldest_flush.into_iter().chain(peer.oldest_checkpoint);
+        let long_flush = check(&mut self.long_flush, grace_start, oldest.min());
+        let flush = flush.or(idle_checkpoint).or(long_flush);
         apply.map(DiskStall::Apply).or(flush.map(DiskStall::Flush))
     }
 
@@ -192,6 +204,29 @@ mod tests {
         );
     }
 
+    /// Regression test: a flush of much random data disconnected a secondary that was as fast as the
+    /// primary.
+    #[test]
+    fn flush_may_take_longer_while_the_primary_is_flushing_too() {
+        let find_stall_if_flushing_until = |last_second: u64| {
+            let mut detector = DiskStallDetector::new(PEER_TIMEOUT);
+            let peer = PeerProgress {
+                oldest_flush: Some(1),
+                ..PeerProgress::default()
+            };
+            (0..600).find(|&second| {
+                let now = Duration::from_secs(second);
+                if second <= last_second {
+                    detector.record_slow_local_flush(now);
+                }
+                let stall = detector.check_for_stall(now, Duration::ZERO, true, peer, 0);
+                stall.is_some()
+            })
+        };
+        assert_eq!(find_stall_if_flushing_until(100), Some(130));
+        assert_eq!(find_stall_if_flushing_until(u64::MAX), Some(300));
+    }
+
     #[test]
     fn checkpoint_may_take_longer_while_the_secondary_is_working() {
         let find_stall_if_working_until = |last_second: u64| {
@@ -210,7 +245,7 @@ mod tests {
         );
         assert_eq!(
             find_stall_if_working_until(u64::MAX),
-            Some((300, DiskStall::Flush(CHECKPOINT_STALL_TIMEOUT)))
+            Some((300, DiskStall::Flush(LONG_FLUSH_STALL_TIMEOUT)))
         );
     }
 }

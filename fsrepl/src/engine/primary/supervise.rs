@@ -29,6 +29,7 @@ use crate::engine::volume::Volume;
 use crate::event_flag::EventFlag;
 use crate::faults;
 use crate::fs_limits::{FsLimits, record_peer_limits};
+use crate::fuse::activity::LOCAL_FLUSHES;
 use crate::id::ObjectId;
 use crate::identity::{IdentityStore, boot_id};
 use crate::limits::{
@@ -322,6 +323,7 @@ impl PrimaryShared {
             faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
         }
         let results = map_in_parallel(&self.directories, |directory| {
+            let _pending = LOCAL_FLUSHES.begin_request();
             directory.objects().write_pending_mtimes(0);
             flush_directory(&directory.options, directory.objects().root()).inspect_err(|_| {
                 directory

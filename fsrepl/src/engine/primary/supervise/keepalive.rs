@@ -4,7 +4,10 @@
 
 use super::link_switch::switch_network_if_lossy;
 use super::{PrimaryShared, spawn_named_thread};
-use crate::limits::{LINK_CHECK_INTERVAL, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY};
+use crate::fuse::activity::LOCAL_FLUSHES;
+use crate::limits::{
+    LINK_CHECK_INTERVAL, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY, SLOW_LOCAL_FLUSH,
+};
 use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
 use crate::replica::mode::{self, Reason};
 use crate::replica::stall::DiskStallDetector;
@@ -150,6 +153,9 @@ fn monitor_session(
             || (shared.directories.iter()).any(|directory| directory.objects().locks.has_waiters());
         let is_waiting = (progress.is_none() || blocks_application)
             && primary.has_ops_submitted_after(acknowledged);
+        if LOCAL_FLUSHES.measure_oldest_request(Instant::now()) >= SLOW_LOCAL_FLUSH {
+            disk_stall.record_slow_local_flush(now);
+        }
         if let Some(stall) = disk_stall.check_for_stall(
             now,
             keepalive.last_resume_after_process_pause(),
