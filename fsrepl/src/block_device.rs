@@ -11,6 +11,7 @@ use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use uuid::Uuid;
 
 /// Formats a device number as `major:minor`.
@@ -28,6 +29,27 @@ pub(crate) fn count_completed_requests(device: &str) -> Option<u64> {
     sum_counters(&sysfs_path(device).join("stat"), &[0, 4, 11])
 }
 
+/// The totals of the writes that a device has completed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WriteCounters {
+    pub requests: u64,
+    pub bytes: u64,
+    /// The sum of the durations of all requests.
+    pub latency: Duration,
+    /// The time during which the device had any request, including reads.
+    pub busy: Duration,
+}
+
+pub(crate) fn read_write_counters(device: &str) -> Option<WriteCounters> {
+    let fields = read_counters(&sysfs_path(device).join("stat"))?;
+    Some(WriteCounters {
+        requests: *fields.get(4)?,
+        bytes: fields.get(6)?.saturating_mul(512),
+        latency: Duration::from_millis(*fields.get(7)?),
+        busy: Duration::from_millis(*fields.get(9)?),
+    })
+}
+
 /// Returns the file behind the loop device `device`, or `None` unless it is one and is attached. If
 /// the file's mount has been detached, the path is relative to that mount.
 pub(crate) fn read_backing_file(device: &str) -> Option<PathBuf> {
@@ -41,11 +63,17 @@ pub(crate) fn sysfs_path(device: &str) -> PathBuf {
     Path::new("/sys/dev/block").join(device)
 }
 
+/// Returns the fields of a sysfs file of counters.
+fn read_counters(file: &Path) -> Option<Vec<u64>> {
+    let text = fs::read_to_string(file).ok()?;
+    let fields = text.split_whitespace();
+    fields.map(|field| field.parse().ok()).collect()
+}
+
 /// Returns the sum of the fields `indexes` in a sysfs file of counters.
 fn sum_counters(file: &Path, indexes: &[usize]) -> Option<u64> {
-    let text = fs::read_to_string(file).ok()?;
-    let field = |index: &usize| text.split_whitespace().nth(*index)?.parse::<u64>().ok();
-    indexes.iter().map(field).sum()
+    let fields = read_counters(file)?;
+    indexes.iter().map(|&index| fields.get(index)).sum()
 }
 
 /// The write progress of one file system.

@@ -392,6 +392,19 @@ pub const FORCED_WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 pub const FAILED_MOUNT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two probes of a volume.
 pub const VOLUME_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A volume may have as much dirty data as its device writes in this time. A commit consists of several
+/// requests, each of which waits for all that data.
+pub const VOLUME_BACKLOG_TIME: Duration = Duration::from_millis(500);
+/// At this many bytes per second, a device drains even a full queue quickly enough for a commit.
+pub const VOLUME_FAST_RATE: u64 = 100_000_000;
+/// Replaces [`VOLUME_BACKLOG_TIME`] for such a device, and bounds only the duration of an unmount.
+pub const VOLUME_FAST_BACKLOG_TIME: Duration = Duration::from_secs(4);
+/// The limit on a volume's dirty bytes until the speed of its device is known.
+pub const VOLUME_BACKLOG_INITIAL_BYTES: u64 = 8 << 20;
+/// The lowest limit on a volume's dirty bytes.
+pub const VOLUME_BACKLOG_MIN_BYTES: u64 = 2 << 20;
+/// A volume's device counts as saturated if its writes take this long on average.
+pub const VOLUME_SATURATED_LATENCY: Duration = Duration::from_millis(250);
 /// The limit for a request to a volume helper that copies or checks a whole volume.
 pub const VOLUME_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The interval at which such a request is checked for progress or cancellation.

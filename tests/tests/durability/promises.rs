@@ -199,6 +199,30 @@ fn lag_is_limited_to_16_mib_and_8192_operations() {
     });
 }
 
+/// Regression test: a volume accepted gigabytes, for which every commit and switchover then waited.
+#[test]
+fn volume_accepts_little_data_that_its_link_has_not_carried() {
+    if !testbed::is_kernel_at_least(6, 2) {
+        return;
+    }
+    run_scenario("volume-backlog", LIMIT, |lab| {
+        let mut rig = Rig::create(lab, Ack::Fsync, Storage::Volume);
+        rig.volume_size = "256MiB";
+        let mut rig = rig.start();
+        let mut file = File::create(rig.application_path().join("file")).expect("create");
+        rig.pair.secondary().freeze();
+        let writer = std::thread::spawn(move || {
+            (0..128).try_for_each(|_| file.write_all(&vec![1; 1 << 20]))
+        });
+        rig.wait_for_lag(1500);
+        let was_throttled = !writer.is_finished();
+        rig.pair.secondary().thaw();
+        writer.join().expect("no panic").expect("write");
+        rig.pair.primary.take().expect("it runs").stop();
+        assert!(was_throttled);
+    });
+}
+
 #[test]
 fn closing_a_file_or_removing_its_mapping_writes_the_pages_back() {
     run_scenario("mapping-closed", LIMIT, |lab| {

@@ -1,9 +1,11 @@
 //! An attached volume. This code runs only in the helper process, because nearly every step waits
 //! for the engine.
 
+use super::backlog::BacklogLimit;
 use super::loop_device::LoopDevice;
 use super::protocol::{ProbeReport, VolumeSpec};
 use super::{filesystem, image};
+use crate::block_device::read_write_counters;
 use crate::engine::control::api::{GrowRequest, GrowResponse, SCHEMA, VolumeStatus};
 use crate::engine::mount::attachments;
 use crate::engine::mount::guard::MountGuard;
@@ -23,6 +25,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, fgetxattr, fstatvfs, openat, unlinkat};
 use rustix::io::Errno;
 use std::io;
 use std::sync::Arc;
+use std::time::Instant;
 
 const REPAIR_HINT: &str = "see \"Repairing a file system\" in the manual's chapter on volumes";
 
@@ -33,6 +36,7 @@ pub(super) struct ActiveVolume {
     mount: Option<VolumeMount>,
     events: Arc<Mutex<PendingEvents>>,
     growth_lock: Mutex<()>,
+    backlog_limit: Mutex<BacklogLimit>,
 }
 
 struct VolumeMount {
@@ -71,6 +75,7 @@ impl ActiveVolume {
             mount: None,
             events: Arc::default(),
             growth_lock: Mutex::default(),
+            backlog_limit: Mutex::new(BacklogLimit::new()),
         };
         // An unreserved volume is still usable, like a thin one.
         if let Err(failure) = volume.reserve_holes() {
@@ -191,8 +196,18 @@ impl ActiveVolume {
         }
     }
 
+    /// Adapts the limit on the dirty data to the current speed of the device.
+    fn adjust_backlog_limit(&self) {
+        if let Some(counters) = read_write_counters(&self.device.number())
+            && let Some(bytes) = self.backlog_limit.lock().update(Instant::now(), counters)
+        {
+            self.device.limit_dirty_bytes(bytes);
+        }
+    }
+
     /// Checks that the file system accepts changes, without making one.
     pub fn probe(&self) -> Result<ProbeReport, Failure> {
+        self.adjust_backlog_limit();
         let mut report = self.measure().map_err(|err| {
             Failure::new(
                 FailureKind::Failed,

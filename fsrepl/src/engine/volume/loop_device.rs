@@ -110,6 +110,16 @@ impl LoopDevice {
         fs::write(format!("/sys/block/{}/{name}", self.name()), value)
     }
 
+    /// Makes writers wait while the device has `bytes` of dirty data in the page cache. This has no
+    /// effect before Linux 6.2, or if /sys is read-only.
+    pub fn limit_dirty_bytes(&self, bytes: u64) {
+        // The kernel refuses a value above its global limit, which then applies instead.
+        let is_set = self
+            .set_attribute("bdi/max_bytes", &bytes.to_string())
+            .is_ok();
+        let _ = self.set_attribute("bdi/strict_limit", if is_set { "1" } else { "0" });
+    }
+
     /// Creates or replaces the device node `path`, which only root can open.
     pub fn create_node(&self, path: &Path) -> io::Result<()> {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;

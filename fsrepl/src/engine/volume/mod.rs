@@ -6,6 +6,7 @@
 //! makes these calls.
 
 mod active;
+mod backlog;
 mod client;
 mod filesystem;
 pub mod helper;
