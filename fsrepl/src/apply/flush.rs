@@ -5,8 +5,8 @@
 //! first error.
 
 use super::volume::{Completion, ReplicatedDir};
-use crate::fuse::activity::LOCAL_FLUSHES;
 use crate::id::ObjectId;
+use crate::io::activity::LOCAL_FLUSHES;
 use crate::objects::{FlushKind, FlushTarget, FlushTicket, Kind, OpenObject};
 use crate::op::{self, Op, kind};
 use crate::sys::Sys;

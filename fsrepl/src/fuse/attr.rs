@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Converts an error without changing it, so the application sees the backing file system's error.
 /// It also records a lack of space for the status.
 pub fn to_fuse_errno(errno: Errno) -> FuseErrno {
-    super::activity::REQUESTS.record_error(errno);
+    crate::io::activity::REQUESTS.record_error(errno);
     FuseErrno::from_i32(errno.raw_os_error())
 }
 

@@ -1,7 +1,6 @@
 //! The implementation of `fuser`'s [`Filesystem`] trait. Each method passes a request to [`Bridge`]
 //! or to its replicated directory; the thread that completes the request sends the reply.
 
-use super::activity::{PendingRequest, REQUESTS};
 use super::attr::{
     self, negative_entry_attr, reply_statfs, to_file_attr, to_file_type, to_fuse_errno, to_timespec,
 };
@@ -13,6 +12,7 @@ use crate::apply::{
     Caller, NewObject, ObjectStat, SetAttrRequest, WriteOptions, failed_fallocate_may_have_zeroed,
 };
 use crate::id::ObjectId;
+use crate::io::activity::{PendingRequest, REQUESTS};
 use crate::io::page_cache;
 use crate::io::pattern::ReadPlan;
 use crate::limits::{FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};

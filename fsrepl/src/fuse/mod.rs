@@ -5,7 +5,6 @@
 //! [`Bridge`] maintains the kernel's caches and lookup counts. It is shared, because a request may
 //! complete on a different thread from the one that received it.
 
-pub(crate) mod activity;
 pub(crate) mod attr;
 mod device;
 mod dispatch;

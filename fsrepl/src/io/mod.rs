@@ -3,6 +3,7 @@
 //! A thread that receives requests or operations serves them itself while their data is cached.
 //! Work that waits for the disk goes to a [`Pool`], so that independent work overlaps.
 
+pub(crate) mod activity;
 pub(crate) mod page_cache;
 pub(crate) mod pattern;
 mod pool;

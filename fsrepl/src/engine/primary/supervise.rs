@@ -29,9 +29,9 @@ use crate::engine::volume::Volume;
 use crate::event_flag::EventFlag;
 use crate::faults;
 use crate::fs_limits::{FsLimits, record_peer_limits};
-use crate::fuse::activity::LOCAL_FLUSHES;
 use crate::id::ObjectId;
 use crate::identity::{IdentityStore, boot_id};
+use crate::io::activity::LOCAL_FLUSHES;
 use crate::limits::{
     BUSY_TIMEOUT, HELLO_DIRTY_REGIONS, HELLO_DIRTY_REGIONS_EXACT, RECONNECT_MAX_DELAY,
     RECONNECT_MIN_DELAY, RESYNC_STALL_BACKOFF, RETRY_REPORT_DELAY,

@@ -4,7 +4,7 @@
 
 use super::link_switch::switch_network_if_lossy;
 use super::{PrimaryShared, spawn_named_thread};
-use crate::fuse::activity::LOCAL_FLUSHES;
+use crate::io::activity::LOCAL_FLUSHES;
 use crate::limits::{
     LINK_CHECK_INTERVAL, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY, SLOW_LOCAL_FLUSH,
 };
