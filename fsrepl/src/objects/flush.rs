@@ -6,7 +6,7 @@ use crate::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd};
 use std::ops::Range;
 
-/// What must be flushed.
+/// The scope of a flush.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FlushTarget {
     /// The whole object. Such flushes of one object take turns.

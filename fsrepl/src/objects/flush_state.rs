@@ -48,7 +48,7 @@ impl FlushErrors {
         self.count.load(SeqCst) != ticket.0
     }
 
-    /// Records that the errors so far have reached whoever depends on the earlier writes.
+    /// Marks all recorded errors as reported, so that they do not fail later flushes.
     pub fn mark_reported(&self) {
         self.reported.fetch_max(self.count.load(SeqCst), SeqCst);
     }
