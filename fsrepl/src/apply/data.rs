@@ -3,7 +3,7 @@
 use super::flush::{LocalFlush, SynchronousWrite};
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::activity_log::ActivityLog;
-use crate::id::{ObjectId, Timestamp};
+use crate::id::{ObjectId, Seq, Timestamp};
 use crate::io::pattern::WritePlan;
 use crate::limits::{FUSE_MAX_WRITE, MAX_STAGED_RENAME_BYTES};
 use crate::objects::{FlushKind, FlushTicket, OpenObject, credentials, mtime};
@@ -99,69 +99,70 @@ impl ReplicatedDir {
     ) -> Option<LocalFlush> {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
-        let plan = options.plan;
-        let mut local_flush = None;
         let writer = (!options.is_writeback).then_some(caller);
-        match self.write_local(writer, id, offset, data, options, &tracked) {
-            Err(err) => self.replicate_attrs_after_failure(
-                id,
-                tracked,
-                err,
-                Box::new(move |_| done(Err(err))),
-            ),
-            Ok(written) => {
-                let (file, length) = (written.file, written.length);
-                let modified_at = self.compute_mtime_after_write(id, &file);
-                let submit_write = |flush_flags: u8, complete: Completion| {
-                    let build_op = |resync_epoch: Option<u32>| {
-                        let sent =
-                            self.count_write_bytes_to_replicate(resync_epoch, id, offset, length)?;
-                        // The end of a resync flushes everything.
-                        let flags = if resync_epoch.is_none() {
-                            flush_flags
-                        } else {
-                            0
-                        };
-                        Some(Op {
-                            offset,
-                            flags: flags | (u8::from(plan.starts_writeback) * op::WRITEBACK),
-                            payload: &data[..sent],
-                            ..Op::new(kind::WRITE, id).with_mtime(modified_at)
-                        })
-                    };
-                    let is_local = self.is_unreplicated(id);
-                    tracked.finish(self.submit_op_with_payload(is_local, complete, &build_op));
-                    if options.kill_suidgid && written.had_set_id {
-                        self.send_owner_and_mode(id, &file);
-                    }
-                };
-                let complete: Completion =
-                    Box::new(move |result| done(result.map(|()| length as u32)));
-                let requested = options
-                    .flush
-                    .max(plan.writes_through.then_some(FlushKind::Data));
-                match self.select_write_flush(&file, requested) {
-                    None => submit_write(0, complete),
-                    Some(kind) => {
-                        let write = SynchronousWrite {
-                            file: file.clone(),
-                            range: offset..offset + length as u64,
-                            kind,
-                            ticket: written.ticket,
-                            change: guard.change_count(),
-                        };
-                        local_flush = Some(self.begin_write_flush(write, complete, submit_write));
-                    }
-                }
+        let written = match self.write_local(writer, id, offset, data, options, &tracked) {
+            Ok(written) => written,
+            Err(err) => {
+                let complete = Box::new(move |_| done(Err(err)));
+                self.replicate_attrs_after_failure(id, tracked, err, complete);
+                return None;
             }
-        }
+        };
+        let (file, length, plan) = (written.file, written.length, options.plan);
+        let op = Op {
+            offset,
+            flags: u8::from(plan.starts_writeback) * op::WRITEBACK,
+            payload: &data[..length],
+            ..Op::new(kind::WRITE, id).with_mtime(self.compute_mtime_after_write(id, &file))
+        };
+        let submit_write = |flush_flags, complete| {
+            tracked.finish(self.submit_write(&op, flush_flags, complete));
+            if options.kill_suidgid && written.had_set_id {
+                self.send_owner_and_mode(id, &file);
+            }
+        };
+        let complete: Completion = Box::new(move |result| done(result.map(|()| length as u32)));
+        let requested = options
+            .flush
+            .max(plan.writes_through.then_some(FlushKind::Data));
+        let local_flush = match self.select_write_flush(&file, requested) {
+            None => {
+                submit_write(0, complete);
+                None
+            }
+            Some(kind) => {
+                let write = SynchronousWrite {
+                    file: file.clone(),
+                    range: offset..offset + length as u64,
+                    kind,
+                    ticket: written.ticket,
+                    change: guard.change_count(),
+                };
+                Some(self.begin_write_flush(write, complete, submit_write))
+            }
+        };
         drop(guard);
-        if plan.starts_writeback
-            && let Ok(file) = self.objects.get_or_open(id)
-        {
+        if plan.starts_writeback {
             file.start_writeback();
         }
         local_flush
+    }
+
+    /// Submits the WRITE operation `write`, or the part of it that a running resync needs.
+    fn submit_write(&self, write: &Op<'_>, flush_flags: u8, complete: Completion) -> Seq {
+        let (id, length) = (write.object, write.payload.len());
+        self.submit_op_with_payload(self.is_unreplicated(id), complete, &|resync_epoch| {
+            let sent =
+                self.count_write_bytes_to_replicate(resync_epoch, id, write.offset, length)?;
+            // The end of a resync flushes everything.
+            let flush_flags = resync_epoch.map_or(flush_flags, |_| 0);
+            Some(Op {
+                flags: write.flags | flush_flags,
+                body: Vec::new(),
+                payload: &write.payload[..sent],
+                ..*write
+            })
+        })
     }
 
     /// Returns how many leading bytes of a write must be replicated, or `None` if nothing is sent.

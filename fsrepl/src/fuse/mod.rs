@@ -177,11 +177,10 @@ impl Bridge {
 
     /// Returns true if the backing file system would reject this `O_DIRECT` transfer as misaligned.
     /// An image is exempt, because its loop device has a sector size of its own.
-    fn is_misaligned(&self, transfer: Transfer, length: usize) -> bool {
-        let open = || self.replicated_dir.objects.get_or_open(transfer.id);
+    fn is_misaligned(&self, transfer: Transfer, file: &OpenObject, length: usize) -> bool {
         transfer.direct
             && !self.replicated_dir.has_loop_device
-            && open().is_ok_and(|file| file.is_misaligned(&transfer.range(length)))
+            && file.is_misaligned(&transfer.range(length))
     }
 
     /// Records whether `transfer` fills the page cache. Call this before accessing the file.
@@ -213,7 +212,7 @@ impl Bridge {
 
     /// Validates a read of `length` bytes from `file`, and starts fetching its data.
     fn begin_read(&self, transfer: Transfer, file: &OpenObject, length: usize) -> Sys<()> {
-        if self.is_misaligned(transfer, length) {
+        if self.is_misaligned(transfer, file, length) {
             return Err(Errno::INVAL);
         }
         self.record_cache_use(transfer);
@@ -249,7 +248,10 @@ impl Bridge {
         if options.is_writeback {
             // The writeback of a mapping is issued by the kernel, not on behalf of a user.
             (caller.uid, caller.gid) = (0, 0);
-        } else if self.is_misaligned(transfer, data.len()) {
+        } else if transfer.direct
+            && let Ok(file) = self.replicated_dir.objects.get_or_open(transfer.id)
+            && self.is_misaligned(transfer, &file, data.len())
+        {
             done(Err(Errno::INVAL));
             return None;
         }

@@ -36,6 +36,7 @@ use crate::event_flag::EventFlag;
 use crate::fs_limits::{FsLimits, load_peer_limits};
 use crate::fuse::{self, FuseMount};
 use crate::id::ObjectId;
+use crate::io::page_cache;
 use crate::limits::{
     FAILED_MOUNT_CONNECT_TIMEOUT, IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL,
 };
@@ -48,7 +49,6 @@ use fsrepl_types::report::{
     DataState, EngineEvent, EngineReason, Failure, FailureKind, Reporter, State, StateLine,
 };
 use parking_lot::Mutex;
-use rustix::fs::{Advice, fadvise};
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -383,11 +383,9 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
         .list_dirty_objects(dirty)
         .filter(|(_, kind)| *kind == Kind::File);
     for (id, _) in files {
-        let evicted = objects
-            .open_for_reading(id)
-            .and_then(|file| fadvise(&*file, 0, None, Advice::DontNeed));
-        if let Err(err) = evicted {
-            tracing::debug!(%err, %id, "cannot drop the cached pages of a file");
+        match objects.open_for_reading(id) {
+            Ok(file) => page_cache::evict_all(&*file),
+            Err(err) => tracing::debug!(%err, %id, "cannot drop the cached pages of a file"),
         }
     }
 }
