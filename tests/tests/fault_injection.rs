@@ -11,6 +11,7 @@ use std::time::Duration;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::driver::{self, Options};
 use tests::lab::run_scenario;
+use tests::slow_disk::Profile;
 
 /// The number of faults injected per `ack` mode in the full test tier.
 const FAULTS: u64 = 60;
@@ -27,7 +28,7 @@ fn read_env_list(variable: &str) -> Option<Vec<String>> {
 }
 
 /// `UNDERSTUDY_FAULT_DIRECTORIES` overrides the number of `directories`.
-fn assert_survives_faults(ack: AckMode, directories: u64) {
+fn assert_survives_faults(ack: AckMode, directories: u64, disk_profile: Option<Profile>) {
     let name = ack.as_str();
     if let Some(modes) = read_env_list("UNDERSTUDY_FAULT_ACK") {
         assert!(
@@ -48,6 +49,7 @@ fn assert_survives_faults(ack: AckMode, directories: u64) {
         first_round: read_env_number("UNDERSTUDY_FAULT_ROUND").unwrap_or(ack as u64 * 10_000 + 1),
         directories: read_env_number("UNDERSTUDY_FAULT_DIRECTORIES").unwrap_or(directories)
             as usize,
+        disk_profile,
         excluded_kinds: read_env_list("UNDERSTUDY_FAULT_EXCLUDE").unwrap_or_default(),
         ..Options::new(
             ack,
@@ -63,20 +65,20 @@ fn assert_survives_faults(ack: AckMode, directories: u64) {
 
 #[test]
 fn fsync_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Fsync, 3);
+    assert_survives_faults(AckMode::Fsync, 3, Some(Profile::CLOUD));
 }
 
 #[test]
 fn memory_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Memory, 1);
+    assert_survives_faults(AckMode::Memory, 1, Some(Profile::HDD));
 }
 
 #[test]
 fn disk_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Disk, 1);
+    assert_survives_faults(AckMode::Disk, 1, None);
 }
 
 #[test]
 fn async_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Async, 1);
+    assert_survives_faults(AckMode::Async, 1, None);
 }

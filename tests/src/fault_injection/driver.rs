@@ -14,9 +14,10 @@ use super::rig::{Rig, poll_slowly};
 use super::schedule::{
     Event, Step, Transition, generate_fault_round_steps, generate_partial_failure_steps,
 };
-use crate::cluster::{MODULE, PORT};
+use crate::cluster::{MODULE, PORT, Setup};
 use crate::engine::poll_until_some;
 use crate::lab::Lab;
+use crate::slow_disk::Profile;
 use crate::tree::{Ignore, list_tree_differences};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -50,6 +51,8 @@ pub struct Options {
     /// Whether the cluster has a witness. False only in negative controls.
     pub has_witness: bool,
     pub directories: usize,
+    /// The speed of the data disks. With `None`, and with partial failures, they have no latency.
+    pub disk_profile: Option<Profile>,
     /// The run ends with the round in which this many faults have been applied.
     pub faults: u64,
     pub first_round: u64,
@@ -70,6 +73,7 @@ impl Options {
             promised_ack: ack,
             has_witness: true,
             directories: 1,
+            disk_profile: None,
             faults,
             first_round: 1,
             excluded_kinds: Vec::new(),
@@ -205,16 +209,22 @@ impl Driver {
             ack,
             directories,
             has_witness,
+            disk_profile,
             ..
         } = options;
         let (rig, request_interval) = if options.has_partial_failures {
             let rig = Rig::start_for_partial_failures(lab, ack, directories, has_witness);
             (rig, PARTIAL_FAILURE_REQUEST_INTERVAL)
         } else {
-            (
-                Rig::start(lab, ack, directories, has_witness),
-                REQUEST_INTERVAL,
-            )
+            let rig = Rig::start_on_disks(
+                lab,
+                ack,
+                directories,
+                has_witness,
+                Setup::DEFAULT,
+                disk_profile,
+            );
+            (rig, REQUEST_INTERVAL)
         };
         let mut driver = Driver {
             round: options.first_round,

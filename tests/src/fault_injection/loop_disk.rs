@@ -6,6 +6,7 @@
 
 use crate::engine::poll_until_some;
 use crate::hosts::Host;
+use crate::slow_disk::{Profile, SlowDisk};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, major, memfd_create, minor};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -26,6 +27,8 @@ pub struct LoopDisk {
     /// Keeps the loop device attached, so that `device` cannot come to name another one.
     handle: File,
     mount_point: PathBuf,
+    /// The simulated disk behind `device`, if that has latency.
+    slow_disk: Option<SlowDisk>,
 }
 
 /// A frozen file system. Dropping this waits until it has been thawed.
@@ -69,16 +72,39 @@ impl LoopDisk {
         let handle = File::open(&device).expect("open the loop device");
         // Detaching an open device only marks it for removal at the last close.
         run_command(Command::new("losetup").arg("--detach").arg(&device));
-        run_command(
-            Command::new("mkfs.ext4")
-                .args(["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro"])
-                .arg(&device),
-        );
+        LoopDisk::format(device, handle, mount_point, None)
+    }
+
+    /// Like [`LoopDisk::create`], on a simulated disk of 1 GiB with the speed of `profile`.
+    pub fn create_slow(mount_point: PathBuf, profile: Profile) -> LoopDisk {
+        let slow_disk = SlowDisk::create(1).expect("create a simulated disk");
+        let device = slow_disk.device_path().to_owned();
+        let handle = File::open(&device).expect("open the loop device");
+        let mut disk = LoopDisk::format(device, handle, mount_point, Some(slow_disk));
+        if let Some(slow_disk) = &mut disk.slow_disk {
+            slow_disk.set_profile(Some(profile)).expect("set the speed");
+        }
+        disk
+    }
+
+    fn format(
+        device: PathBuf,
+        handle: File,
+        mount_point: PathBuf,
+        slow_disk: Option<SlowDisk>,
+    ) -> LoopDisk {
+        let mut mkfs = Command::new("mkfs.ext4");
+        mkfs.args(["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro"]);
+        if slow_disk.is_some() {
+            mkfs.args(["-E", "nodiscard,assume_storage_prezeroed=1"]);
+        }
+        run_command(mkfs.arg(&device));
         fs::create_dir_all(&mount_point).expect("create the mount point");
         LoopDisk {
             device,
             handle,
             mount_point,
+            slow_disk,
         }
     }
 

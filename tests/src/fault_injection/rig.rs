@@ -15,6 +15,7 @@ use crate::cluster::{MODULE, Setup, Site};
 use crate::engine::poll_until_some;
 use crate::hosts::{Host, send_signal};
 use crate::lab::Lab;
+use crate::slow_disk::Profile;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -129,6 +130,18 @@ impl Rig {
         has_witness: bool,
         base: Setup,
     ) -> Rig {
+        Rig::start_on_disks(lab, ack, directories, has_witness, base, None)
+    }
+
+    /// Like [`Rig::start_with_setup`]. With a `profile`, the data disks have its speed.
+    pub fn start_on_disks(
+        lab: &Arc<Lab>,
+        ack: AckMode,
+        directories: usize,
+        has_witness: bool,
+        base: Setup,
+        profile: Option<Profile>,
+    ) -> Rig {
         let setup = Setup {
             witness: has_witness,
             ack: ack.as_str(),
@@ -140,12 +153,16 @@ impl Rig {
         };
         let site = Site::create_without_starting(lab, setup);
         let machines = site.nodes.each_ref().map(|node| {
-            let create = |name: &str, size| LoopDisk::create(node.host.dir.join(name), size);
+            let create_data_disk = |index| {
+                let mount_point = node.host.dir.join(format!("disk{index}"));
+                match profile {
+                    Some(profile) => LoopDisk::create_slow(mount_point, profile),
+                    None => LoopDisk::create(mount_point, DATA_DISK_MEGABYTES),
+                }
+            };
             Machine {
-                data_disks: (0..directories)
-                    .map(|index| create(&format!("disk{index}"), DATA_DISK_MEGABYTES))
-                    .collect(),
-                state_disk: create("state", STATE_DISK_MEGABYTES),
+                data_disks: (0..directories).map(create_data_disk).collect(),
+                state_disk: LoopDisk::create(node.host.dir.join("state"), STATE_DISK_MEGABYTES),
                 is_up: false,
                 has_daemon: false,
                 paused: None,

@@ -76,6 +76,7 @@ mod repair;
 mod repeated_swaps;
 mod resync_space;
 mod samba;
+mod saturated_disks;
 mod scripted_address;
 mod secondary_killed;
 mod several_directories;

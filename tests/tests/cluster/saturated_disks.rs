@@ -1,0 +1,71 @@
+//! Both nodes have a hard disk that the application keeps saturated. A slow disk is not a failed one.
+
+use crate::SCENARIO_TIMEOUT;
+use std::fs;
+use testbed::SlowSuite;
+use tests::cluster::{Node, Setup};
+use tests::fault_injection::check::AckMode;
+use tests::fault_injection::rig::Rig;
+use tests::lab::run_scenario;
+use tests::slow_disk::Profile;
+
+const SUITE: SlowSuite = SlowSuite {
+    name: "saturated disks",
+    files: &[],
+};
+
+/// Random reads and commits compete with a copy, and with random writes that are flushed only at
+/// their end. The disks then need longer for that flush than any single request may take.
+const JOBS: &str = "\
+    [global]\nbs=4k\nruntime=40\n\
+    [prepare]\nfilename=cold\nsize=128m\nrw=write\nbs=1m\nend_fsync=1\n\
+    [read]\nstonewall\nfilename=cold\nrw=randread\ndirect=1\nnumjobs=32\ntime_based\n\
+    [commit]\nsize=1m\nrw=randwrite\nfdatasync=1\nnumjobs=8\ntime_based\n\
+    [copy]\nsize=200m\nrw=write\nbs=1m\nend_fsync=1\n\
+    [scatter]\nsize=400m\nrw=randwrite\nnumber_ios=10000\nend_fsync=1\n";
+
+/// Returns the sockets of the connections to the peer that have carried replicated data.
+fn list_busy_connections(node: &Node) -> Vec<String> {
+    let sockets = node.host.run(["ss", "-HOtni", "state", "established"]);
+    let is_busy = |line: &&str| {
+        let sent = line
+            .split(' ')
+            .find_map(|field| field.strip_prefix("bytes_sent:")?.parse::<u64>().ok());
+        sent > Some(1 << 20)
+    };
+    let local_address = |line: &str| Some(line.split_whitespace().nth(2)?.to_owned());
+    let busy = sockets.lines().filter(is_busy);
+    busy.filter_map(local_address).collect()
+}
+
+fn assert_pair_stays_connected(name: &str, ack: AckMode) {
+    if !SUITE.should_run() {
+        return;
+    }
+    run_scenario(name, 4 * SCENARIO_TIMEOUT, move |lab| {
+        let rig = Rig::start_on_disks(lab, ack, 1, true, Setup::DEFAULT, Some(Profile::HDD));
+        rig.site.wait_in_sync_with_primary(0);
+        let primary = &rig.site.nodes[0];
+        let dir = primary.mounted_dir();
+        fs::write(dir.join("first"), vec![7; 2 << 20]).expect("write");
+        assert!(rig.flush_both_nodes(0));
+        let observe = || (list_busy_connections(primary), primary.application_pid());
+        let before = observe();
+        assert_eq!(before.0.len(), 1, "{before:?}");
+
+        let mut fio = std::process::Command::new("fio");
+        testbed::run_checked(fio.arg("-").current_dir(&dir), JOBS).expect("fio succeeds");
+        assert_eq!(before, observe(), "{:?}", primary.logged_reason_codes());
+        assert_eq!(rig.query_status().synchronised_primary(), Some(0));
+    });
+}
+
+#[test]
+fn pair_stays_connected_in_fsync_ack_mode() {
+    assert_pair_stays_connected("c-saturated-fsync", AckMode::Fsync);
+}
+
+#[test]
+fn pair_stays_connected_in_memory_ack_mode() {
+    assert_pair_stays_connected("c-saturated-memory", AckMode::Memory);
+}
