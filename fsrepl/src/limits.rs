@@ -281,6 +281,13 @@ pub const WRITEBACK_MIN_WRITE: u64 = 64 * 1024;
 /// The number of writes that a volume flushes individually after a contended flush. It is the queue
 /// depth of a loop device.
 pub const WRITE_THROUGH_WRITES: u32 = 128;
+/// An image is initialised ahead of a log up to the next multiple of this size. It divides the size of
+/// an extent of the activity log.
+pub const INITIALIZE_BYTES: u64 = 1 << 20;
+/// A larger write to an image causes no initialisation, because few such writes fill the same range.
+pub const INITIALIZE_MAX_WRITE: u64 = INITIALIZE_BYTES / 8;
+/// The number of ranges of [`INITIALIZE_BYTES`] in which an image's logs are looked for.
+pub const OBSERVED_LOG_RANGES: usize = 1024;
 /// The number of opens after which a mount stops receiving OPEN requests, unless a file has been opened
 /// for synchronous direct writes. Together they take about a tenth of a second.
 pub const OBSERVED_OPENS: u32 = 4096;
@@ -405,11 +412,15 @@ pub const VOLUME_BACKLOG_INITIAL_BYTES: u64 = 8 << 20;
 pub const VOLUME_BACKLOG_MIN_BYTES: u64 = 2 << 20;
 /// A volume's device counts as saturated if its writes take this long on average.
 pub const VOLUME_SATURATED_LATENCY: Duration = Duration::from_millis(250);
+/// The kernel throttles the writeback of a volume while its reads take longer than this. It is the default
+/// for rotating disks. The default of 2 ms would let a volume on an ordinary disk write only one request
+/// at a time.
+pub const VOLUME_READ_LATENCY_TARGET: Duration = Duration::from_millis(75);
 /// The limit for a request to a volume helper that copies or checks a whole volume.
 pub const VOLUME_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The interval at which such a request is checked for progress or cancellation.
 pub const VOLUME_WAIT_INTERVAL: Duration = Duration::from_millis(100);
-/// The time without a completed block request after which the unmount of a volume is abandoned.
+/// The time without progress of its device or of the engine after which the unmount of a volume is abandoned.
 pub const VOLUME_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that a volume helper has to release its volume after its engine has exited.
 pub const VOLUME_HELPER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);

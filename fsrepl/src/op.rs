@@ -87,12 +87,14 @@ pub const FIRST: u8 = 8;
 pub const NO_WAITER: u8 = 16;
 /// For WRITE, a hint to start writeback of the file, because a flush is likely to follow.
 pub const WRITEBACK: u8 = 32;
+/// For WRITE, a hint to initialise the part of a thick image that follows the written range.
+pub const INITIALIZE: u8 = 64;
 
 /// An outgoing operation.
 pub struct Op<'a> {
     /// One of [`kind`].
     pub kind: u8,
-    /// [`VARIANT`], [`STABLE`], [`WRITEBACK`], and for SYNC_NAMES [`FIRST`] and [`MORE`].
+    /// [`VARIANT`], [`STABLE`], [`WRITEBACK`], [`INITIALIZE`], and for SYNC_NAMES [`FIRST`] and [`MORE`].
     pub flags: u8,
     /// The object that is changed, or the new object for CREATE.
     pub object: ObjectId,

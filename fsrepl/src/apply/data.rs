@@ -111,7 +111,8 @@ impl ReplicatedDir {
         let (file, length, plan) = (written.file, written.length, options.plan);
         let op = Op {
             offset,
-            flags: u8::from(plan.starts_writeback) * op::WRITEBACK,
+            flags: (u8::from(plan.starts_writeback) * op::WRITEBACK)
+                | (u8::from(plan.initializes_ahead) * op::INITIALIZE),
             payload: &data[..length],
             ..Op::new(kind::WRITE, id).with_mtime(self.compute_mtime_after_write(id, &file))
         };
@@ -242,6 +243,9 @@ impl ReplicatedDir {
             ),
             None => credentials::with_writeback_credentials(&file, write),
         }?;
+        if options.plan.initializes_ahead {
+            self.objects.initialize_ahead(fd, offset + length as u64);
+        }
         Ok(LocalWrite {
             file,
             length,

@@ -158,6 +158,9 @@ fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
             Err(err) => return with_context("write", Err(err)),
         }
     }
+    if op.flags & (op::INITIALIZE | op::MORE) == op::INITIALIZE {
+        objects.initialize_ahead(fd, op.offset + done as u64);
+    }
     // A resync sends the modification time later, with the attributes.
     if op.flags & op::MORE == 0 && op.mtime != Timestamp::default() {
         objects.times.set_pending_mtime(op.object, op.mtime);

@@ -3,10 +3,11 @@
 //! This module performs no I/O, and nothing in it affects durability.
 
 use crate::limits::{
-    MARK_AHEAD_BYTES, MAX_FILE_SIZE, PAGE_BYTES, READ_AHEAD_AFTER, READ_AHEAD_BYTES,
-    SEQUENTIAL_MAX_GAP, SEQUENTIAL_REORDERING, SEQUENTIAL_WRITES_AFTER, WRITE_THROUGH_WRITES,
-    WRITEBACK_BYTES, WRITEBACK_MIN_WRITE,
+    INITIALIZE_BYTES, INITIALIZE_MAX_WRITE, MARK_AHEAD_BYTES, MAX_FILE_SIZE, OBSERVED_LOG_RANGES,
+    PAGE_BYTES, READ_AHEAD_AFTER, READ_AHEAD_BYTES, SEQUENTIAL_MAX_GAP, SEQUENTIAL_REORDERING,
+    SEQUENTIAL_WRITES_AFTER, WRITE_THROUGH_WRITES, WRITEBACK_BYTES, WRITEBACK_MIN_WRITE,
 };
+use rustc_hash::FxHashMap;
 use std::ops::Range;
 
 /// The recent reads and writes of one file.
@@ -21,6 +22,39 @@ pub(crate) struct AccessPattern {
     write_through_writes: u32,
     /// True if the application overwrites parts of pages, which must then be cached or read again.
     has_partial_overwrites: bool,
+    logs: LogDetector,
+}
+
+/// Finds the logs in an image, such as the journal: they grow by small writes with flushes in between.
+#[derive(Default)]
+struct LogDetector {
+    flushes: u64,
+    /// For recently written ranges of [`INITIALIZE_BYTES`], the end of the last write, and the value of
+    /// `flushes` at that time. `None` if a log has already been found there.
+    tails: FxHashMap<u64, Option<(u64, u64)>>,
+}
+
+impl LogDetector {
+    /// Records a write, and returns true if it is the first to show that its range holds a log.
+    fn record_write(&mut self, range: &Range<u64>) -> bool {
+        if range.end - range.start > INITIALIZE_MAX_WRITE {
+            return false;
+        }
+        if self.tails.len() >= OBSERVED_LOG_RANGES {
+            self.tails.clear();
+        }
+        let current = Some((range.end, self.flushes));
+        let tail = self
+            .tails
+            .entry(range.end / INITIALIZE_BYTES)
+            .or_insert(current);
+        let Some((end, flushes)) = *tail else {
+            return false;
+        };
+        let is_log = range.contains(&end) && flushes != self.flushes;
+        *tail = current.filter(|_| !is_log);
+        is_log
+    }
 }
 
 #[derive(Default)]
@@ -65,6 +99,8 @@ pub struct WritePlan {
     pub starts_writeback: bool,
     /// Whether the write is flushed although the application has not requested that.
     pub writes_through: bool,
+    /// Whether both nodes initialise the part of an image that follows the write.
+    pub initializes_ahead: bool,
 }
 
 impl WritePlan {
@@ -106,9 +142,9 @@ impl AccessPattern {
         }
     }
 
-    /// Records a write. `is_flush_imminent` is true if all writes to the file are flushed soon, as
-    /// are those to the image of a volume, so that large ones are worth writing back in any order.
-    pub fn plan_write(&mut self, range: Range<u64>, is_flush_imminent: bool) -> WritePlan {
+    /// Records a write. All writes to the image of a volume are flushed soon, so large ones are worth
+    /// writing back in any order.
+    pub fn plan_write(&mut self, range: Range<u64>, is_image: bool) -> WritePlan {
         let length = range.end - range.start;
         let is_seek = range.start != self.writes.previous_end && self.writes.bytes > 0;
         self.has_partial_overwrites |= is_seek && !range.start.is_multiple_of(PAGE_BYTES);
@@ -118,13 +154,15 @@ impl AccessPattern {
         let is_sequential = self.writes.bytes > SEQUENTIAL_WRITES_AFTER;
         let mut plan = WritePlan {
             writes_through: self.write_through_writes > 0,
+            initializes_ahead: is_image && self.logs.record_write(&range),
             ..WritePlan::default()
         };
         self.write_through_writes = self.write_through_writes.saturating_sub(1);
         if is_sequential && range.end < MAX_FILE_SIZE {
             plan.mark_ahead = range.end.next_multiple_of(MARK_AHEAD_BYTES) - range.end;
         }
-        if (is_sequential || is_flush_imminent) && self.bytes_since_writeback >= WRITEBACK_BYTES {
+        let has_backlog = self.bytes_since_writeback >= WRITEBACK_BYTES;
+        if (is_sequential || is_image) && has_backlog || plan.initializes_ahead {
             (plan.starts_writeback, self.bytes_since_writeback) = (true, 0);
         }
         plan
@@ -137,6 +175,7 @@ impl AccessPattern {
     }
 
     pub fn record_flush(&mut self) {
+        self.logs.flushes += 1;
         self.bytes_since_writeback = 0;
     }
 }
@@ -186,6 +225,26 @@ mod tests {
                     .starts_writeback
             );
         }
+    }
+
+    #[test]
+    fn image_is_initialized_once_ahead_of_each_flushed_log() {
+        let count_initializations = |is_flushed: bool, step: u64, is_image: bool| {
+            let mut pattern = AccessPattern::default();
+            let offsets = (0..4 * MIB).step_by(step as usize);
+            let interleaved = offsets.flat_map(|offset| [offset, 100 * MIB + offset]);
+            let plans = interleaved.map(|offset| {
+                if is_flushed {
+                    pattern.record_flush();
+                }
+                pattern.plan_write(offset..offset + 4096, is_image)
+            });
+            plans.filter(|plan| plan.initializes_ahead).count()
+        };
+        assert_eq!(count_initializations(true, 4096, true), 8);
+        assert_eq!(count_initializations(false, 4096, true), 0);
+        assert_eq!(count_initializations(true, 8192, true), 0);
+        assert_eq!(count_initializations(true, 4096, false), 0);
     }
 
     #[test]

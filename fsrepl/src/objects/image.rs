@@ -5,7 +5,7 @@
 
 use super::{Kind, Objects, credentials, mtime, set_mtime};
 use crate::id::ObjectId;
-use crate::limits::{FULL_DISK_BYTES, IMAGE_ALLOCATION_STEP};
+use crate::limits::{FULL_DISK_BYTES, IMAGE_ALLOCATION_STEP, INITIALIZE_BYTES, PAGE_BYTES};
 use crate::sys::{self, Sys};
 use fsrepl_types::volume::IMAGE_FILE;
 use libc::{FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE};
@@ -140,6 +140,29 @@ impl Objects {
             disable_readahead(&fd);
         }
         fd
+    }
+
+    /// Writes the never written blocks of a thick image from `offset` to the next multiple of
+    /// [`INITIALIZE_BYTES`]. The first write to such a block makes the next flush of the image commit
+    /// the journal of the backing file system, which a log would otherwise cause at every flush.
+    ///
+    /// The blocks are rewritten with what is read from them, so the content never changes and errors
+    /// are ignored. The caller must exclude other writers, and must set the modification time afterwards.
+    pub fn initialize_ahead(&self, image: BorrowedFd<'_>, offset: u64) {
+        // The rest of a partly written page is cached, and would count as data.
+        let offset = offset.next_multiple_of(PAGE_BYTES);
+        let initialize = || {
+            let limit = offset.next_multiple_of(INITIALIZE_BYTES);
+            let end = sys::find_next_data(image, offset)?.map_or(limit, |data| data.min(limit));
+            let mut content = vec![0; end.saturating_sub(offset) as usize];
+            let length = sys::read_fully(image, offset, &mut content)?;
+            rustix::io::pwrite(image, &content[..length], offset)
+        };
+        if self.is_thick_volume()
+            && let Err(err) = initialize()
+        {
+            tracing::debug!(%err, offset, "failed to initialise a part of the image");
+        }
     }
 
     /// Drops the clean pages of a file in a thick volume from the page cache, so that unwritten

@@ -279,3 +279,56 @@ fn sync_option_of_the_backing_mount_makes_writes_durable() {
         }
     });
 }
+
+/// Regression test: each commit to a growing file wrote new blocks of the image, and therefore waited for
+/// the journal of the backing file system.
+#[test]
+fn image_is_initialized_ahead_of_a_log() {
+    const BLOCK: usize = 4096;
+    const COMMITS: usize = 100;
+    /// Returns true if the image has a written block of zeros after a block of the log.
+    fn has_zeros_after_log(dir: &Path) -> bool {
+        use rustix::fs::{Advice, SeekFrom, fadvise, seek};
+        let image = File::open(dir.join("image")).expect("open");
+        // A cached block would count as written.
+        fadvise(&image, 0, None, Advice::DontNeed).expect("evict");
+        let next_extent = |&(_, from): &(u64, u64)| {
+            let start = seek(&image, SeekFrom::Data(from)).ok()?;
+            Some((start, seek(&image, SeekFrom::Hole(start)).ok()?))
+        };
+        let extents: Vec<_> = std::iter::successors(Some((0, 0)), next_extent).collect();
+        extents.into_iter().any(|(start, end)| {
+            let mut content = vec![0; (end - start) as usize];
+            image.read_exact_at(&mut content, start).expect("read");
+            let last = content.chunks(BLOCK).rposition(|block| block == [7; BLOCK]);
+            last.is_some_and(|index| content[(index + 1) * BLOCK..].starts_with(&[0; BLOCK]))
+        })
+    }
+    run_scenario("initialized-image", LIMIT, move |lab| {
+        let mut rig = Rig::create(lab, Ack::Fsync, Storage::Volume).start();
+        let log = File::create(rig.application_path().join("log")).expect("create");
+        for offset in (0..COMMITS).map(|commit| (commit * BLOCK) as u64) {
+            log.write_all_at(&[7; BLOCK], offset).expect("write");
+            log.sync_data().expect("flush");
+        }
+        let is_complete =
+            |dir: &Path| fs::read(dir.join("log")).ok() == Some(vec![7; COMMITS * BLOCK]);
+        assert_eq!(rig.inspect_disks(is_complete), [true; 2]);
+        assert!(has_zeros_after_log(&rig.pair.mount_path()));
+        assert!(has_zeros_after_log(&rig.pair.replica_path()));
+    });
+}
+
+/// Regression test: a volume wrote one request at a time while its reads took more than 2 ms.
+#[test]
+fn volume_is_throttled_like_a_rotating_disk() {
+    run_scenario("volume-throttling", LIMIT, move |lab| {
+        let rig = Rig::create(lab, Ack::Fsync, Storage::Volume).start();
+        let device = rustix::fs::stat(rig.application_path()).expect("stat").st_dev;
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        match fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/queue/wbt_lat_usec")) {
+            Ok(latency) => assert_eq!(latency, "75000\n"),
+            Err(_) => testbed::skip("the kernel has no writeback throttling"),
+        }
+    });
+}
