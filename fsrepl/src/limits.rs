@@ -137,6 +137,11 @@ pub const FUSE_THREADS_EXTRA: usize = 2;
 /// Maximum threads of each pool that waits for the disk of a directory. It is twice the queue depth
 /// of a SATA disk, and equals the number of asynchronous requests that the kernel may send.
 pub const IO_THREADS: usize = 64;
+/// The secondary prefetches objects only while a pool has fewer jobs, so that flushes find a thread.
+pub const PREFETCH_JOBS: usize = IO_THREADS / 2;
+/// The number of unopened objects in a batch from which the secondary prefetches them. So many
+/// accumulate only if it falls behind.
+pub const PREFETCH_MIN_OBJECTS: usize = 16;
 /// Maximum jobs that are queued or running in a pool. A write holds up to [`FUSE_MAX_WRITE`] bytes.
 pub const POOL_JOBS: usize = 2 * IO_THREADS;
 /// The time after which an idle thread of a pool exits, unless it is the last one.

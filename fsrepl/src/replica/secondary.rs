@@ -9,13 +9,14 @@
 //! that it has applied, so `after` is never ahead of this node. That is also checked at run time.
 
 use super::flush_monitor::{FlushCounters, FlushMonitor};
+use super::prefetch::prefetch_batch;
 use crate::activity_log::{ActivityLog, Aspect, LogPosition, PeerPosition, RegionKey};
 use crate::apply::Exclude;
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
 use crate::event_flag::EventFlag;
 use crate::faults::inject_fault_at;
 use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
-use crate::io::{Pool, page_cache};
+use crate::io::Pool;
 use crate::limits::{
     FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS,
     RESYNC_WRITEBACK_BYTES, VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
@@ -943,9 +944,7 @@ impl Applier<'_> {
         let mut got_ping = false;
         let frames = reader.frames().collect::<Result<Vec<_>, _>>()?;
         if frames.len() > 1 && self.session.has_been_in_sync() {
-            frames
-                .iter()
-                .for_each(|frame| self.prefetch_old_data(frame));
+            self.prefetch(&frames);
         }
         let mut is_between_operations = self.session.is_between_operations.lock();
         *is_between_operations = false;
@@ -995,29 +994,33 @@ impl Applier<'_> {
         Ok(())
     }
 
-    /// Starts reading the data for which applying `frame` would wait, so that the reads of a whole batch
-    /// overlap. The frame has not been validated yet.
-    fn prefetch_old_data(
-        &self,
-        Frame {
-            header, payload, ..
-        }: &Frame<'_>,
-    ) {
-        let directory = usize::from(header.directory.get());
-        if header.kind == kind::WRITE
-            && let Some(SessionDirectory { objects, .. }) = self.session.directories.get(directory)
-            && let Ok((id, offset)) =
-                validate_object_and_offset(header.object.get(), header.offset.get(), payload.len())
-            && let Some(file) = objects.get_if_open(id)
-        {
-            let range = offset..offset + payload.len() as u64;
-            // The view of a backup saves all data that is overwritten.
-            if objects.snapshot_writer().is_some() {
-                return page_cache::prefetch(&*file, range);
-            }
-            for offset in page_cache::list_partial_pages(range) {
-                page_cache::prefetch(&*file, offset..offset + 1);
-            }
+    /// Starts the reads that applying `frames` will need. They have not been validated yet.
+    fn prefetch(&self, frames: &[Frame<'_>]) {
+        let describe_access = |frame: &Frame<'_>| {
+            let (header, length) = (frame.header, frame.payload.len());
+            let (id, offset) =
+                validate_object_and_offset(header.object.get(), header.offset.get(), length)
+                    .ok()?;
+            let is_write = header.kind == kind::WRITE;
+            Some((
+                id,
+                if is_write {
+                    offset..offset + length as u64
+                } else {
+                    0..0
+                },
+            ))
+        };
+        for (index, directory) in self.session.directories.iter().enumerate() {
+            let accesses = frames
+                .iter()
+                .filter(|frame| usize::from(frame.header.directory.get()) == index)
+                .filter_map(describe_access);
+            prefetch_batch(
+                &directory.objects,
+                &self.flushes.directories[index],
+                accesses,
+            );
         }
     }
 

@@ -1,4 +1,4 @@
-//! The primary's disk has latency and its cache is cold. Independent requests must overlap, and data
+//! One node's disk has latency and its cache is cold. Independent requests must overlap, and data
 //! must be cached only once.
 
 use crate::LIMIT;
@@ -20,7 +20,7 @@ const MIB: usize = 1 << 20;
 
 struct Rig {
     pair: Pair,
-    /// The primary's backing directory, through a mount that the engine does not cover.
+    /// The backing directory on `disk`, through a mount that the engine does not cover.
     backing: PathBuf,
     disk: SlowDisk,
 }
@@ -28,30 +28,36 @@ struct Rig {
 impl Rig {
     /// Starts a pair whose primary has the file `cold`, of which nothing is cached.
     fn start(lab: &Arc<Lab>, content: &[u8]) -> Rig {
+        let mut rig = Rig::start_with_slow_node(lab, "a");
+        fs::write(rig.pair.mount_path().join("cold"), content).expect("write");
+        rig.evict();
+        rig.disk.set_profile(Some(Profile::CLOUD)).expect("set");
+        rig
+    }
+
+    /// Starts a pair in which the host `slow` has the simulated disk, which has no latency yet.
+    fn start_with_slow_node(lab: &Arc<Lab>, slow: &str) -> Rig {
         let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
+        let host = if slow == "a" { &a } else { &b };
         let disk = SlowDisk::create_with_ext4(1).expect("create a disk");
-        let [mounted, alias] = ["disk", "alias"].map(|name| a.dir.join(name));
+        let [mounted, alias] = ["disk", "alias"].map(|name| host.dir.join(name));
         for path in [&mounted, &alias] {
-            a.run([
+            host.run([
                 Path::new("mount"),
                 "--mkdir".as_ref(),
                 disk.device_path(),
                 path,
             ]);
         }
-        let (dir_a, dir_b) = (mounted.join("data"), b.dir.join("data"));
-        let backing = a.path_from_test_process(&alias).join("data");
+        let [dir_a, dir_b] = [&a, &b].map(|host| host.dir.join("disk/data"));
+        let backing = host.path_from_test_process(&alias).join("data");
         let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start_with_mount_options(&["--ack", "fsync"]);
-        fs::write(pair.mount_path().join("cold"), content).expect("write");
-        let mut rig = Rig {
+        Rig {
             pair,
             backing,
             disk,
-        };
-        rig.evict();
-        rig.disk.set_profile(Some(Profile::CLOUD)).expect("set");
-        rig
+        }
     }
 
     fn list_copies(&self) -> [PathBuf; 2] {
@@ -179,6 +185,42 @@ fn synchronous_direct_writes_to_one_file_overlap() {
         });
         assert!(overlapped.is_some());
         drop(file);
+        rig.pair.stop_and_compare();
+    });
+}
+
+/// Regression test: the secondary read the partly written pages of unopened files one after another.
+#[test]
+fn cold_secondary_overlaps_the_reads_of_many_files() {
+    const FILES: usize = 400;
+    run_scenario("cold-secondary", LIMIT, |lab| {
+        let mut rig = Rig::start_with_slow_node(lab, "b");
+        let (mount, names) = (rig.pair.mount_path(), (0..FILES).map(|n| n.to_string()));
+        for name in names.clone() {
+            fs::write(mount.join(name), [7; 8192]).expect("write");
+        }
+        // A new engine has no file open.
+        rig.pair.primary.take().expect("it is running").stop();
+        rig.pair.secondary.take().expect("it is running").stop();
+        rig.pair.start_with_mount_options(&["--ack", "fsync"]);
+        for name in names.clone() {
+            let file = File::open(rig.backing.join(name)).expect("open");
+            fadvise(file, 0, None, Advice::DontNeed).expect("evict");
+        }
+        rig.disk.set_profile(Some(Profile::HDD)).expect("set");
+        let overlapped = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for name in names {
+                    let file = File::options().write(true).open(mount.join(name));
+                    file.expect("open")
+                        .write_all_at(b"new", 100)
+                        .expect("write");
+                }
+            });
+            let overlap = || (rig.count_requests_in_flight().0 >= 8).then_some(());
+            poll_until_some(DEFAULT_TIMEOUT, overlap)
+        });
+        assert!(overlapped.is_some());
         rig.pair.stop_and_compare();
     });
 }
