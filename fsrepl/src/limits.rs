@@ -286,6 +286,14 @@ pub const WRITEBACK_MIN_WRITE: u64 = 64 * 1024;
 /// The number of writes that a volume flushes individually after a contended flush. It is the queue
 /// depth of a loop device.
 pub const WRITE_THROUGH_WRITES: u32 = 128;
+/// The time that the disks should need to flush the scattered direct writes to one file.
+pub const SCATTERED_BACKLOG_TIME: Duration = Duration::from_secs(4);
+/// The number of such writes that may be unflushed until the speed of the disks is known.
+pub const SCATTERED_BACKLOG_INITIAL: u64 = 4096;
+/// The bounds of that number. A hard disk needs about two seconds for the lower one, and two minutes
+/// for the upper one.
+pub const SCATTERED_BACKLOG_MIN: u64 = 512;
+pub const SCATTERED_BACKLOG_MAX: u64 = 32_768;
 /// An image is initialised ahead of a log up to the next multiple of this size. It divides the size of
 /// an extent of the activity log.
 pub const INITIALIZE_BYTES: u64 = 1 << 20;

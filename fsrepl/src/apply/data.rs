@@ -14,6 +14,7 @@ use rustix::fd::AsFd;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// What a write must do in addition to storing its data.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,14 +42,22 @@ struct LocalWrite {
 impl ReplicatedDir {
     /// Records a write to `range` in the file's access pattern. The second result is true if the write
     /// may wait for the disk, in which case [`Self::prepare_write`] should precede it.
-    pub fn plan_write(&self, id: ObjectId, range: Range<u64>) -> (WritePlan, bool) {
+    pub fn plan_write(
+        &self,
+        id: ObjectId,
+        range: Range<u64>,
+        is_direct: bool,
+    ) -> (WritePlan, bool) {
         let Some(file) = self.objects.get_if_open(id) else {
             return (WritePlan::default(), true);
         };
-        let plan = file
-            .pattern
-            .lock()
-            .plan_write(range.clone(), self.has_loop_device);
+        let (mut pattern, is_image) = (file.pattern.lock(), self.has_loop_device);
+        let plan = if is_direct {
+            pattern.plan_direct_write(range.clone(), is_image, Instant::now())
+        } else {
+            pattern.plan_write(range.clone(), is_image)
+        };
+        drop(pattern);
         let length = plan.count_marked_bytes(range.end - range.start);
         let is_unmarked = |log: &Arc<ActivityLog>| !log.is_extent_active(id, range.start, length);
         let may_block =

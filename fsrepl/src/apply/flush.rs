@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// This node's half of a flush. Its request stays pending until [`ReplicatedDir::finish_flush`].
 pub struct LocalFlush {
@@ -131,7 +132,7 @@ impl ReplicatedDir {
         ticket: FlushTicket,
         done: Completion,
     ) -> (LocalFlush, Completion) {
-        file.pattern.lock().record_flush();
+        let done = record_flush_in_pattern(&file, done);
         if self.is_unreplicated(file.id) {
             self.objects
                 .table
@@ -205,6 +206,25 @@ impl ReplicatedDir {
         let flushed = file.flush(&FlushTarget::Object(FlushKind::Full), ticket);
         Box::new(move |result| done(result.and(flushed)))
     }
+}
+
+/// Records that a flush of `file` begins, and returns a completion that also records its end.
+fn record_flush_in_pattern(file: &Arc<OpenObject>, done: Completion) -> Completion {
+    let mut pattern = file.pattern.lock();
+    pattern.record_flush();
+    let Some(coverage) = pattern.backlog.begin_flush(Instant::now()) else {
+        return done;
+    };
+    let file = Arc::downgrade(file);
+    Box::new(move |result| {
+        if let Some(file) = file.upgrade() {
+            file.pattern
+                .lock()
+                .backlog
+                .complete_flush(coverage, Instant::now());
+        }
+        done(result);
+    })
 }
 
 /// Splits a completion callback in two. `done` runs once both halves have been called, and receives

@@ -670,7 +670,10 @@ impl Filesystem for Device {
         let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
         let flush = select_write_flush(flags, owner);
         let (caller, range) = (identify_caller(request), target.range(data.len()));
-        let (plan, may_block) = bridge.replicated_dir.plan_write(target.id, range.clone());
+        let (plan, may_block) =
+            bridge
+                .replicated_dir
+                .plan_write(target.id, range.clone(), target.bypasses_cache);
         // Like an `fsync`, a synchronous write stays pending until both nodes have flushed.
         let pending = (flush.is_some() || plan.writes_through).then(|| REQUESTS.begin_request());
         let transfer = self.transfers.clone();

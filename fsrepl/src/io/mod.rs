@@ -4,6 +4,7 @@
 //! Work that waits for the disk goes to a [`Pool`], so that independent work overlaps.
 
 pub(crate) mod activity;
+pub(crate) mod backlog;
 pub(crate) mod page_cache;
 pub(crate) mod pattern;
 mod pool;

@@ -2,6 +2,7 @@
 //!
 //! This module performs no I/O, and nothing in it affects durability.
 
+use super::backlog::ScatteredBacklog;
 use crate::limits::{
     INITIALIZE_BYTES, INITIALIZE_MAX_WRITE, MARK_AHEAD_BYTES, MAX_FILE_SIZE, OBSERVED_LOG_RANGES,
     PAGE_BYTES, READ_AHEAD_AFTER, READ_AHEAD_BYTES, SEQUENTIAL_MAX_GAP, SEQUENTIAL_REORDERING,
@@ -9,6 +10,7 @@ use crate::limits::{
 };
 use rustc_hash::FxHashMap;
 use std::ops::Range;
+use std::time::Instant;
 
 /// The recent reads and writes of one file.
 #[derive(Default)]
@@ -23,6 +25,7 @@ pub(crate) struct AccessPattern {
     /// True if the application overwrites parts of pages, which must then be cached or read again.
     has_partial_overwrites: bool,
     logs: LogDetector,
+    pub backlog: ScatteredBacklog,
 }
 
 /// Finds the logs in an image, such as the journal: they grow by small writes with flushes in between.
@@ -165,6 +168,20 @@ impl AccessPattern {
         if (is_sequential || is_image) && has_backlog || plan.initializes_ahead {
             (plan.starts_writeback, self.bytes_since_writeback) = (true, 0);
         }
+        plan
+    }
+
+    /// Like [`AccessPattern::plan_write`], for a write that its caller expects to proceed at the speed of
+    /// the disk.
+    pub fn plan_direct_write(
+        &mut self,
+        range: Range<u64>,
+        is_image: bool,
+        now: Instant,
+    ) -> WritePlan {
+        let is_scattered = range.start != self.writes.previous_end;
+        let mut plan = self.plan_write(range, is_image);
+        plan.writes_through |= is_scattered && self.backlog.record_write(now);
         plan
     }
 
