@@ -324,7 +324,9 @@ fn image_is_initialized_ahead_of_a_log() {
 fn volume_is_throttled_like_a_rotating_disk() {
     run_scenario("volume-throttling", LIMIT, move |lab| {
         let rig = Rig::create(lab, Ack::Fsync, Storage::Volume).start();
-        let device = rustix::fs::stat(rig.application_path()).expect("stat").st_dev;
+        let device = rustix::fs::stat(rig.application_path())
+            .expect("stat")
+            .st_dev;
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         match fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/queue/wbt_lat_usec")) {
             Ok(latency) => assert_eq!(latency, "75000\n"),

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+use testbed::SlowSuite;
 use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
@@ -28,15 +30,16 @@ struct Rig {
 impl Rig {
     /// Starts a pair whose primary has the file `cold`, of which nothing is cached.
     fn start(lab: &Arc<Lab>, content: &[u8]) -> Rig {
-        let mut rig = Rig::start_with_slow_node(lab, "a");
+        let mut rig = Rig::create(lab, "a");
+        rig.pair.start_with_mount_options(&["--ack", "fsync"]);
         fs::write(rig.pair.mount_path().join("cold"), content).expect("write");
         rig.evict();
         rig.disk.set_profile(Some(Profile::CLOUD)).expect("set");
         rig
     }
 
-    /// Starts a pair in which the host `slow` has the simulated disk, which has no latency yet.
-    fn start_with_slow_node(lab: &Arc<Lab>, slow: &str) -> Rig {
+    /// Creates a stopped pair in which the host `slow` has the simulated disk, which has no latency yet.
+    fn create(lab: &Arc<Lab>, slow: &str) -> Rig {
         let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
         let host = if slow == "a" { &a } else { &b };
         let disk = SlowDisk::create_with_ext4(1).expect("create a disk");
@@ -51,10 +54,8 @@ impl Rig {
         }
         let [dir_a, dir_b] = [&a, &b].map(|host| host.dir.join("disk/data"));
         let backing = host.path_from_test_process(&alias).join("data");
-        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
-        pair.start_with_mount_options(&["--ack", "fsync"]);
         Rig {
-            pair,
+            pair: Pair::create_on_hosts(lab, a, b, dir_a, dir_b),
             backing,
             disk,
         }
@@ -194,7 +195,8 @@ fn synchronous_direct_writes_to_one_file_overlap() {
 fn cold_secondary_overlaps_the_reads_of_many_files() {
     const FILES: usize = 400;
     run_scenario("cold-secondary", LIMIT, |lab| {
-        let mut rig = Rig::start_with_slow_node(lab, "b");
+        let mut rig = Rig::create(lab, "b");
+        rig.pair.start_with_mount_options(&["--ack", "fsync"]);
         let (mount, names) = (rig.pair.mount_path(), (0..FILES).map(|n| n.to_string()));
         for name in names.clone() {
             fs::write(mount.join(name), [7; 8192]).expect("write");
@@ -279,5 +281,93 @@ fn writers_of_one_file_share_writes_of_the_activity_log() {
         assert!((1..=REGIONS / 2).contains(&flushes), "{flushes}");
         assert!(rig.pair.read_counter("dirty_log_slots") >= REGIONS);
         rig.pair.stop_and_compare();
+    });
+}
+
+/// Overwrites every third page of `path` with direct I/O, `count` times and without a flush.
+fn scatter_writes(path: &Path, count: usize) {
+    #[repr(align(4096))]
+    struct Page([u8; 4096]);
+    let mut options = File::options();
+    let file = options.write(true).custom_flags(libc::O_DIRECT).open(path);
+    let (file, page) = (file.expect("open"), Page([7; 4096]));
+    for index in 0..count as u64 {
+        file.write_all_at(&page.0, index * 3 * 4096).expect("write");
+    }
+}
+
+/// Regression test: a few seconds of such writes delayed the next flush of a hard disk for minutes.
+#[test]
+fn scattered_direct_writes_wait_for_the_disk() {
+    const WRITES: usize = 3000;
+    run_scenario("paced-writes", LIMIT, |lab| {
+        let mut rig = Rig::start(lab, &generate_content(WRITES * 3 * 4096));
+        let before = rig.disk.read_counters().expect("read the counters");
+        scatter_writes(&rig.list_copies()[0], WRITES);
+        let after = rig.disk.read_counters().expect("read the counters");
+        let stored = after.since(before).bytes_written as usize / 4096;
+        assert!(stored >= WRITES / 2, "{stored} pages");
+        rig.pair.stop_and_compare();
+    });
+}
+
+/// Regression test: the stop was abandoned after 60 s, which lost the volume's cached data.
+#[test]
+fn stop_of_a_volume_waits_for_a_long_flush() {
+    const SUITE: SlowSuite = SlowSuite {
+        name: "long flush",
+        files: &[],
+    };
+    const WRITES: usize = 1500;
+    const FLUSH_TIME: Duration = Duration::from_secs(80);
+    if !SUITE.should_run() {
+        return;
+    }
+    run_scenario("long-flush", LIMIT + 3 * FLUSH_TIME, |lab| {
+        let mut rig = Rig::create(lab, "a");
+        // All hosts share `/dev`.
+        let host = &rig.pair.a;
+        host.run([
+            "mount",
+            "--mkdir",
+            "-t",
+            "tmpfs",
+            "tmpfs",
+            "/dev/understudy",
+        ]);
+        let mount_point = host.dir.join("volume");
+        let volume = host.path_from_test_process(&mount_point);
+        let mount_point = mount_point.to_str().expect("UTF-8");
+        let options = [
+            "--ack",
+            "fsync",
+            "--volume",
+            "64MiB",
+            "--mount-point",
+            mount_point,
+        ];
+        rig.pair.start_with_mount_options(&options);
+        fs::write(volume.join("pages"), generate_content(WRITES * 3 * 4096)).expect("write");
+        rig.pair.flush_both_nodes();
+        // A write must not dirty a large folio.
+        let image = File::open(rig.backing.join("image")).expect("open");
+        fadvise(image, 0, None, Advice::DontNeed).expect("evict");
+        let profile = Profile {
+            latency: FLUSH_TIME / WRITES as u32,
+            queue_depth: 1,
+            ..Profile::HDD
+        };
+        rig.disk.set_profile(Some(profile)).expect("set");
+        scatter_writes(&volume.join("pages"), WRITES);
+        fs::write(volume.join("last"), "cached").expect("write");
+
+        let mut primary = rig.pair.primary.take().expect("it is running");
+        send_signal(primary.pid(), Signal::TERM);
+        let status = primary.wait_exit(3 * FLUSH_TIME);
+        assert!(status.success(), "{}", primary.stderr());
+        rig.disk.set_profile(None).expect("set");
+        rig.pair.secondary.take().expect("it is running").stop();
+        rig.pair.start_with_mount_options(&options);
+        assert_eq!(fs::read(volume.join("last")).expect("read"), b"cached");
     });
 }

@@ -25,10 +25,11 @@ use super::mount::{read_metadata_of_volume_source, replication_failure};
 use super::options::{EngineResult, MountOptions};
 use super::records::registry::Registry;
 use super::stop::{StopReason, StopSignal};
-use crate::block_device::count_completed_requests;
+use crate::block_device::{WriteProgress, count_completed_requests};
+use crate::io::activity::{LOCAL_FLUSHES, REQUESTS};
 use crate::limits::{
-    SYNC_TIMEOUT, UNMOUNT_BACKOFF, VOLUME_PROBE_INTERVAL, VOLUME_REQUEST_TIMEOUT,
-    VOLUME_STALL_TIMEOUT,
+    LONG_FLUSH_STALL_TIMEOUT, SYNC_TIMEOUT, UNMOUNT_BACKOFF, VOLUME_PROBE_INTERVAL,
+    VOLUME_REQUEST_TIMEOUT, VOLUME_STALL_TIMEOUT, VOLUME_WAIT_INTERVAL,
 };
 use crate::objects::image::stat_image;
 use client::HelperClient;
@@ -36,7 +37,7 @@ use fsrepl_types::report::{EngineEvent, Failure, FailureKind, Reporter};
 use fsrepl_types::volume::{IMAGE_FILE, VolumeOptions, device_path};
 use parking_lot::Mutex;
 use protocol::{HelperRequest, ProbeReport, VolumeSpec};
-use rustix::fd::OwnedFd;
+use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::OFlags;
 use rustix::process::Signal;
 use std::fs::{self, File};
@@ -213,7 +214,7 @@ impl Volume {
     /// Flushes, unmounts and detaches the volume once it is no longer in use.
     ///
     /// A second termination signal ends the wait for its users, but not the flush, which continues
-    /// for as long as the device completes requests. Returns a message for the operator if earlier
+    /// for as long as the device or the disks make progress. Returns a message for the operator if earlier
     /// writes were lost.
     ///
     /// # Errors
@@ -229,9 +230,10 @@ impl Volume {
         self.wait_until_unused(&probe.device_number, stop, report);
         self.helper.send_signal(Signal::CONT);
         let mut last_progress = (None, Instant::now());
+        let mut is_flush_progressing = self.monitor_long_flush();
         let require_progress = || {
             let completed = count_completed_requests(&probe.device_number);
-            if completed != last_progress.0 {
+            if is_flush_progressing() || completed != last_progress.0 {
                 last_progress = (completed, Instant::now());
             }
             if last_progress.1.elapsed() < VOLUME_STALL_TIMEOUT {
@@ -243,6 +245,29 @@ impl Volume {
         (self.helper)
             .call_while(HelperRequest::Deactivate {}, require_progress)
             .inspect_err(|_| self.abandon(stop))
+    }
+
+    /// Returns a function that tells whether the engine is working on a long request. The flush of an
+    /// image is one request of its device, however long it takes.
+    ///
+    /// The local disk must have completed a write since the previous call, if it is being flushed. The
+    /// secondary is disconnected if it stalls.
+    fn monitor_long_flush(&self) -> impl FnMut() -> bool + use<> {
+        let mut disk = WriteProgress::for_directory(self.root.as_fd()).ok();
+        let mut previous = None;
+        move || {
+            let (now, written) = (
+                Instant::now(),
+                disk.as_mut().and_then(WriteProgress::read_counter),
+            );
+            let is_disk_idle =
+                written.is_some() && std::mem::replace(&mut previous, written) == written;
+            let is_flushing_locally =
+                LOCAL_FLUSHES.measure_oldest_request(now) >= VOLUME_WAIT_INTERVAL;
+            let is_request_pending = (VOLUME_WAIT_INTERVAL..LONG_FLUSH_STALL_TIMEOUT)
+                .contains(&REQUESTS.measure_oldest_request(now));
+            is_request_pending && !(is_flushing_locally && is_disk_idle)
+        }
     }
 
     fn wait_until_unused(&self, device: &str, stop: &StopSignal, report: &Reporter) {
