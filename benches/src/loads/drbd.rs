@@ -26,6 +26,35 @@ const REMOVE: &str = "rm -rf";
 const SMALL_WRITES: &str = "buffered 4 KiB writes";
 const LARGE_WRITES: &str = "1 MiB writes";
 const SYNC_WRITES: &str = "4 KiB O_DSYNC";
+const RANDOM_READS: &str = "32 random reads at once";
+const COMMIT_BESIDE_READERS: &str = "commits beside 16 readers";
+const CONCURRENT_COMMITS: &str = "16 committing clients";
+const CONCURRENT_WRITES: &str = "16 O_DIRECT|O_DSYNC writers";
+
+/// The jobs of the first four `disk-*` benchmarks, with smaller files. The first job of each is measured.
+const FIO_JOBS: [(&str, &[&str]); 4] = [
+    (
+        RANDOM_READS,
+        &["filename=cold rw=randread bs=8k direct=1 ioengine=libaio iodepth=32"],
+    ),
+    (
+        COMMIT_BESIDE_READERS,
+        &[
+            "filename=log0 rw=randwrite bs=4k fdatasync=1 time_based",
+            "filename=cold rw=randread bs=8k direct=1 time_based numjobs=16",
+        ],
+    ),
+    (
+        CONCURRENT_COMMITS,
+        &["filename_format=log\\$jobnum rw=randwrite bs=4k fdatasync=1 time_based numjobs=16"],
+    ),
+    (
+        CONCURRENT_WRITES,
+        &["filename=log0 rw=randwrite bs=4k direct=1 sync=dsync time_based numjobs=16"],
+    ),
+];
+const CREATE_FIO_FILES: &str = "cat $(yes /tmp/random | head -n 4) > cold
+     for n in $(seq 0 15); do cp /tmp/chunk log$n; done";
 
 const TARGETS: [Target; 6] = [
     target_against_drbd(UNTAR, BenchConfig::Volume, 1.0),
@@ -36,7 +65,6 @@ const TARGETS: [Target; 6] = [
     target_against_drbd(SYNC_WRITES, BenchConfig::Fsync, 1.0),
 ];
 
-const KERNEL: Kernel = Kernel::Linux6_12;
 const VOLUME: Volume = Volume {
     filesystem: Filesystem::Ext4,
     size_mib: 1024,
@@ -62,13 +90,33 @@ const fn target_against_drbd(
     }
 }
 
-/// The `drbd` benchmark.
-#[derive(Default)]
-pub struct Drbd(Option<Guests>);
+/// The `drbd` and `linux-6.1` benchmarks.
+pub struct Drbd {
+    kernel: Kernel,
+    guests: Option<Guests>,
+}
+
+impl Drbd {
+    pub fn new(kernel: Kernel) -> Drbd {
+        Drbd {
+            kernel,
+            guests: None,
+        }
+    }
+}
+
+/// Returns true if Debian's package of `kernel` contains DRBD.
+fn has_drbd(kernel: Kernel) -> bool {
+    kernel == Kernel::Linux6_12
+}
 
 impl Load for Drbd {
     fn description(&self) -> &'static str {
-        "file operations in two emulated guests, unencrypted; peer: DRBD 8.4 with protocol C"
+        if has_drbd(self.kernel) {
+            "file operations in two emulated guests, unencrypted; peer: DRBD 8.4 with protocol C"
+        } else {
+            "file operations in two emulated guests with Linux 6.1, unencrypted"
+        }
     }
 
     fn metrics(&self) -> &'static [Metric] {
@@ -93,14 +141,33 @@ impl Load for Drbd {
                 name: SYNC_WRITES,
                 unit: "writes/s",
             },
+            Metric {
+                name: RANDOM_READS,
+                unit: "op/s",
+            },
+            Metric {
+                name: COMMIT_BESIDE_READERS,
+                unit: "op/s",
+            },
+            Metric {
+                name: CONCURRENT_COMMITS,
+                unit: "op/s",
+            },
+            Metric {
+                name: CONCURRENT_WRITES,
+                unit: "op/s",
+            },
         ]
     }
 
     fn performance_targets(&self) -> &'static [Target] {
-        &TARGETS
+        if has_drbd(self.kernel) { &TARGETS } else { &[] }
     }
 
     fn supported_configs(&self) -> &'static [BenchConfig] {
+        if !has_drbd(self.kernel) {
+            return &[BenchConfig::Plain, BenchConfig::Volume, BenchConfig::Fsync];
+        }
         &[
             BenchConfig::Plain,
             BenchConfig::Peer,
@@ -119,9 +186,10 @@ impl Load for Drbd {
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let has_slow_disks = self.disk_profile(rig.options()).is_some();
-        let guests = match &mut self.0 {
+        let guests = match &mut self.guests {
             Some(guests) => guests,
             empty => empty.insert(Guests::boot(
+                self.kernel,
                 rig.choose_value_for_full_or_quick_run(500, 100),
                 has_slow_disks,
             )?),
@@ -132,12 +200,14 @@ impl Load for Drbd {
             BenchConfig::Volume => guests.start_engines(config, 7401, &VOLUME.mount_options()),
             _ => {}
         }
-        Ok(())
+        guests
+            .measure_with_sync(config, CREATE_FIO_FILES, 0)
+            .map(drop)
     }
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let profile = self.disk_profile(rig.options());
-        let guests = self.0.as_mut().context("the guests are not running")?;
+        let guests = self.guests.as_mut().context("the guests are not running")?;
         for disk in &mut guests.slow_disks {
             disk.set_profile(profile)?;
         }
@@ -156,19 +226,22 @@ impl Load for Drbd {
         };
         let throughput =
             |size, count| write(size, count, "conv=fsync").map(|rate| rate * size as f64 / 1e6);
-        let readings = Readings::from([
+        let mut readings = Readings::from([
             (UNTAR, files as f64 / untar),
             (REMOVE, files as f64 / remove),
             (SMALL_WRITES, throughput(BLOCK_BYTES, 2048)?),
             (LARGE_WRITES, throughput(1 << 20, 16)?),
             (SYNC_WRITES, write(BLOCK_BYTES, 80, "oflag=dsync")?),
         ]);
+        for (metric, jobs) in FIO_JOBS {
+            readings.insert(metric, guests.measure_fio(config, jobs)?);
+        }
         guests.check_in_sync(config)?;
         Ok(readings)
     }
 
     fn tear_down(&mut self) {
-        self.0 = None;
+        self.guests = None;
     }
 }
 
@@ -193,7 +266,7 @@ struct Guests {
 }
 
 impl Guests {
-    fn boot(file_count: u64, has_slow_disks: bool) -> Result<Guests> {
+    fn boot(kernel: Kernel, file_count: u64, has_slow_disks: bool) -> Result<Guests> {
         ensure!(
             GUESTS.should_run(),
             "cannot start the guests; run tests/setup --full"
@@ -201,8 +274,13 @@ impl Guests {
         let lab = Lab::new("drbd");
         let mut tools = VOLUME.filesystem.required_tools();
         tools.extend(["drbdmeta", "drbdsetup-84"].map(locate_guest_file));
-        tools.extend(["/bin/dd", "/bin/rm", "/bin/tar"].map(PathBuf::from));
-        let boot_image = build_boot_image(&lab.dir, KERNEL, &["loop", "drbd"], &tools);
+        tools.extend(["/bin/dd", "/bin/rm", "/bin/tar", "/usr/bin/fio"].map(PathBuf::from));
+        let modules: &[&str] = if has_drbd(kernel) {
+            &["loop", "drbd"]
+        } else {
+            &["loop"]
+        };
+        let boot_image = build_boot_image(&lab.dir, kernel, modules, &tools);
         let disk_count = if has_slow_disks {
             2 * DISKS_PER_GUEST
         } else {
@@ -327,6 +405,23 @@ impl Guests {
             "`{script}` was not replicated: the secondary wrote {written} of {bytes} bytes"
         );
         Ok(seconds)
+    }
+
+    /// Runs `jobs` for 3 s with cold caches, and returns the operations per second of the first.
+    fn measure_fio(&self, config: BenchConfig, jobs: &[&str]) -> Result<f64> {
+        let (_, directory) = disk_and_directory(config);
+        let format_job =
+            |job: &&str| format!(" --name=job --new_group --{}", job.replace(' ', " --"));
+        let jobs: String = jobs.iter().map(format_job).collect();
+        // Fields 8 and 49 of the terse format are the rates of reads and of writes.
+        let rate = self.primary.run_script(&format!(
+            "cd {directory}; sync; echo 1 > /proc/sys/vm/drop_caches
+             /bin/fio --minimal --thread --group_reporting --allow_file_create=0 --randrepeat=0 \
+                 --runtime=3 {jobs} > /tmp/fio.out
+             awk -F ';' '$1 == 3 {{ print $8 + $49; exit }}' /tmp/fio.out"
+        ));
+        rate.parse()
+            .with_context(|| format!("cannot parse the output of fio: {rate}"))
     }
 
     fn read_bytes_written_by_secondary(&self, disk: &str) -> Result<u64> {

@@ -24,6 +24,7 @@ use crate::options::{BenchConfig, Options};
 use crate::rig::{Needs, Rig};
 use crate::stats::{Metric, Readings, Round, Target};
 use anyhow::Result;
+use tests::machines::Kernel;
 use tests::slow_disk::Profile;
 
 /// One benchmark, which runs the same workload in every configuration.
@@ -107,7 +108,8 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("backup-pgbench", Box::new(backup::IdleView::default())),
         ("backup-files", Box::new(backup::ManyFiles)),
         ("volume-memory", Box::new(volume_memory::VolumeMemory)),
-        ("drbd", Box::new(drbd::Drbd::default())),
+        ("drbd", Box::new(drbd::Drbd::new(Kernel::Linux6_12))),
+        ("linux-6.1", Box::new(drbd::Drbd::new(Kernel::Linux6_1))),
         ("farm", Box::new(farm::FarmLoad::default())),
         ("failover", Box::new(failover::Failover::default())),
         (
