@@ -58,18 +58,29 @@ fn assert_survives_faults(ack: AckMode, directories: u64, disk_profile: Option<P
         )
     };
     let limit = Duration::from_secs(600 + 30 * faults);
-    run_scenario(&format!("faults-{name}"), limit, move |lab| {
+    let suffix = disk_profile.map_or("", |_| "-slow");
+    run_scenario(&format!("faults-{name}{suffix}"), limit, move |lab| {
         driver::run_fault_rounds(lab, options)
     });
 }
 
 #[test]
 fn fsync_ack_mode_survives_faults() {
+    assert_survives_faults(AckMode::Fsync, 3, None);
+}
+
+#[test]
+fn fsync_ack_mode_survives_faults_on_cloud_disks() {
     assert_survives_faults(AckMode::Fsync, 3, Some(Profile::CLOUD));
 }
 
 #[test]
 fn memory_ack_mode_survives_faults() {
+    assert_survives_faults(AckMode::Memory, 1, None);
+}
+
+#[test]
+fn memory_ack_mode_survives_faults_on_hard_disks() {
     assert_survives_faults(AckMode::Memory, 1, Some(Profile::HDD));
 }
 

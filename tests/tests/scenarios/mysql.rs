@@ -45,6 +45,8 @@ impl<'a> Database<'a> {
                 "--pid-file=/run/mysqld/mysqld.pid",
             ])
             .args(self.flavor.server_options())
+            // The setting under "Tuning" in `docs/performance.md`, which MariaDB lacks.
+            .args(matches!(self.flavor, Flavor::Mysql).then_some("--innodb_log_writer_threads=OFF"))
             .arg(format!("--datadir={}", self.data.display()))
             .arg(format!("--socket={SOCKET}"))
             .stdin(Stdio::null())
