@@ -137,20 +137,26 @@ pub const FUSE_THREADS_EXTRA: usize = 2;
 /// Maximum threads of each pool that waits for the disk of a directory. It is twice the queue depth
 /// of a SATA disk, and equals the number of asynchronous requests that the kernel may send.
 pub const IO_THREADS: usize = 64;
-/// The secondary prefetches objects only while a pool has fewer jobs, so that flushes find a thread.
-pub const PREFETCH_JOBS: usize = IO_THREADS / 2;
-/// The number of unopened objects in a batch from which the secondary prefetches them. So many
-/// accumulate only if it falls behind.
-pub const PREFETCH_MIN_OBJECTS: usize = 16;
+/// Maximum threads that read the inodes or the data of one batch.
+pub const OVERLAPPED_REQUESTS: usize = IO_THREADS / 2;
+/// A call that takes this long has probably waited for the disk.
+pub const BLOCKED_CALL: Duration = Duration::from_micros(150);
+/// The number of threads that each such call adds to a batch.
+pub const OVERLAP_GROWTH: usize = 3;
+/// Maximum frames for which the secondary reads and saves old data at once. It applies nothing meanwhile,
+/// and a hard disk needs about a tenth of [`APPLY_STALL_TIMEOUT`] for them.
+pub const PREPARED_FRAMES: usize = 128;
 /// Maximum jobs that are queued or running in a pool. A write holds up to [`FUSE_MAX_WRITE`] bytes.
 pub const POOL_JOBS: usize = 2 * IO_THREADS;
 /// The time after which an idle thread of a pool exits, unless it is the last one.
 pub const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a page in the kernel's cache.
 pub const PAGE_BYTES: u64 = 4096;
-/// Bytes per `POSIX_FADV_WILLNEED` call. The kernel may ignore what exceeds the device's readahead
-/// size, whose default this is.
+/// The bytes that one `POSIX_FADV_WILLNEED` call is certain to cover. The kernel ignores what exceeds both
+/// the largest request of the device and its readahead size, whose default this is.
 pub const PREFETCH_STEP: usize = 128 * 1024;
+/// The bytes that are prefetched with one request, if the device allows it.
+pub const PREFETCH_WINDOW: u64 = 1024 * 1024;
 /// The number of requests by which those of one sequential stream may arrive out of order.
 pub const SEQUENTIAL_REORDERING: u64 = 32;
 /// A transfer that begins further than this from the previous one always follows a seek.
@@ -162,15 +168,21 @@ pub const READ_AHEAD_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The granularity in bytes at which the activity log tracks file content.
 pub const ACTIVITY_LOG_EXTENT: u64 = 4 * 1024 * 1024;
-/// A change that spans more extents than this marks the whole content as dirty.
-pub const ACTIVITY_LOG_EXTENTS_PER_MARK: u64 = 64;
-/// A change of a volume that covers more regions than this is marked with larger spans.
+/// A change that covers more regions than this is marked with larger spans, if there are any.
+pub const ACTIVITY_LOG_REGIONS_PER_MARK: u64 = 64;
+/// A change that covers more of the largest spans than this marks the whole content as dirty.
 pub const ACTIVITY_LOG_SPANS_PER_MARK: u64 = 1024;
-/// Maximum pages in the in-memory map of a volume's written blocks. A page takes 1 KiB and covers
-/// 256 MiB, so the map covers 16 TiB.
-pub const BLOCK_MAP_PAGES: usize = 64 * 1024;
-/// Maximum ranges, of 16 bytes each, to which the dirty regions of a volume are narrowed.
-pub const BLOCK_MAP_RANGES: usize = 4_000_000;
+/// Maximum pages in the dirty bitmap of a directory. A page takes about 200 bytes, and covers 4 MiB of one
+/// file at the finest level.
+pub const BLOCK_MAP_PAGES: usize = 128 * 1024;
+/// A change that covers more pages than this is recorded at a coarser level.
+pub const BLOCK_MAP_PAGES_PER_CHANGE: u64 = 64;
+/// The bytes of a dirty region whose blocks a resync lists at a time.
+pub const BLOCK_MAP_LIST_BYTES: u64 = 1 << 30;
+/// One round of a resync stops listing blocks after regions of this many bytes.
+pub const BLOCK_MAP_LIST_ROUND_BYTES: u64 = 256 * BLOCK_MAP_LIST_BYTES;
+/// It also stops once it has this many ranges.
+pub const BLOCK_MAP_LIST_RANGES: usize = 16 * RESYNC_ROUND;
 /// The default number of activity log slots. When they run out, dirty regions are merged into
 /// coarser ones.
 pub const ACTIVITY_LOG_SLOTS: usize = 64 * 1024;
@@ -274,9 +286,14 @@ pub const RESYNC_NAMES: usize = 512;
 pub const RESYNC_NAMES_BYTES: usize = 256 * 1024;
 /// Bytes of content that are compared and sent per acquisition of the object's lock.
 pub const RESYNC_CHUNK: usize = 1024 * 1024;
-/// During a resync, the secondary starts writeback after this many bytes of one file. The kernel
-/// would otherwise wait until a tenth of memory is dirty.
-pub const RESYNC_WRITEBACK_BYTES: u64 = 16 * 1024 * 1024;
+/// Maximum unchanged bytes that a resync sends to join two changed ranges. An SSD or a cloud disk
+/// transfers about as much in the time that another request would take.
+pub const RESYNC_MAX_GAP: u64 = 16 * 1024;
+/// A shorter range or file counts as this many bytes of a resync's work, because it costs a request.
+pub const RESYNC_REQUEST_BYTES: u64 = RESYNC_ROUND_BYTES / RESYNC_ROUND as u64;
+/// During a resync, the secondary starts writeback after this many bytes. The kernel would otherwise
+/// wait until a tenth of memory is dirty.
+pub const RESYNC_WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
 /// Both nodes start writeback of a volume's image or a sequentially written file after this many bytes
 /// of unflushed writes.
 pub const WRITEBACK_BYTES: u64 = 8 * 1024 * 1024;
@@ -320,6 +337,12 @@ pub const RESYNC_MAX_UNCOMPARED: u64 = 256 * 1024 * 1024;
 pub const RESYNC_ROUND: usize = 512;
 /// Maximum bytes of content covered by one query to the secondary.
 pub const RESYNC_ROUND_BYTES: u64 = 8 * 1024 * 1024;
+/// Replaces [`RESYNC_ROUND_BYTES`] while the application is busy.
+pub const BUSY_ROUND_BYTES: u64 = RESYNC_CHUNK as u64;
+/// The application counts as busy for this long after it was found to be waiting for a request.
+pub const BUSY_PERIOD: Duration = Duration::from_millis(100);
+/// The longest pause that a resync or a verification makes for a busy application.
+pub const BUSY_MAX_PAUSE: Duration = Duration::from_millis(200);
 /// The number of pipelined content queries. Their responses arrive while content is being sent.
 pub const RESYNC_PIPELINE_DEPTH: usize = 2;
 /// Maximum ID ranges in one response that lists the objects that the secondary recreated during a
@@ -333,11 +356,15 @@ pub const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_millis(250);
 pub const RESYNC_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying a resync that has stalled twice.
 pub const RESYNC_STALL_BACKOFF: Duration = Duration::from_secs(60);
-/// Maximum resync bytes in flight. Application operations queue behind them.
+/// Maximum resync bytes in flight. The secondary always has a full batch waiting.
 ///
 /// The data produced under one lock acquisition (a chunk of content, or all names of a directory)
 /// may exceed the window.
-pub const RESYNC_WINDOW: usize = 4 * 1024 * 1024;
+pub const RESYNC_WINDOW: usize = 2 * RESYNC_BATCH;
+/// Replaces [`RESYNC_WINDOW`] while the application is busy, because its operations queue behind the window.
+pub const BUSY_RESYNC_WINDOW: usize = 4 * 1024 * 1024;
+/// Maximum bytes that the secondary receives and applies at once during a resync.
+pub const RESYNC_BATCH: usize = 8 * 1024 * 1024;
 /// Maximum bytes of object details, or of names, in one verify response.
 pub const VERIFY_RESPONSE_BYTES: usize = 256 * 1024;
 /// Soft limit on the directory entries hashed for one verify response. The directory that reaches
@@ -378,6 +405,9 @@ pub const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 8;
 pub const RECONNECT_MIN_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay before reconnecting to the secondary.
 pub const RECONNECT_MAX_DELAY: Duration = Duration::from_secs(5);
+/// Replaces [`RECONNECT_MAX_DELAY`] while the secondary does not listen. Such an attempt is cheap, and the
+/// data has only one copy until it succeeds.
+pub const RECONNECT_UNREACHABLE_DELAY: Duration = Duration::from_millis(500);
 /// A resync that is retried after a failure is reported only once it has run this long.
 pub const RETRY_REPORT_DELAY: Duration = Duration::from_secs(2);
 /// How long a starting primary waits for a receiver that still has another session open.
@@ -539,11 +569,12 @@ pub const RESYNC_SPACE_BACKOFF: u32 = 10;
 pub const RESYNC_SPACE_MAX_AGE: Duration = Duration::from_secs(5);
 /// The block size in bytes in which the pre-resync snapshot saves content.
 pub const SNAPSHOT_BLOCK: u64 = 4096;
-/// Maximum bytes of saved content awaiting a flush.
+/// The undo log is flushed once this many bytes have been appended.
 pub const SNAPSHOT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
-/// Maximum bytes that the pre-resync snapshot saves in advance when a file is overwritten
-/// sequentially.
-pub const SNAPSHOT_SAVE_AHEAD: u64 = 16 * 1024 * 1024;
+/// Writeback of the undo log starts whenever it has grown by this many bytes.
+pub const SNAPSHOT_WRITEBACK_BYTES: u64 = 1024 * 1024;
+/// The pre-resync snapshot copies the data of smaller files, because a reflink needs its own flushes.
+pub const SNAPSHOT_CLONE_MIN_BYTES: u64 = 256 * 1024;
 /// Maximum bytes at the end of the pre-resync snapshot's undo log that a crash can leave partially
 /// written.
 pub const SNAPSHOT_MAX_TORN_TAIL: u64 = 64 * 1024 * 1024;

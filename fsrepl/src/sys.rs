@@ -542,54 +542,70 @@ pub fn read_btrfs_fsid(fd: BorrowedFd<'_>) -> Sys<[u8; 16]> {
     Ok(info[16..32].try_into().expect("sixteen bytes"))
 }
 
-/// Returns the size of the allocated extents of `file` that end after offset `from` and share no
-/// blocks with another file.
-pub fn count_unshared_bytes(file: BorrowedFd<'_>, from: u64) -> Sys<u64> {
-    const FS_IOC_FIEMAP: u32 = 0xc020_660b;
-    const FIEMAP_EXTENT_DELALLOC: u32 = 0x4;
-    const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
-    const BATCH: usize = 32;
-    /// `struct fiemap_extent`.
-    #[derive(Default)]
-    #[repr(C)]
-    struct Extent {
-        logical: u64,
-        physical: u64,
-        length: u64,
-        reserved64: [u64; 2],
-        flags: u32,
-        reserved: [u32; 3],
-    }
-    /// `struct fiemap`, followed by its extents.
-    #[derive(Default)]
-    #[repr(C)]
-    struct ExtentMap {
-        start: u64,
-        length: u64,
-        flags: u32,
-        mapped: u32,
-        capacity: u32,
-        reserved: u32,
-        extents: [Extent; BATCH],
-    }
-    let (mut offset, mut bytes) = (from, 0);
-    loop {
+const FIEMAP_EXTENT_DELALLOC: u32 = 0x4;
+const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
+const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
+const FIEMAP_BATCH: usize = 32;
+
+/// `struct fiemap_extent`.
+#[derive(Default)]
+#[repr(C)]
+struct Extent {
+    logical: u64,
+    physical: u64,
+    length: u64,
+    reserved64: [u64; 2],
+    flags: u32,
+    reserved: [u32; 3],
+}
+
+/// `struct fiemap`, followed by its extents.
+#[derive(Default)]
+#[repr(C)]
+struct ExtentMap {
+    start: u64,
+    length: u64,
+    flags: u32,
+    mapped: u32,
+    capacity: u32,
+    reserved: u32,
+    extents: [Extent; FIEMAP_BATCH],
+}
+
+impl ExtentMap {
+    /// Reads the first extents of `file` that overlap `length` bytes at `start`.
+    fn read(file: BorrowedFd<'_>, start: u64, length: u64) -> Sys<ExtentMap> {
+        const FS_IOC_FIEMAP: u32 = 0xc020_660b;
         let mut map = ExtentMap {
-            start: offset,
-            length: u64::MAX,
-            capacity: BATCH as u32,
+            start,
+            length,
+            capacity: FIEMAP_BATCH as u32,
             ..ExtentMap::default()
         };
         let request = libc::Ioctl::from(FS_IOC_FIEMAP);
         // SAFETY: `map` has the layout that the request expects, with room for `capacity` extents.
         int_result_or_errno(unsafe { libc::ioctl(file.as_raw_fd(), request, &raw mut map) })?;
-        for extent in map.extents.iter().take(map.mapped as usize) {
+        Ok(map)
+    }
+
+    fn extents(&self) -> impl Iterator<Item = &Extent> {
+        self.extents.iter().take(self.mapped as usize)
+    }
+}
+
+/// Returns the size of the allocated extents of `file` that end after offset `from` and share no
+/// blocks with another file.
+pub fn count_unshared_bytes(file: BorrowedFd<'_>, from: u64) -> Sys<u64> {
+    let (mut offset, mut bytes) = (from, 0);
+    loop {
+        let map = ExtentMap::read(file, offset, u64::MAX)?;
+        for extent in map.extents() {
             if extent.flags & (FIEMAP_EXTENT_SHARED | FIEMAP_EXTENT_DELALLOC) == 0 {
                 bytes += extent.length;
             }
             offset = extent.logical + extent.length;
         }
-        if (map.mapped as usize) < BATCH || offset <= map.start {
+        if (map.mapped as usize) < FIEMAP_BATCH || offset <= map.start {
             return Ok(bytes);
         }
     }
@@ -744,6 +760,36 @@ pub fn find_next_hole(fd: impl AsFd, offset: u64) -> Sys<u64> {
     }
 }
 
+/// Returns the end of the data at `offset`, but at most `limit`. The result may exceed the size of the file
+/// if blocks are allocated there.
+///
+/// `SEEK_HOLE` takes no limit, and would read every later extent of a large file without holes.
+pub fn find_data_end(fd: impl AsFd, offset: u64, limit: u64) -> Sys<u64> {
+    let mut end = offset;
+    while end < limit {
+        let start = end;
+        for extent in (ExtentMap::read(fd.as_fd(), start, limit - start).iter())
+            .flat_map(ExtentMap::extents)
+            .take_while(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN == 0)
+        {
+            if extent.logical <= end {
+                end = end.max(extent.logical.saturating_add(extent.length));
+            }
+        }
+        if end == start {
+            // A hole, an unwritten extent that may have cached data, or no support for `FIEMAP`.
+            let is_hole = end > offset && find_next_data(&fd, end)? != Some(end);
+            end = if is_hole {
+                end
+            } else {
+                find_next_hole(&fd, end)?
+            };
+            break;
+        }
+    }
+    Ok(end.min(limit))
+}
+
 /// Calls `visit` with the start and the exclusive end of each range of data within `from..to`.
 pub fn for_each_data_range(
     fd: impl AsFd,
@@ -754,7 +800,7 @@ pub fn for_each_data_range(
     while from < to
         && let Some(data) = find_next_data(&fd, from)?.filter(|data| *data < to)
     {
-        from = find_next_hole(&fd, data)?.min(to);
+        from = find_data_end(&fd, data, to)?;
         visit((data, from))?;
     }
     Ok(())

@@ -243,6 +243,11 @@ impl Host {
         self.run([OsStr::new("nft"), OsStr::new("-f"), file.as_os_str()]);
     }
 
+    /// Gives this host its own directory for the device nodes of volumes, because all hosts share `/dev`.
+    pub fn isolate_volume_devices(&self) {
+        self.run("mount --mkdir -t tmpfs tmpfs /dev/understudy".split(' '));
+    }
+
     /// Creates a file system in an image file and mounts it in this host only. Returns the mount
     /// point.
     pub fn create_small_disk(&self, name: &str, kind: &str, megabytes: u64) -> PathBuf {

@@ -1,115 +1,364 @@
-//! An in-memory bitmap of the recently written blocks of a volume, without I/O.
+//! The dirty bitmap: the blocks of files and volumes that may differ on the secondary (ADR 123). This
+//! module performs no I/O.
 //!
-//! The regions on disk are large, so that they rarely need a flush. While the primary keeps
-//! running, this map narrows them to the blocks that a resync must compare. Every region that
-//! covers part of a file must be recorded here too, whatever its origin.
+//! The regions of the activity log are large, so that they rarely need a flush. The bitmap narrows them
+//! to the blocks that a resync must visit. Every region that covers part of a file must therefore be
+//! backed by a record here, whatever its origin.
+//!
+//! The bitmap consists of layers. A layer is dropped as a whole when its epoch is stable, so a file that
+//! is written continuously does not accumulate bits. A layer of level 0 has one bit for 4 KiB, and holds
+//! only writes that no secondary has received. Each further level is 16 times coarser.
 
 use super::key::{Level, RegionKey};
 use super::set::Epoch;
 use crate::id::ObjectId;
-use crate::limits::{ACTIVITY_LOG_EXTENT, BLOCK_MAP_PAGES, BLOCK_MAP_RANGES};
+use crate::limits::{
+    ACTIVITY_LOG_EXTENT, BLOCK_MAP_PAGES, BLOCK_MAP_PAGES_PER_CHANGE, COMPARE_BLOCK, COMPARE_FINE,
+    RESYNC_MAX_GAP,
+};
 use rustc_hash::FxHashMap;
+use std::collections::BTreeMap;
+use uuid::Uuid;
+use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-const BLOCK_BYTES: u64 = ACTIVITY_LOG_EXTENT / u64::BITS as u64;
-const EXTENTS_PER_PAGE: u64 = 64;
+/// A byte range: start and exclusive end.
+type Range = (u64, u64);
+type Page = [u64; PAGE_WORDS];
+/// The pages of one layer, by object and page number.
+type Pages = FxHashMap<(ObjectId, u64), Box<Page>>;
+
+const PAGE_WORDS: usize = 16;
+const PAGE_BITS: u64 = PAGE_WORDS as u64 * 64;
+/// The number of blocks that one block of the next level covers.
+const FANOUT: u64 = 16;
+const GROUP_MASK: u64 = (1 << FANOUT) - 1;
+const UNSENT_LEVEL: u32 = 0;
+const UNCERTAIN_LEVEL: u32 = 1;
+const MAX_LEVEL: u32 = 8;
 /// The number of epochs for which a write stays recorded after both nodes have flushed it. An
 /// incremental resync accepts a secondary that is one checkpoint behind.
 const RETAINED_EPOCHS: Epoch = 2;
 
-/// The written blocks of one extent.
-#[derive(Clone, Copy, Default)]
-struct ExtentBlocks {
-    mask: u64,
-    /// The mask is obsolete once this epoch is stable.
-    expires: Epoch,
+const fn block_bytes(level: u32) -> u64 {
+    COMPARE_FINE as u64 * FANOUT.pow(level)
 }
 
-impl ExtentBlocks {
-    fn dirty_mask(self, stable_epoch: Option<Epoch>) -> u64 {
-        if Some(self.expires) > stable_epoch {
-            self.mask
-        } else {
-            0
+const fn page_bytes(level: u32) -> u64 {
+    block_bytes(level) * PAGE_BITS
+}
+
+const _: () = assert!(page_bytes(UNSENT_LEVEL) == ACTIVITY_LOG_EXTENT);
+const _: () = assert!(block_bytes(UNCERTAIN_LEVEL) == COMPARE_BLOCK as u64);
+
+/// The parts of a file that may differ. Each list is sorted, and no two ranges overlap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DirtyBlocks {
+    /// Data that was written while no secondary was connected. Comparing it would be wasted effort.
+    pub unsent: Vec<Range>,
+    /// Data that the secondary may have. The ranges are aligned to [`COMPARE_BLOCK`].
+    pub uncertain: Vec<Range>,
+}
+
+impl DirtyBlocks {
+    /// Returns the number of bytes that lie within a file of `size` bytes.
+    pub fn count_bytes_below(&self, size: u64) -> u64 {
+        let length = |(from, to): &Range| to.min(&size).saturating_sub(*from);
+        self.unsent.iter().chain(&self.uncertain).map(length).sum()
+    }
+
+    /// Appends an uncertain range.
+    pub fn push_uncertain(&mut self, (from, to): Range) {
+        match self.uncertain.last_mut() {
+            Some(last) if last.1 == from => last.1 = to,
+            _ => self.uncertain.push((from, to)),
+        }
+    }
+
+    /// Appends an unsent range. A short gap costs less to send than a separate disk request, and is
+    /// included unless that would more than double the traffic.
+    fn push_unsent(&mut self, (from, to): Range) {
+        match self.unsent.last_mut() {
+            Some(last) if from - last.1 <= RESYNC_MAX_GAP.min(to - from) => last.1 = to,
+            _ => self.unsent.push((from, to)),
         }
     }
 }
 
+// A gap that is sent cannot contain an uncertain block.
+const _: () = assert!(RESYNC_MAX_GAP < COMPARE_BLOCK as u64);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LayerKey {
+    /// The layer is obsolete once this epoch is stable.
+    expires: Epoch,
+    level: u32,
+}
+
 /// The blocks in which the replicas may differ.
-#[derive(Default)]
 pub struct BlockMap {
-    pages: FxHashMap<(ObjectId, u64), Box<[ExtentBlocks; EXTENTS_PER_PAGE as usize]>>,
-    /// A change did not fit, so the map is incomplete until this epoch is stable.
+    layers: BTreeMap<LayerKey, Pages>,
+    /// Too many files have changed, so every block counts as uncertain until this epoch is stable.
     overflow_expires: Option<Epoch>,
-    /// The latest epoch whose operations both nodes have flushed.
-    pub stable_epoch: Option<Epoch>,
+    is_connected: bool,
+    max_pages: usize,
+}
+
+impl Default for BlockMap {
+    fn default() -> BlockMap {
+        BlockMap::with_capacity(BLOCK_MAP_PAGES)
+    }
 }
 
 impl BlockMap {
-    /// Records a change of `length` bytes at `offset`.
+    /// Creates an empty map that becomes coarser instead of exceeding `max_pages`.
+    pub fn with_capacity(max_pages: usize) -> BlockMap {
+        BlockMap {
+            layers: BTreeMap::new(),
+            overflow_expires: None,
+            is_connected: false,
+            max_pages,
+        }
+    }
+
+    /// Records whether a secondary is connected. After a session, any block may have been sent.
+    pub fn set_connected(&mut self, is_connected: bool) {
+        if std::mem::replace(&mut self.is_connected, is_connected) && !is_connected {
+            let keys: Vec<LayerKey> = self.layers.keys().copied().collect();
+            for key in keys.into_iter().filter(|key| key.level == UNSENT_LEVEL) {
+                self.coarsen_layer(key);
+            }
+        }
+    }
+
+    /// Records a write of `length` bytes at `offset`.
     pub fn record_write(&mut self, object: ObjectId, offset: u64, length: u64, epoch: Epoch) {
-        self.record(object, (offset, length), epoch + RETAINED_EPOCHS);
+        let level = if self.is_connected {
+            UNCERTAIN_LEVEL
+        } else {
+            UNSENT_LEVEL
+        };
+        self.record(object, (offset, length), epoch + RETAINED_EPOCHS, level);
+    }
+
+    /// Records another operation, which may leave some of the `length` bytes at `offset` unchanged.
+    pub fn record_change(&mut self, object: ObjectId, offset: u64, length: u64, epoch: Epoch) {
+        let expires = epoch + RETAINED_EPOCHS;
+        self.record(object, (offset, length), expires, UNCERTAIN_LEVEL);
     }
 
     /// Records that any block of a region may differ. Regions of whole objects are never narrowed,
     /// and need no record.
     pub fn record_region(&mut self, key: RegionKey, epoch: Epoch) {
         if key.level() < Level::Object {
-            self.record(key.object_id_range().0, key.byte_range(), epoch);
+            let object = key.object_id_range().0;
+            self.record(object, key.byte_range(), epoch, UNCERTAIN_LEVEL);
         }
     }
 
-    fn record(&mut self, object: ObjectId, (offset, length): (u64, u64), expires: Epoch) {
-        let (mut at, end) = (offset, offset.saturating_add(length));
-        while at < end {
-            let extent = at / ACTIVITY_LOG_EXTENT;
-            let key = (object, extent / EXTENTS_PER_PAGE);
-            if self.pages.len() >= BLOCK_MAP_PAGES && !self.pages.contains_key(&key) {
-                self.overflow_expires = self.overflow_expires.max(Some(expires));
-                return;
-            }
-            let start = extent * ACTIVITY_LOG_EXTENT;
-            let until = end.min(start.saturating_add(ACTIVITY_LOG_EXTENT));
-            let (first, last) = (
-                (at - start) / BLOCK_BYTES,
-                (until - 1 - start) / BLOCK_BYTES,
-            );
-            let new_page = || Box::new([ExtentBlocks::default(); EXTENTS_PER_PAGE as usize]);
-            let page = self.pages.entry(key).or_insert_with(new_page);
-            let blocks = &mut page[(extent % EXTENTS_PER_PAGE) as usize];
-            let written = (u64::MAX << first) & (u64::MAX >> (63 - last));
-            blocks.mask = blocks.dirty_mask(self.stable_epoch) | written;
-            blocks.expires = blocks.expires.max(expires);
-            at = until;
+    fn record(&mut self, object: ObjectId, (offset, length): Range, expires: Epoch, finest: u32) {
+        if length == 0 || Some(expires) <= self.overflow_expires {
+            return;
+        }
+        let level = (finest..MAX_LEVEL)
+            .find(|level| length / page_bytes(*level) <= BLOCK_MAP_PAGES_PER_CHANGE)
+            .unwrap_or(MAX_LEVEL);
+        let pages = self.layers.entry(LayerKey { expires, level }).or_default();
+        let (block, last) = (block_bytes(level), offset.saturating_add(length - 1));
+        set_bits(pages, object, (offset / block, last / block + 1));
+        if self.count_pages() > self.max_pages {
+            self.release_memory();
         }
     }
 
-    /// Appends the dirty parts of `from..to`, which consists of whole extents, to `ranges`. Beyond
-    /// [`BLOCK_MAP_RANGES`], the range is appended as a whole.
-    pub fn append_dirty_ranges(
+    /// Returns the number of pages in all layers.
+    pub fn count_pages(&self) -> usize {
+        self.layers.values().map(Pages::len).sum()
+    }
+
+    /// Coarsens the largest layers until a quarter of the capacity is free.
+    fn release_memory(&mut self) {
+        while self.count_pages() > self.max_pages / 4 * 3
+            && let Some((&key, _)) = self.layers.iter().max_by_key(|(_, pages)| pages.len())
+        {
+            self.coarsen_layer(key);
+        }
+    }
+
+    fn coarsen_layer(&mut self, key: LayerKey) {
+        let fine = self.layers.remove(&key).unwrap_or_default();
+        if key.level == MAX_LEVEL {
+            self.overflow_expires = self.overflow_expires.max(Some(key.expires));
+            return;
+        }
+        let level = key.level + 1;
+        let coarse = self.layers.entry(LayerKey { level, ..key }).or_default();
+        for ((object, number), page) in fine {
+            // One page becomes one word of a page of the next level.
+            let is_group_set = |group: &u64| {
+                let bit = group * FANOUT;
+                page[bit as usize / 64] >> (bit % 64) & GROUP_MASK != 0
+            };
+            let word: u64 = (0..64).filter(is_group_set).map(|group| 1 << group).sum();
+            coarse.entry((object, number / FANOUT)).or_default()[(number % FANOUT) as usize] |=
+                word;
+        }
+    }
+
+    /// Forgets the changes that are obsolete now that both nodes have flushed `stable_epoch`.
+    pub fn expire(&mut self, stable_epoch: Epoch) {
+        self.layers.retain(|key, _| key.expires > stable_epoch);
+        self.overflow_expires
+            .take_if(|expires| *expires <= stable_epoch);
+    }
+
+    /// Appends the dirty parts of a prefix of `start..limit`, which consists of whole extents, to `blocks`.
+    /// Returns the end of that prefix. It is longer than one extent only if that takes no longer.
+    pub fn list_dirty_blocks(
         &self,
         object: ObjectId,
-        (from, to): (u64, u64),
-        ranges: &mut Vec<(u64, u64)>,
-    ) {
-        for extent in from / ACTIVITY_LOG_EXTENT..to / ACTIVITY_LOG_EXTENT {
-            let start = extent * ACTIVITY_LOG_EXTENT;
-            if self.overflow_expires > self.stable_epoch || ranges.len() >= BLOCK_MAP_RANGES {
-                return ranges.push((start, to));
-            }
-            let Some(page) = self.pages.get(&(object, extent / EXTENTS_PER_PAGE)) else {
+        (start, limit): Range,
+        blocks: &mut DirtyBlocks,
+    ) -> u64 {
+        if self.overflow_expires.is_some() {
+            blocks.push_uncertain((start, limit));
+            return limit;
+        }
+        let end = start + ACTIVITY_LOG_EXTENT;
+        let (mut unsent, mut uncertain) = (Page::default(), 0u64);
+        for (&LayerKey { level, .. }, pages) in &self.layers {
+            let Some(page) = pages.get(&(object, start / page_bytes(level))) else {
                 continue;
             };
-            let mut mask = page[(extent % EXTENTS_PER_PAGE) as usize].dirty_mask(self.stable_epoch);
-            while mask != 0 {
-                let first = mask.trailing_zeros();
-                let end = first + (mask >> first).trailing_ones();
-                mask &= u64::MAX.unbounded_shl(end);
-                let [from, to] = [first, end].map(|block| start + u64::from(block) * BLOCK_BYTES);
-                match ranges.last_mut() {
-                    Some(last) if last.1 == from => last.1 = to,
-                    _ => ranges.push((from, to)),
+            let block = block_bytes(level);
+            let is_dirty = |offset: u64| is_bit_set(page, offset / block % PAGE_BITS);
+            if level == UNSENT_LEVEL {
+                (unsent.iter_mut().zip(**page)).for_each(|(all, word)| *all |= word);
+            } else if block < ACTIVITY_LOG_EXTENT {
+                let width = block / COMPARE_BLOCK as u64;
+                for offset in (start..end)
+                    .step_by(block as usize)
+                    .filter(|at| is_dirty(*at))
+                {
+                    uncertain |= ((1 << width) - 1) << ((offset - start) / COMPARE_BLOCK as u64);
                 }
+            } else if is_dirty(start) {
+                let end = (start - start % block + block).min(limit);
+                blocks.push_uncertain((start, end));
+                return end;
             }
         }
+        for (first, end) in list_runs(&[uncertain]) {
+            blocks.push_uncertain((
+                start + first * COMPARE_BLOCK as u64,
+                start + end * COMPARE_BLOCK as u64,
+            ));
+            for bit in (first..end).map(|group| group * FANOUT) {
+                unsent[bit as usize / 64] &= !(GROUP_MASK << (bit % 64));
+            }
+        }
+        for run in list_runs(&unsent) {
+            let [from, to] = <[u64; 2]>::from(run).map(|bit| start + bit * COMPARE_FINE as u64);
+            blocks.push_unsent((from, to));
+        }
+        end
+    }
+}
+
+fn is_bit_set(page: &Page, bit: u64) -> bool {
+    page[bit as usize / 64] >> (bit % 64) & 1 != 0
+}
+
+/// Returns the first bit and the exclusive end of each run of set bits.
+fn list_runs(words: &[u64]) -> Vec<Range> {
+    let mut runs: Vec<Range> = Vec::new();
+    for (base, mut word) in (0..).step_by(64).zip(words.iter().copied()) {
+        while word != 0 {
+            let first = word.trailing_zeros();
+            let end = first + (word >> first).trailing_ones();
+            word &= u64::MAX.unbounded_shl(end);
+            let (first, end) = (base + u64::from(first), base + u64::from(end));
+            match runs.last_mut() {
+                Some(last) if last.1 == first => last.1 = end,
+                _ => runs.push((first, end)),
+            }
+        }
+    }
+    runs
+}
+
+/// Sets the bits `from..to` of `object`.
+fn set_bits(pages: &mut Pages, object: ObjectId, (mut from, to): Range) {
+    while from < to {
+        let count = (to - from).min(64 - from % 64);
+        let page = pages.entry((object, from / PAGE_BITS)).or_default();
+        page[(from % PAGE_BITS / 64) as usize] |= u64::MAX >> (64 - count) << (from % 64);
+        from += count;
+    }
+}
+
+// The saved form of the map, which `docs/formats.md` describes.
+
+const MAGIC: &[u8; 8] = b"usblock1";
+/// The size of the largest valid saved map.
+pub const MAX_SAVED_BYTES: usize =
+    MAGIC.len() + size_of::<Uuid>() + BLOCK_MAP_PAGES * size_of::<SavedPage>() + blake3::OUT_LEN;
+
+#[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct SavedPage {
+    object: U64,
+    level: U64,
+    number: U64,
+    words: [U64; PAGE_WORDS],
+}
+
+impl BlockMap {
+    /// Encodes the map as the companion of the activity log with the ID `log`. Returns `None` if the map
+    /// narrows nothing.
+    pub fn encode(&self, log: Uuid) -> Option<Vec<u8>> {
+        if self.overflow_expires.is_some() {
+            return None;
+        }
+        let mut bytes = [&MAGIC[..], log.as_bytes()].concat();
+        for (key, pages) in &self.layers {
+            for ((object, number), page) in pages {
+                let saved = SavedPage {
+                    object: object.0.into(),
+                    level: u64::from(key.level).into(),
+                    number: (*number).into(),
+                    words: page.map(U64::new),
+                };
+                bytes.extend_from_slice(saved.as_bytes());
+            }
+        }
+        let digest = blake3::hash(&bytes);
+        bytes.extend_from_slice(digest.as_bytes());
+        Some(bytes)
+    }
+
+    /// Decodes a map whose blocks stay dirty until `epoch` is stable. Returns `None` if it is damaged, or
+    /// belongs to another activity log than `log`.
+    pub fn decode(bytes: &[u8], log: Uuid, epoch: Epoch) -> Option<BlockMap> {
+        let (content, digest) = bytes.split_last_chunk()?;
+        let pages = content.strip_prefix(MAGIC)?.strip_prefix(log.as_bytes())?;
+        if blake3::hash(content).as_bytes() != digest {
+            return None;
+        }
+        let mut map = BlockMap::default();
+        for saved in <[SavedPage]>::ref_from_bytes(pages).ok()? {
+            let key = LayerKey {
+                expires: epoch,
+                level: u32::try_from(saved.level.get())
+                    .ok()
+                    .filter(|level| *level <= MAX_LEVEL)?,
+            };
+            let place = (ObjectId(saved.object.get()), saved.number.get());
+            let page = map.layers.entry(key).or_default().entry(place).or_default();
+            for (word, saved) in page.iter_mut().zip(saved.words) {
+                *word |= saved.get();
+            }
+        }
+        Some(map)
     }
 }

@@ -235,8 +235,9 @@ impl RegionKey {
     }
 }
 
-/// Like [`region_keys_for_byte_range`], but covers a long range with spans of extents.
-pub fn span_keys_for_byte_range(
+/// Returns the regions that cover `len` bytes at `offset`: the affected extents, spans of extents if the
+/// range is long, or the entire content if it is huge.
+pub fn region_keys_for_byte_range(
     object: ObjectId,
     offset: u64,
     len: u64,
@@ -244,36 +245,18 @@ pub fn span_keys_for_byte_range(
     let size = limits::ACTIVITY_LOG_EXTENT;
     let (first, end) = (offset / size, offset.saturating_add(len).div_ceil(size));
     let (level, step) = [
-        Level::Extent,
-        Level::Span,
-        Level::LargeSpan,
-        Level::HugeSpan,
+        (Level::Extent, limits::ACTIVITY_LOG_REGIONS_PER_MARK),
+        (Level::Span, limits::ACTIVITY_LOG_REGIONS_PER_MARK),
+        (Level::LargeSpan, limits::ACTIVITY_LOG_REGIONS_PER_MARK),
+        (Level::HugeSpan, limits::ACTIVITY_LOG_SPANS_PER_MARK),
     ]
     .into_iter()
-    .filter_map(|level| Some((level, level.extents_per_region()?)))
-    .find(|(_, step)| end - first <= step * limits::ACTIVITY_LOG_SPANS_PER_MARK)
+    .find_map(|(level, max_regions)| {
+        let step = level.extents_per_region()?;
+        (end - first <= step * max_regions).then_some((level, step))
+    })
     .unwrap_or((Level::Object, u64::MAX));
     (first / step..end.div_ceil(step))
+        .filter(move |_| len > 0)
         .map(move |index| RegionKey::for_extent(object, index * step).at_level(level))
-}
-
-/// Returns the regions that cover `len` bytes at `offset`: the affected extents, or the entire
-/// content if there are too many.
-pub fn region_keys_for_byte_range(
-    object: ObjectId,
-    offset: u64,
-    len: u64,
-) -> impl Iterator<Item = RegionKey> {
-    let size = limits::ACTIVITY_LOG_EXTENT;
-    let first = offset / size;
-    let last = offset.saturating_add(len.saturating_sub(1)) / size;
-    let count = if len == 0 { 0 } else { last - first + 1 };
-    let fully_dirty = count > limits::ACTIVITY_LOG_EXTENTS_PER_MARK;
-    (0..if fully_dirty { 1 } else { count }).map(move |i| {
-        if fully_dirty {
-            RegionKey::for_object(Aspect::Content, object)
-        } else {
-            RegionKey::for_extent(object, first + i)
-        }
-    })
 }

@@ -14,7 +14,9 @@
 //! stable watermark (flushed on both disks). The exception is in `resync_epoch`: what a completed
 //! resync has flushed on the secondary may also be cleared after that session has ended.
 //!
-//! `key`, `set` and `record` are pure. `open_ops` and `active` hold shared state without I/O.
+//! The dirty bitmap (`block_map`) narrows the regions to blocks. It is saved only at a clean shutdown.
+//!
+//! `key`, `set`, `block_map` and `record` are pure. `open_ops` and `active` hold shared state without I/O.
 //! `ring` manages the file. This module combines them and implements group commit.
 
 mod active;
@@ -29,6 +31,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 
+pub use block_map::DirtyBlocks;
 pub use key::{Aspect, Level, RegionKey};
 pub use position::{LogPosition, LogPositions, PeerPosition};
 pub use record::LogLoadError;
@@ -44,13 +47,17 @@ use open_ops::OpenOps;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use record::MAX_CHANGES;
 use ring::{RingLog, WriteKind};
+use rustix::fs::{AtFlags, Mode, OFlags};
 use set::{Epoch, MarkedRegion, SlotChange, SlotTable, Ticket};
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, Read};
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::OnceLock;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+
+/// The file in which a clean shutdown saves the dirty bitmap.
+const BLOCK_MAP_FILE: &str = "dirty-blocks";
 
 /// The size limits of an activity log.
 #[derive(Clone, Copy, Debug)]
@@ -93,6 +100,8 @@ pub struct Recovered {
     /// The opaque replica metadata stored with [`ActivityLog::set_superblock_note`]. Empty if the
     /// log could not be recovered.
     pub note: Vec<u8>,
+    /// The ID of the log, or nil if it could not be recovered.
+    log_id: uuid::Uuid,
 }
 
 /// Metrics collected since the activity log was opened.
@@ -152,8 +161,8 @@ struct Core {
 pub struct ActivityLog {
     open_ops: OpenOps,
     index: ActiveIndex,
-    /// Present only for a volume. This is a leaf lock.
-    block_map: OnceLock<Mutex<BlockMap>>,
+    /// This is a leaf lock.
+    block_map: Mutex<BlockMap>,
     core: Mutex<Core>,
     flushed: Condvar,
     log: Mutex<RingLog>,
@@ -195,6 +204,7 @@ impl ActivityLog {
         self.flushes.fetch_add(1, SeqCst);
         self.index.clear();
         core.set.reset();
+        *self.block_map.lock() = BlockMap::default();
         core.written = core.set.last_ticket();
         (core.high_water, core.high_water_written) = (high_water, high_water);
         self.published_high_water.store(high_water.0, SeqCst);
@@ -223,7 +233,17 @@ impl ActivityLog {
     /// Opens the log in `dir` and returns the state left by the previous run. A missing or damaged
     /// log is recreated with everything dirty.
     pub fn open(dir: impl AsFd, limits: Limits) -> io::Result<(ActivityLog, Recovered)> {
-        ActivityLog::open_in(&ring::DiskDirectory(dir), limits)
+        let (activity_log, recovered) = ActivityLog::open_in(&ring::DiskDirectory(&dir), limits)?;
+        // The log on disk now has a new ID, which has durably invalidated the saved bitmap.
+        let epoch = activity_log.open_ops.current_epoch();
+        if recovered.clean
+            && let Ok(saved) = read_block_map_file(&dir)
+            && let Some(map) = BlockMap::decode(&saved, recovered.log_id, epoch)
+        {
+            *activity_log.block_map.lock() = map;
+        }
+        let _ = rustix::fs::unlinkat(&dir, BLOCK_MAP_FILE, AtFlags::empty());
+        Ok((activity_log, recovered))
     }
 
     fn open_in(
@@ -270,9 +290,13 @@ impl ActivityLog {
             high_water: dirty.id_high_water,
             high_water_written: dirty.id_high_water,
         };
+        let (open_ops, mut block_map) = (OpenOps::new(), BlockMap::default());
+        for key in keys {
+            block_map.record_region(key, open_ops.current_epoch());
+        }
         let activity_log = ActivityLog {
-            open_ops: OpenOps::new(),
-            block_map: OnceLock::new(),
+            open_ops,
+            block_map: Mutex::new(block_map),
             index,
             core: Mutex::new(core),
             flushed: Condvar::new(),
@@ -297,44 +321,45 @@ impl ActivityLog {
         Ok(self)
     }
 
-    /// Adapts the log to a volume, whose data is one huge file. Call this before the first
-    /// operation.
-    pub fn configure_for_volume(&self) {
-        self.block_map.get_or_init(Mutex::default);
-        let epoch = self.open_ops.current_epoch();
-        for key in self.dirty_regions().keys() {
-            self.update_block_map(|map| map.record_region(key, epoch));
+    /// Appends the parts of `from..to` that may differ to `blocks`. The range consists of whole extents of
+    /// `object` that are dirty in this log.
+    pub fn list_dirty_blocks(
+        &self,
+        object: ObjectId,
+        (from, to): (u64, u64),
+        blocks: &mut DirtyBlocks,
+    ) {
+        if self.open_ops.has_op_with_unknown_disk_effect() {
+            return blocks.push_uncertain((from, to));
+        }
+        let mut start = from;
+        while start < to {
+            start = (self.block_map.lock()).list_dirty_blocks(object, (start, to), blocks);
         }
     }
 
-    fn update_block_map(&self, update: impl FnOnce(&mut BlockMap)) {
-        if let Some(map) = self.block_map.get() {
-            update(&mut map.lock());
+    /// Saves the dirty bitmap in `dir` after [`ActivityLog::close_clean`]. Without it, the next run
+    /// compares the dirty regions in full.
+    pub fn save_block_map(&self, dir: impl AsFd) -> io::Result<()> {
+        let core = self.core.lock();
+        let is_final = core.closed && self.open_ops.is_idle();
+        let has_regions = core.set.used_slot_count() > 0;
+        drop(core);
+        if !is_final || !has_regions || self.open_ops.has_op_with_unknown_disk_effect() {
+            return Ok(());
         }
-    }
-
-    /// Returns the parts of `ranges` that may differ. `ranges` are dirty regions of `object` in
-    /// this log. Only those of a volume are narrowed.
-    pub fn narrow_dirty_ranges(&self, object: ObjectId, ranges: &[(u64, u64)]) -> Vec<(u64, u64)> {
-        let Some(map) = self
-            .block_map
-            .get()
-            .filter(|_| !self.open_ops.has_op_with_unknown_disk_effect())
-        else {
-            return ranges.to_vec();
-        };
-        let mut narrowed = Vec::new();
-        for range in ranges {
-            map.lock()
-                .append_dirty_ranges(object, *range, &mut narrowed);
-        }
-        narrowed
+        let log_id = self.log.lock().id();
+        let saved = self.block_map.lock().encode(log_id);
+        saved.map_or(Ok(()), |saved| {
+            crate::durable::replace_file_at(dir, BLOCK_MAP_FILE, &saved, 0o600)
+        })
     }
 
     /// Records whether this node is a primary with a session. The position advances only then, so
     /// that a restored image cannot catch up with the peer's record by running alone.
     pub fn set_connected(&self, is_connected: bool) {
         self.core.lock().is_connected = is_connected;
+        self.block_map.lock().set_connected(is_connected);
     }
 
     /// Returns the durable position, which covers every mark that an operation has relied on.
@@ -464,7 +489,7 @@ impl ActivityLog {
         let Some(stable_epoch) = core.stable_epoch else {
             return Ok(());
         };
-        self.update_block_map(|map| map.stable_epoch = Some(stable_epoch));
+        self.block_map.lock().expire(stable_epoch);
         let idle = self
             .open_ops
             .current_epoch()
@@ -574,7 +599,7 @@ impl ActivityLog {
         }
         let mut required_ticket = 0;
         for key in keys.filter(|key| !op.is_above_id_high_water_mark(key.object_id_range().0)) {
-            self.update_block_map(|map| map.record_region(key, op.epoch));
+            self.block_map.lock().record_region(key, op.epoch);
             core.set.reset_burst_detection();
             required_ticket = core
                 .set
@@ -708,6 +733,14 @@ impl ActivityLog {
     }
 }
 
+fn read_block_map_file(dir: impl AsFd) -> io::Result<Vec<u8>> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = rustix::fs::openat(dir, BLOCK_MAP_FILE, flags, Mode::empty())?;
+    let mut saved = Vec::new();
+    (std::fs::File::from(file).take(block_map::MAX_SAVED_BYTES as u64)).read_to_end(&mut saved)?;
+    Ok(saved)
+}
+
 impl Recovered {
     fn from_loaded(
         loaded: Result<(record::Superblock, record::RebuiltState), LogLoadError>,
@@ -720,6 +753,7 @@ impl Recovered {
                 id_high_water: state.high_water,
                 position: state.position,
                 note: superblock.note,
+                log_id: superblock.log,
             },
             Err(err) => Recovered {
                 clean: false,
@@ -728,6 +762,7 @@ impl Recovered {
                 id_high_water: ObjectId(0),
                 position: LogPosition::NEW,
                 note: Vec::new(),
+                log_id: uuid::Uuid::nil(),
             },
         }
     }
@@ -749,14 +784,31 @@ pub struct LoggedOp<'a> {
 impl LoggedOp<'_> {
     /// Durably marks `len` bytes of a file's content at `offset` as dirty.
     pub fn mark_extent_dirty(&self, object: ObjectId, offset: u64, len: u64) -> io::Result<()> {
+        self.mark_content_dirty(object, offset, len, |map| {
+            map.record_change(object, offset, len, self.epoch)
+        })
+    }
+
+    /// Like [`LoggedOp::mark_extent_dirty`], for a write to `range`. The regions of the `ahead` bytes after it
+    /// are marked too, for later writes.
+    pub fn mark_write(&self, object: ObjectId, range: Range<u64>, ahead: u64) -> io::Result<()> {
+        let (offset, len) = (range.start, range.end - range.start);
+        self.mark_content_dirty(object, offset, len + ahead, |map| {
+            map.record_write(object, offset, len, self.epoch)
+        })
+    }
+
+    fn mark_content_dirty(
+        &self,
+        object: ObjectId,
+        offset: u64,
+        len: u64,
+        record_blocks: impl FnOnce(&mut BlockMap),
+    ) -> io::Result<()> {
         if self.is_above_id_high_water_mark(object) {
             return Ok(());
         }
-        if let Some(map) = self.activity_log.block_map.get() {
-            map.lock().record_write(object, offset, len, self.epoch);
-            let keys = key::span_keys_for_byte_range(object, offset, len);
-            return self.activity_log.mark_dirty_durably(keys, self.epoch);
-        }
+        record_blocks(&mut self.activity_log.block_map.lock());
         self.activity_log.mark_dirty_durably(
             key::region_keys_for_byte_range(object, offset, len),
             self.epoch,
@@ -775,10 +827,8 @@ impl LoggedOp<'_> {
 
     /// Durably marks all of `keys` as dirty, sharing one flush.
     pub fn mark_regions_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
-        let record = |key: &RegionKey| {
-            self.activity_log
-                .update_block_map(|map| map.record_region(*key, self.epoch))
-        };
+        let block_map = &self.activity_log.block_map;
+        let record = |key: &RegionKey| block_map.lock().record_region(*key, self.epoch);
         self.activity_log.mark_dirty_durably(
             keys.filter(|key| !self.is_above_id_high_water_mark(key.object_id_range().0))
                 .inspect(record),

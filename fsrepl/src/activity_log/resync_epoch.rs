@@ -52,7 +52,7 @@ impl ActivityLog {
         }
         core.drained.retain(|drained| drained.epoch > epoch);
         core.stable_epoch = core.stable_epoch.max(Some(epoch));
-        self.update_block_map(|map| map.stable_epoch = core.stable_epoch);
+        self.block_map.lock().expire(epoch);
         core.high_water = core.high_water.max(highest_id);
         core.set
             .clear_regions_flushed_on_both_nodes(epoch, epoch, &mut &self.index);

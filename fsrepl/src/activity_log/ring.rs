@@ -329,6 +329,11 @@ impl RingLog {
         blocks
     }
 
+    /// Returns the ID of the log. Every run writes a log with a new one.
+    pub fn id(&self) -> uuid::Uuid {
+        self.superblock.log
+    }
+
     /// Replaces the log file with another [`Disk`].
     #[cfg(test)]
     pub fn set_disk(&mut self, disk: Box<dyn Disk>) {

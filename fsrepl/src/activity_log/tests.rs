@@ -9,13 +9,13 @@ use super::*;
 use proptest::prelude::*;
 use std::sync::Arc;
 
+mod block_map;
 mod crash;
 mod disk;
 mod file;
 mod lifecycle;
 mod resync_epoch;
 mod sharing;
-mod volume;
 
 /// The writes sent to the device, in order, so that a test can simulate a power failure at any
 /// point.

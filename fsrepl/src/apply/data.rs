@@ -58,7 +58,7 @@ impl ReplicatedDir {
             pattern.plan_write(range.clone(), is_image)
         };
         drop(pattern);
-        let length = plan.count_marked_bytes(range.end - range.start);
+        let length = range.end - range.start + plan.mark_ahead;
         let is_unmarked = |log: &Arc<ActivityLog>| !log.is_extent_active(id, range.start, length);
         let may_block =
             plan.starts_writeback || self.activity_log.as_ref().is_some_and(is_unmarked);
@@ -74,8 +74,7 @@ impl ReplicatedDir {
             && let Ok(file) = self.objects.get_or_open(id)
             && file.writable_fd().is_ok()
         {
-            let length = plan.count_marked_bytes(range.end - range.start);
-            let _ = log.begin_op().mark_extent_dirty(id, range.start, length);
+            let _ = log.begin_op().mark_write(id, range, plan.mark_ahead);
         }
     }
 
@@ -235,11 +234,8 @@ impl ReplicatedDir {
         }
         let had_set_id = caller.is_some_and(|caller| caller.uid != 0) && file.has_set_id_bits();
         let data = &data[..self.peer_limits.limit_write(offset, data.len())?];
-        tracked.mark_extent_dirty(
-            id,
-            offset,
-            options.plan.count_marked_bytes(data.len() as u64),
-        )?;
+        let range = offset..offset + data.len() as u64;
+        tracked.mark_write(id, range, options.plan.mark_ahead)?;
         let write = || {
             self.objects.retry_on_no_space(|| {
                 rustix::io::retry_on_intr(|| rustix::io::pwrite(fd, data, offset))
@@ -444,7 +440,7 @@ impl ReplicatedDir {
                 offset = data_start;
                 continue;
             }
-            let data_end = sys::find_next_hole(&*file, offset)?.min(end);
+            let data_end = sys::find_data_end(&*file, offset, end)?;
             let length = (data_end - offset).min(FUSE_MAX_WRITE as u64);
             if length == 0 || length > budget {
                 return Ok(false);

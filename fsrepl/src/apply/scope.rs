@@ -226,6 +226,8 @@ impl ResyncState {
 pub struct Cursors {
     any: AtomicBool,
     files: Mutex<FxHashMap<u64, FileCursor>>,
+    /// The files about which everything that the resync has learned is obsolete.
+    restarts: Mutex<FxHashSet<ObjectId>>,
 }
 
 /// The resync's position in one file.
@@ -250,8 +252,25 @@ impl Cursors {
         self.any.store(!files.is_empty(), SeqCst);
     }
 
-    /// Removes all cursors.
+    /// Removes the cursor of a file, and invalidates any transfer of it that has begun.
+    pub fn request_restart(&self, id: ObjectId) {
+        self.set(id, None);
+        self.restarts.lock().insert(id);
+    }
+
+    /// Returns true if [`Cursors::request_restart`] has been called since the file's transfer began.
+    pub fn is_restart_requested(&self, id: ObjectId) -> bool {
+        self.restarts.lock().contains(&id)
+    }
+
+    /// Records that a transfer of the file begins, and returns true if it is a requested restart.
+    pub fn take_restart_request(&self, id: ObjectId) -> bool {
+        self.restarts.lock().remove(&id)
+    }
+
+    /// Removes all cursors and requests.
     pub fn clear(&self) {
+        self.restarts.lock().clear();
         let mut files = self.files.lock();
         files.clear();
         self.any.store(false, SeqCst);

@@ -234,7 +234,7 @@ impl ReplicatedDir {
         is_new: bool,
     ) -> Option<Op<'static>> {
         if is_new {
-            self.mark_fully_dirty(id, epoch);
+            self.restart_file_resync(id, epoch);
         }
         let name = OsStr::from_bytes(&destination.name);
         self.build_resync_link_op(

@@ -15,6 +15,7 @@ use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::ffi::OsStr;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The credentials of the thread that issued a request.
@@ -126,6 +127,11 @@ impl TrackedOp<'_> {
     pub(super) fn mark_extent_dirty(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
         self.objects.check_ctime_by_id(id)?;
         self.mark_dirty_with(|op| op.mark_extent_dirty(id, offset, length))
+    }
+
+    pub(super) fn mark_write(&self, id: ObjectId, range: Range<u64>, ahead: u64) -> Sys<()> {
+        self.objects.check_ctime_by_id(id)?;
+        self.mark_dirty_with(|op| op.mark_write(id, range, ahead))
     }
 
     pub(super) fn mark_entries_dirty(&self, directory: ObjectId) -> Sys<()> {
@@ -285,20 +291,15 @@ impl ReplicatedDir {
                 .unwrap_or(false)
     }
 
-    /// Marks an object that the secondary of session `epoch` lacks as fully dirty, regardless of
-    /// the resync plan, and queues it for the resync.
-    pub(super) fn mark_fully_dirty(&self, id: ObjectId, epoch: u32) {
-        self.resync_state
-            .with_scope(epoch, |scope| scope.mark_fully_dirty(id));
-        self.resync_queue.lock().push(id);
-    }
-
-    /// Restarts the resync of a file from the beginning, because a change has shifted its data and
-    /// invalidated the partial progress.
+    /// Makes the resync of session `epoch` transfer an object from the beginning, regardless of its plan
+    /// and of what it has sent or compared. The caller holds the object's lock.
     pub(super) fn restart_file_resync(&self, id: ObjectId, epoch: u32) {
         self.resync_state
             .with_scope(epoch, |scope| scope.mark_fully_dirty(id));
-        self.cursors.set(id, None);
+        self.objects
+            .table
+            .update(id, |entry| entry.content_epoch = 0);
+        self.cursors.request_restart(id);
         self.resync_queue.lock().push(id);
     }
 

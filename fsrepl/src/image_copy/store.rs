@@ -160,11 +160,11 @@ impl BlockStore {
         self.mark_saved(unsaved)
     }
 
-    /// Saves the unsaved parts of a range of `image`. A block is durable before its bit is set.
-    pub fn save_durably(&self, image: BorrowedFd<'_>, range: Range) -> Sys<()> {
+    /// Saves `unsaved` ranges of `image`, which are disjoint. A block is durable before its bit is set.
+    pub fn save_durably(&self, image: BorrowedFd<'_>, unsaved: &[Range]) -> Sys<()> {
         inject_disk_fault_at("image-save")?;
         let mut has_data = false;
-        for (from, to) in self.find_unsaved(range)? {
+        for &(from, to) in unsaved {
             // A failed attempt may have left data that is cached but will never reach the disk.
             if sys::find_next_data(&self.data, from)?.is_some_and(|data| data < to) {
                 let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
@@ -177,11 +177,17 @@ impl BlockStore {
             fdatasync(&self.data)?;
         }
         inject_disk_fault_at("image-mark")?;
-        let (old_map, first) = self.read_map(range)?;
-        let marked = self.mark_saved(range).and_then(|()| fdatasync(&self.map));
+        let old_maps: Vec<_> = (unsaved.iter())
+            .map(|range| self.read_map(*range))
+            .collect::<Sys<_>>()?;
+        let marked = (unsaved.iter())
+            .try_for_each(|range| self.mark_saved(*range))
+            .and_then(|()| fdatasync(&self.map));
         if marked.is_err() {
             // The next attempt must not rely on bits that are only in the page cache.
-            let _ = self.map.write_all_at(&old_map, first);
+            for (old_map, first) in old_maps {
+                let _ = self.map.write_all_at(&old_map, first);
+            }
         }
         marked
     }

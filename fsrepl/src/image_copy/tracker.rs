@@ -84,8 +84,6 @@ pub struct Tracker {
     changed: BlockStore,
     /// The locked base store, or `None` if the copy is no longer exact.
     base: Option<BlockStore>,
-    /// The latest run of consecutive changes.
-    run: Range,
     /// `None` for a volume.
     file: Option<LiveFile>,
 }
@@ -143,7 +141,6 @@ impl Tracker {
             protected,
             changed,
             base: None,
-            run: (0, 0),
             file: None,
         })
     }
@@ -221,12 +218,12 @@ impl Tracker {
         self.base.is_some() || !self.protected.is_empty()
     }
 
-    /// Fails with `ENOSPC` if `used` bytes and a range would occupy more space than they leave free.
-    fn check_space(&self, used: u64, (from, to): Range) -> Sys<()> {
+    /// Fails with `ENOSPC` if `used` and `added` bytes would occupy more space than they leave free.
+    fn check_space(&self, used: u64, added: u64) -> Sys<()> {
         let free = measure_free_bytes(&self.copy_dir)
             .unwrap_or(0)
-            .saturating_sub(to - from);
-        let fits = (used + (to - from)).max(IMAGE_COPY_MIN_FREE) <= free;
+            .saturating_sub(added);
+        let fits = (used + added).max(IMAGE_COPY_MIN_FREE) <= free;
         fits.then_some(()).ok_or(Errno::NOSPC)
     }
 
@@ -235,7 +232,7 @@ impl Tracker {
         let mut base_allowance = IMAGE_COPY_BASE_PER_CHANGE;
         let mut save_range = |range| {
             for chunk in split_range(align_range(range, size), CONFLICT_COPY_CHUNK) {
-                self.save_protected(image, chunk, change)?;
+                self.save_protected(image, &[chunk])?;
                 if let Err(err) = self.save_base(image, chunk, &mut base_allowance) {
                     self.drop_base(&err.to_string());
                 }
@@ -252,34 +249,36 @@ impl Tracker {
         }
     }
 
-    fn save_protected(
-        &mut self,
-        image: BorrowedFd<'_>,
-        (from, to): Range,
-        change: ImageChange<'_>,
-    ) -> Sys<()> {
-        self.run = (if from == self.run.1 { self.run.0 } else { from }, to);
-        // Save ahead of sequential writes, which would otherwise need two flushes each.
-        let ahead = match change {
-            ImageChange::Write { .. } => (from - self.run.0).min(CONFLICT_COPY_CHUNK as u64),
-            ImageChange::Erase(_) => 0,
-        };
-        let first = self.protected.partition_point(|range| range.1 <= from);
-        for &(start, end) in self.protected[first..]
-            .iter()
-            .take_while(|range| range.0 < to)
-        {
-            let start = start.max(from);
-            if !self.changed.find_unsaved((start, end.min(to)))?.is_empty() {
-                let range = (start, end.min(to.saturating_add(ahead)));
-                let before = self.changed.measure_bytes()?;
-                let total = self.file.as_ref().map(|file| &file.usage.changed_bytes);
-                self.check_space(total.map_or(before, |total| total.load(SeqCst)), range)?;
-                self.changed.save_durably(image, range)?;
-                if let Some(total) = total {
-                    total.fetch_add(self.changed.measure_bytes()?.saturating_sub(before), SeqCst);
-                }
+    /// Durably saves the protected blocks in `ranges`, which are aligned to blocks.
+    fn save_protected(&self, image: BorrowedFd<'_>, ranges: &[Range]) -> Sys<()> {
+        let mut unsaved: Vec<Range> = Vec::new();
+        for &(from, to) in ranges {
+            let first = self.protected.partition_point(|range| range.1 <= from);
+            for &(start, end) in self.protected[first..]
+                .iter()
+                .take_while(|range| range.0 < to)
+            {
+                unsaved.extend(self.changed.find_unsaved((start.max(from), end.min(to)))?);
             }
+        }
+        if unsaved.is_empty() {
+            return Ok(());
+        }
+        unsaved.sort_unstable();
+        unsaved.dedup_by(|next, previous| {
+            let touches = next.0 <= previous.1;
+            if touches {
+                previous.1 = previous.1.max(next.1);
+            }
+            touches
+        });
+        let before = self.changed.measure_bytes()?;
+        let total = self.file.as_ref().map(|file| &file.usage.changed_bytes);
+        let added = unsaved.iter().map(|(from, to)| to - from).sum();
+        self.check_space(total.map_or(before, |total| total.load(SeqCst)), added)?;
+        self.changed.save_durably(image, &unsaved)?;
+        if let Some(total) = total {
+            total.fetch_add(self.changed.measure_bytes()?.saturating_sub(before), SeqCst);
         }
         Ok(())
     }
@@ -298,7 +297,7 @@ impl Tracker {
                 *allowance = allowance
                     .checked_sub(unsaved.1 - unsaved.0)
                     .ok_or(BaseError::LargeDiscard)?;
-                self.check_space(base.measure_bytes()?, unsaved)?;
+                self.check_space(base.measure_bytes()?, unsaved.1 - unsaved.0)?;
                 self.count_base_blocks(base.is_empty()?, unsaved)?;
                 base.save(image, unsaved)?;
             }
@@ -438,6 +437,12 @@ impl SpaceDemand {
     }
 }
 
+/// Returns true if `image` already holds `data` at `offset`. A resync sends some data without comparing it.
+fn is_unchanged_by_write(image: BorrowedFd<'_>, offset: u64, data: &[u8]) -> bool {
+    read_range(image, (offset, offset.saturating_add(data.len() as u64)))
+        .is_ok_and(|old| old == data)
+}
+
 /// Extends a range to whole blocks within `size`, which is a multiple of the block size.
 fn align_range((from, to): Range, size: u64) -> Range {
     (
@@ -561,9 +566,7 @@ impl ImageTrackers {
             self.with_tracker(id, |tracker| Ok((tracker.size, tracker.protected.clone())))?;
         let save_range = |range| {
             split_range(align_range(range, size), CONFLICT_COPY_CHUNK).try_for_each(|chunk| {
-                self.with_tracker(id, |tracker| {
-                    tracker.save_protected(image, chunk, ImageChange::Erase(chunk))
-                })
+                self.with_tracker(id, |tracker| tracker.save_protected(image, &[chunk]))
             })
         };
         if protected == [(0, size)] {
@@ -589,6 +592,32 @@ impl ImageTrackers {
         })
     }
 
+    /// Returns true if a conflict copy saves blocks of `subject`.
+    pub fn is_tracked(&self, subject: Subject) -> bool {
+        self.trackers.lock().contains_key(&subject)
+    }
+
+    /// Saves the protected blocks that `writes` will overwrite, so that they share their flushes. Each
+    /// write is an offset and the new data, and must still be passed to [`ImageTrackers::save`].
+    pub fn save_in_advance(
+        &self,
+        subject: Subject,
+        image: BorrowedFd<'_>,
+        writes: &[(u64, &[u8])],
+    ) -> Sys<()> {
+        self.update(subject, |trackers| {
+            for tracker in trackers.iter().filter(|it| !it.protected.is_empty()) {
+                let ranges: Vec<Range> = (writes.iter())
+                    .filter(|(offset, data)| !is_unchanged_by_write(image, *offset, data))
+                    .map(|(offset, data)| (*offset, offset.saturating_add(data.len() as u64)))
+                    .map(|range| align_range(range, tracker.size))
+                    .collect();
+                tracker.save_protected(image, &ranges)?;
+            }
+            Ok(())
+        })
+    }
+
     /// Saves the blocks that `change` overwrites.
     ///
     /// # Errors
@@ -605,11 +634,9 @@ impl ImageTrackers {
                 .try_for_each(|tracker| tracker.save(image, change))
         };
         let result = self.update(subject, |trackers| {
-            // A resync sends some data without comparing it first.
             if let ImageChange::Write { offset, data } = change
                 && trackers.iter().any(|tracker| !tracker.protected.is_empty())
-                && read_range(image, (offset, offset.saturating_add(data.len() as u64)))
-                    .is_ok_and(|old| old == data)
+                && is_unchanged_by_write(image, offset, data)
             {
                 return Ok(());
             }

@@ -50,6 +50,10 @@ impl RequestActivity {
         PendingRequest(count)
     }
 
+    pub fn has_pending_request(&self) -> bool {
+        self.pending.iter().any(|count| count.load(SeqCst) > 0)
+    }
+
     /// Returns a lower bound for the age of the oldest pending request. It falls short by at most
     /// the interval between two calls.
     pub fn measure_oldest_request(&self, now: Instant) -> Duration {

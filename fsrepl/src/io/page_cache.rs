@@ -2,8 +2,8 @@
 //!
 //! Only [`read`] reports an error of the disk. The other calls are hints.
 
-use crate::limits::{PAGE_BYTES, PREFETCH_STEP};
-use crate::sys::Sys;
+use crate::limits::{PAGE_BYTES, PREFETCH_STEP, PREFETCH_WINDOW};
+use crate::sys::{self, Sys};
 use rustix::fd::AsFd;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
@@ -13,10 +13,30 @@ use std::ops::Range;
 
 /// Starts reading exactly the uncached pages of `range`, and does not wait for them.
 pub(crate) fn prefetch(file: impl AsFd, range: Range<u64>) {
+    // The first call of each window reads as much of it as the device accepts in one request. The others
+    // cover what the kernel has ignored.
     for offset in range.clone().step_by(PREFETCH_STEP) {
-        let length = (range.end - offset).min(PREFETCH_STEP as u64);
+        let rest_of_window = PREFETCH_WINDOW - (offset - range.start) % PREFETCH_WINDOW;
+        let length = (range.end - offset).min(rest_of_window);
         let _ = fadvise(&file, offset, NonZeroU64::new(length), Advice::WillNeed);
     }
+}
+
+/// Like [`prefetch`], but skips holes. The cached pages of an unwritten extent would count as data.
+pub(crate) fn prefetch_data(file: impl AsFd, range: Range<u64>) {
+    let _ = sys::for_each_data_range(&file, (range.start, range.end), |(from, to)| {
+        prefetch(&file, from..to);
+        Ok(())
+    });
+}
+
+/// Waits for the reads that [`prefetch_data`] has started.
+pub(crate) fn wait_for_data(file: impl AsFd, range: Range<u64>) {
+    let _ = sys::for_each_data_range(&file, (range.start, range.end), |(from, to)| {
+        (from..to)
+            .step_by(PREFETCH_STEP)
+            .try_for_each(|offset| pread(&file, &mut [0], offset).map(drop))
+    });
 }
 
 /// Drops the clean pages that lie entirely within `range`. Dirty ones are never discarded.

@@ -106,13 +106,6 @@ pub struct WritePlan {
     pub initializes_ahead: bool,
 }
 
-impl WritePlan {
-    /// Returns the number of bytes that a write of `length` bytes marks dirty.
-    pub fn count_marked_bytes(self, length: u64) -> u64 {
-        length + self.mark_ahead
-    }
-}
-
 impl AccessPattern {
     /// Records a read. `was_cached` is false if it had to wait for the disk.
     pub fn plan_after_read(&mut self, range: Range<u64>, was_cached: bool) -> ReadPlan {

@@ -18,6 +18,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
 
+/// The part of an object that an operation will change.
+#[derive(Clone, Copy)]
+pub enum Change<'a> {
+    Attributes,
+    /// A range of a file: start and exclusive end.
+    Content(u64, u64),
+    /// An entry of a directory.
+    Entry(&'a CStr),
+}
+
 /// Preserves the previous state of objects in a snapshot.
 ///
 /// Each method is called before the change. When it returns successfully, the previous state is
@@ -25,6 +35,12 @@ use std::sync::atomic::Ordering::{Acquire, Release};
 pub trait SnapshotWriter: Send + Sync {
     /// Records that the object has just been created, so it has no previous state to save.
     fn record_created(&self, inode: u64);
+    /// Saves the state that a later `change` of `object` will replace, without making it durable. This
+    /// permits no change: the method that precedes the change flushes all staged state at once, or
+    /// reports that it could not be saved.
+    fn stage(&self, object: BorrowedFd<'_>, change: Change<'_>);
+    /// Returns true if a change of the bytes `from..to` of a file would make the snapshot read some.
+    fn needs_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> bool;
     /// Saves the attributes of an object before they change.
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()>;
     /// Saves the link count of an object before it gets another name.
@@ -128,16 +144,44 @@ impl Objects {
         self.with_snapshot(|writer| writer.save_content(file.as_fd(), offset, end))
     }
 
-    fn save_image_blocks(&self, file: BorrowedFd<'_>, change: ImageChange<'_>) -> Sys<()> {
+    /// Returns true if a write to the bytes `from..to` of a file may have to read them first.
+    pub fn may_save_content(&self, file: impl AsFd, from: u64, to: u64) -> bool {
+        let is_tracked = |subject| self.image_trackers.is_tracked(subject);
+        self.list_image_subjects(file.as_fd())
+            .is_ok_and(|subjects| subjects.into_iter().any(is_tracked))
+            || self
+                .snapshot_writer()
+                .is_some_and(|writer| writer.needs_content(file.as_fd(), from, to))
+    }
+
+    /// Returns the names under which conflict copies may track `file`.
+    fn list_image_subjects(&self, file: BorrowedFd<'_>) -> Sys<Vec<Subject>> {
         if !self.image_trackers.is_active() {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        if self.is_image(file)? {
-            self.image_trackers.save(Subject::Volume, file, change)?;
-        }
+        let volume = self.is_image(file)?.then_some(Subject::Volume);
         let inode = fstat(file)?.st_ino;
-        self.image_trackers
-            .save(Subject::File { inode }, file, change)
+        Ok(volume
+            .into_iter()
+            .chain([Subject::File { inode }])
+            .collect())
+    }
+
+    fn save_image_blocks(&self, file: BorrowedFd<'_>, change: ImageChange<'_>) -> Sys<()> {
+        (self.list_image_subjects(file)?.into_iter())
+            .try_for_each(|subject| self.image_trackers.save(subject, file, change))
+    }
+
+    /// Saves the protected blocks that `writes` will overwrite, with one flush for all of them. Each write
+    /// is an offset and the new data.
+    pub fn save_image_blocks_in_advance(
+        &self,
+        file: BorrowedFd<'_>,
+        writes: &[(u64, &[u8])],
+    ) -> Sys<()> {
+        self.check_ctime(file)?;
+        (self.list_image_subjects(file)?.into_iter())
+            .try_for_each(|subject| self.image_trackers.save_in_advance(subject, file, writes))
     }
 
     /// Must be called before a resync deletes the entries of `parked`, except those in `skipped`.

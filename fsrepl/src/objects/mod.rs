@@ -18,7 +18,7 @@ mod times;
 pub mod trees;
 mod unnamed;
 
-pub use copy_before_write::SnapshotWriter;
+pub use copy_before_write::{Change, SnapshotWriter};
 pub use ctime_check::MODIFIED_OUT_OF_BAND;
 pub use entry::{Entry, Kind};
 pub use excluded_names::ExcludedNames;
@@ -33,6 +33,8 @@ use crate::activity_log::{Aspect, DirtySet, RegionKey};
 use crate::id::{ObjectId, Timestamp};
 use crate::image_copy::ImageTrackers;
 use crate::inode_flags;
+use crate::io::page_cache;
+use crate::parallel::map_overlapped;
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
 use rustc_hash::FxHashSet;
@@ -41,6 +43,7 @@ use rustix::fs::{AtFlags, Stat};
 use rustix::io::Errno;
 use std::ffi::CStr;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -345,6 +348,40 @@ impl Objects {
             self.configure_readahead(entry.kind, fd),
             Err(Errno::PERM),
         )))
+    }
+
+    /// Starts reading the data in `ranges`, each of which is an object, a start and an exclusive end. The
+    /// inodes are read concurrently. Errors are left to the reads that follow.
+    pub fn prefetch(&self, ranges: &[(ObjectId, u64, u64)]) {
+        self.visit_ranges(ranges, |file, range| page_cache::prefetch_data(file, range));
+    }
+
+    /// Like [`Objects::prefetch`], and waits for the data.
+    pub fn load(&self, ranges: &[(ObjectId, u64, u64)]) {
+        self.prefetch(ranges);
+        self.visit_ranges(ranges, |file, range| page_cache::wait_for_data(file, range));
+    }
+
+    fn visit_ranges(
+        &self,
+        ranges: &[(ObjectId, u64, u64)],
+        visit: impl Fn(&OpenObject, Range<u64>) + Sync,
+    ) {
+        let by_object: Vec<_> = ranges.chunk_by(|a, b| a.0 == b.0).collect();
+        map_overlapped(&by_object, |ranges| {
+            if let Ok(file) = self.open_for_reading(ranges[0].0)
+                && file.kind == Kind::File
+            {
+                for (_, from, to) in *ranges {
+                    visit(&file, *from..*to);
+                }
+            }
+        });
+    }
+
+    /// Reads the inodes of `ids` concurrently, for a caller that will then open them one after another.
+    pub fn load_inodes(&self, ids: &[ObjectId]) {
+        map_overlapped(ids, |id| drop(self.open_for_metadata(*id)));
     }
 
     /// Returns the attributes that applications must see, including a pending modification time.

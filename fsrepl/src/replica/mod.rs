@@ -5,7 +5,7 @@ pub(crate) mod flush_monitor;
 pub mod in_flight;
 pub mod keepalive;
 pub mod mode;
-mod prefetch;
+pub(crate) mod prefetch;
 pub mod primary;
 pub mod secondary;
 pub mod stall;

@@ -9,7 +9,7 @@
 //! that it has applied, so `after` is never ahead of this node. That is also checked at run time.
 
 use super::flush_monitor::{FlushCounters, FlushMonitor};
-use super::prefetch::prefetch_batch;
+use super::prefetch::{prefetch_batch, save_batch};
 use crate::activity_log::{ActivityLog, Aspect, LogPosition, PeerPosition, RegionKey};
 use crate::apply::Exclude;
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
@@ -18,8 +18,9 @@ use crate::faults::inject_fault_at;
 use crate::id::{InvalidObjectId, ObjectId, Seq, Timestamp};
 use crate::io::Pool;
 use crate::limits::{
-    FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS,
-    RESYNC_WRITEBACK_BYTES, VIEW_CHECK_INTERVAL, VIEW_RELEASE_TIMEOUT,
+    FUSE_MAX_WRITE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, IO_THREADS, POOL_JOBS, PREPARED_FRAMES,
+    RECEIVE_BUFFER, RESYNC_BATCH, RESYNC_WRITEBACK_BYTES, VIEW_CHECK_INTERVAL,
+    VIEW_RELEASE_TIMEOUT,
 };
 use crate::objects::{FlushKind, FlushTarget, Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
@@ -604,6 +605,7 @@ impl Session {
             peer_acked: 0,
             pending_flushes: Vec::new(),
             no_waiter_ops: 0,
+            bytes_since_writeback: 0,
             inline_flush: InlineFlushPolicy::new(self),
         };
         let Err(ended) = applier.run(&mut reader);
@@ -799,10 +801,12 @@ impl Session {
         match barrier {
             Barrier::InSync if self.has_failed() => Err(FlushError::SessionFailed),
             Barrier::InSync => {
-                for purging in std::mem::take(&mut *self.purging.lock()) {
-                    purging.wait_for_removals().map_err(FlushError::Purge)?;
+                let purgers = std::mem::take(&mut *self.purging.lock());
+                if purgers.iter().any(Purger::has_work) {
+                    (purgers.into_iter().try_for_each(Purger::wait_for_removals))
+                        .map_err(FlushError::Purge)?;
+                    self.flush_file_systems()?;
                 }
-                self.flush_file_systems()?;
                 inject_fault_at("done-before-record");
                 self.observer.record_in_sync(high_water)?;
                 inject_fault_at("done-recorded");
@@ -866,6 +870,8 @@ struct Applier<'a> {
     pending_flushes: Vec<Flush>,
     /// The number of operations in the current batch for which no request waits.
     no_waiter_ops: Seq,
+    /// The bytes that the resync has written since it last started writeback.
+    bytes_since_writeback: u64,
     inline_flush: InlineFlushPolicy,
 }
 
@@ -926,9 +932,19 @@ impl Applier<'_> {
                 .push(target.pending.clone());
             self.targets.push(Some(target));
         }
+        // The operations that arrive during one flush of the snapshot share the next one.
+        reader.set_buffer_size(RESYNC_BATCH);
+        while self.is_resyncing() {
+            self.receive_and_apply_batch(reader)?;
+        }
+        reader.set_buffer_size(RECEIVE_BUFFER);
         loop {
             self.receive_and_apply_batch(reader)?;
         }
+    }
+
+    fn is_resyncing(&self) -> bool {
+        self.targets.iter().any(Option::is_some)
     }
 
     /// Receives once, applies all complete frames, and sends at most one cumulative
@@ -938,19 +954,25 @@ impl Applier<'_> {
         reader: &mut FrameReader<transport::Receiver>,
     ) -> Result<(), SessionEnd> {
         reader.fill_buffer()?;
+        while self.is_resyncing()
+            && self.session.link.has_unread_bytes()
+            && reader.fill_buffer()? > 0
+        {}
         self.session.record_receive_time();
         let before = self.session.applied.load(SeqCst);
         self.no_waiter_ops = 0;
         let mut got_ping = false;
         let frames = reader.frames().collect::<Result<Vec<_>, _>>()?;
-        if frames.len() > 1 && self.session.has_been_in_sync() {
-            self.prefetch(&frames);
-        }
         let mut is_between_operations = self.session.is_between_operations.lock();
         *is_between_operations = false;
-        for frame in &frames {
-            got_ping |= frame.header.kind == kind::PING;
-            self.process_frame(frame)?;
+        for frames in frames.chunks(PREPARED_FRAMES) {
+            if frames.len() > 1 {
+                self.prepare_frames(frames);
+            }
+            for frame in frames {
+                got_ping |= frame.header.kind == kind::PING;
+                self.process_frame(frame)?;
+            }
         }
         *is_between_operations = self.open.is_none();
         drop(is_between_operations);
@@ -994,33 +1016,18 @@ impl Applier<'_> {
         Ok(())
     }
 
-    /// Starts the reads that applying `frames` will need. They have not been validated yet.
-    fn prefetch(&self, frames: &[Frame<'_>]) {
-        let describe_access = |frame: &Frame<'_>| {
-            let (header, length) = (frame.header, frame.payload.len());
-            let (id, offset) =
-                validate_object_and_offset(header.object.get(), header.offset.get(), length)
-                    .ok()?;
-            let is_write = header.kind == kind::WRITE;
-            Some((
-                id,
-                if is_write {
-                    offset..offset + length as u64
-                } else {
-                    0..0
-                },
-            ))
-        };
+    /// Reads and saves the old data that applying `frames` will need.
+    fn prepare_frames(&self, frames: &[Frame<'_>]) {
         for (index, directory) in self.session.directories.iter().enumerate() {
-            let accesses = frames
-                .iter()
+            let ops: Vec<_> = (frames.iter())
                 .filter(|frame| usize::from(frame.header.directory.get()) == index)
-                .filter_map(describe_access);
-            prefetch_batch(
-                &directory.objects,
-                &self.flushes.directories[index],
-                accesses,
-            );
+                .filter_map(|frame| decode_frame(frame).ok())
+                .collect();
+            prefetch_batch(&directory.objects, &ops);
+            let skips_ops = |target: &ResyncTarget| target.check_deferred_no_space_error().is_err();
+            if !self.session.has_been_in_sync() && !self.targets[index].iter().any(skips_ops) {
+                save_batch(&directory.objects, &ops);
+            }
         }
     }
 
@@ -1067,26 +1074,9 @@ impl Applier<'_> {
         let applied = self.session.applied.load(SeqCst);
         validate_sequence_number((seq, header.after.get()), applied, self.open, self.first)?;
         self.first = false;
-        let (object, offset) = validate_object_and_offset(
-            header.object.get(),
-            header.offset.get(),
-            frame.payload.len(),
-        )?;
-        let op = Incoming {
-            kind: header.kind,
-            flags: header.flags,
-            object,
-            offset,
-            mtime: Timestamp {
-                sec: header.mtime_sec.get(),
-                nsec: header.mtime_nsec.get(),
-            },
-            aux: header.aux.get(),
-            body: frame.body,
-            payload: frame.payload,
-        };
+        let op = decode_frame(frame)?;
         if self.open.is_none() {
-            self.first_offset = offset;
+            self.first_offset = op.offset;
         }
         self.record_log_position(LogPosition(header.aux2.get()))?;
         let scope = self.apply_frame(&op).inspect_err(|ended| {
@@ -1178,9 +1168,11 @@ impl Applier<'_> {
         };
         let end = op.offset + op.payload.len() as u64;
         // A write that belongs to a resync is recognised by having no modification time.
-        let streamed = op.kind == kind::WRITE
-            && op.mtime == Timestamp::default()
-            && op.offset / RESYNC_WRITEBACK_BYTES < end / RESYNC_WRITEBACK_BYTES;
+        if op.kind == kind::WRITE && op.mtime == Timestamp::default() {
+            self.bytes_since_writeback += op.payload.len() as u64;
+        }
+        let streamed = self.bytes_since_writeback >= RESYNC_WRITEBACK_BYTES;
+        self.bytes_since_writeback %= RESYNC_WRITEBACK_BYTES;
         let is_requested =
             op.kind == kind::WRITE && op.flags & (op::WRITEBACK | op::MORE) == op::WRITEBACK;
         if (streamed || is_requested)
@@ -1219,6 +1211,26 @@ impl Applier<'_> {
         }
         Ok(FlushScope::All(barrier, high_water))
     }
+}
+
+/// Returns the operation that `frame` carries.
+fn decode_frame<'a>(frame: &Frame<'a>) -> Result<Incoming<'a>, ProtocolError> {
+    let (header, length) = (frame.header, frame.payload.len());
+    let (object, offset) =
+        validate_object_and_offset(header.object.get(), header.offset.get(), length)?;
+    Ok(Incoming {
+        kind: header.kind,
+        flags: header.flags,
+        object,
+        offset,
+        mtime: Timestamp {
+            sec: header.mtime_sec.get(),
+            nsec: header.mtime_nsec.get(),
+        },
+        aux: header.aux.get(),
+        body: frame.body,
+        payload: frame.payload,
+    })
 }
 
 /// Validates the object ID and offset of a frame, so that later arithmetic on them cannot overflow.

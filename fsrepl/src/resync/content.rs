@@ -1,22 +1,22 @@
 //! The content phase of a resync. Objects are processed one after another, each chunk under the
 //! object's lock. Blocks whose digests match on the secondary are not sent. One query to the
 //! secondary covers a batch of many objects, called a round. The digests for the next rounds are
-//! requested while the current one is sent.
+//! requested, and their data is prefetched, while the current one is sent.
 
 use super::digest::{self, Digest};
 use super::file::{BlockComparison, FileState, FileSync, NextAction, Part, Range};
 use super::progress::ResyncActivity;
-use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck};
+use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck, narrow_region};
 use crate::apply::read_xattrs;
 use crate::id::{ObjectId, Timestamp};
 use crate::inode_flags;
 use crate::limits::{
     COMPARE_BLOCK, COMPARE_FINE, FRAME_BODY, RESYNC_CHUNK, RESYNC_PIPELINE_DEPTH,
-    RESYNC_QUERY_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
+    RESYNC_QUERY_BYTES, RESYNC_REQUEST_BYTES, RESYNC_ROUND, RESYNC_ROUND_BYTES,
 };
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
-use crate::sys::{self, find_next_data, find_next_hole, read_fully};
+use crate::sys::{find_data_end, find_next_data, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, Stat};
 use std::collections::VecDeque;
@@ -72,6 +72,7 @@ impl ResyncSource<'_> {
             if self.is_query_pipeline_empty() {
                 self.queue_objects_moved_into_synced_dirs();
             }
+            self.yield_to_application()?;
         }
         Ok(!self.directories.is_empty())
     }
@@ -94,6 +95,7 @@ impl ResyncSource<'_> {
     ) -> Result<(), ResyncError> {
         let volume = self.volume;
         let _guard = volume.objects.locks.lock_one(id);
+        let remote_stat = remote_stat.filter(|_| !volume.cursors.is_restart_requested(id));
         match self.open_if_dirty(id)? {
             Some((object, stat)) if remote_stat == Some((stat.st_size as u64, mtime(&stat))) => {
                 self.progress.bytes.1.fetch_add(size, Relaxed);
@@ -124,7 +126,9 @@ impl ResyncSource<'_> {
                 let size = if is_file { stat.st_size as u64 } else { 0 };
                 // Abandon the transfer if the whole file became dirty after it began. In that case
                 // the file is already queued for a new transfer.
-                if !is_file || file.fully_dirty == self.scope.is_fully_dirty(id) {
+                let is_current = file.fully_dirty == self.scope.is_fully_dirty(id)
+                    && !cursors.is_restart_requested(id);
+                if !is_file || is_current {
                     match file.next_action(size, cursors.get(id)) {
                         NextAction::Compare(range) => {
                             self.compare_chunk_and_send_differences(id, file, &object, range)?
@@ -318,7 +322,7 @@ impl ResyncSource<'_> {
             if begin == end {
                 break;
             }
-            let hole = find_next_hole(object, begin).map_err(local_error)?.min(end);
+            let hole = find_data_end(object, begin, end).map_err(local_error)?;
             self.send_write(
                 id,
                 begin,
@@ -358,10 +362,8 @@ impl ResyncSource<'_> {
         if data > from && file.remote_may_have_data(from) {
             self.send_hole(id, from, data - from)?;
         }
-        let until = find_next_hole(object, data)
-            .map_err(local_error)?
-            .min(to)
-            .min(data + RESYNC_CHUNK as u64);
+        let limit = to.min(data + RESYNC_CHUNK as u64);
+        let until = find_data_end(object, data, limit).map_err(local_error)?;
         let mut reached = data;
         if data < until {
             let mut buffer = std::mem::take(&mut self.buffer);
@@ -475,6 +477,8 @@ impl ResyncSource<'_> {
             .map(|part| part.id)
             .or(round.stat_checks.first().map(|check| check.id));
         *self.progress.activity.lock() = ResyncActivity::Content(first.unwrap_or_default());
+        // Wait for the disk here, where the application's writes do not wait for an object's lock.
+        self.volume.objects.load(&std::mem::take(&mut round.unread));
         if let Some((query_id, locations)) = round.query.take() {
             match self.await_response(bulk, query_id)? {
                 QueryResult::Digests(response) if response.len() == locations.len() => {
@@ -515,9 +519,9 @@ impl ResyncSource<'_> {
         // A file whose ranges do not all fit ends this query batch (round), because a round holds
         // at most one set of ranges from each file.
         while round.parts.len() + round.stat_checks.len() < RESYNC_ROUND
-            && bytes < RESYNC_ROUND_BYTES
+            && bytes < self.pacer.step_bytes()
         {
-            let max_bytes = RESYNC_ROUND_BYTES - bytes;
+            let max_bytes = self.pacer.step_bytes() - bytes;
             let found = if let Some(id) = self.contents.continued.take() {
                 Some(match self.volume.objects.open_for_reading(id) {
                     Ok(object) => self.take_next_file_ranges(id, &object, max_bytes),
@@ -558,7 +562,7 @@ impl ResyncSource<'_> {
                 self.throttle()?;
                 continue;
             };
-            bytes += part.bytes;
+            bytes += part.bytes.max(RESYNC_REQUEST_BYTES);
             if self.should_request_digests(&part) {
                 for (from, to) in split_into_query_chunks(&part.ranges) {
                     chunks.push((part.id, from, (to - from) as u32));
@@ -571,23 +575,35 @@ impl ResyncSource<'_> {
             }
         }
         let request = if !chunks.is_empty() {
-            QueryRequest::Digests {
+            Some(QueryRequest::Digests {
                 block: COMPARE_BLOCK as u32,
                 ranges: chunks,
-            }
+            })
         } else if !round.stat_checks.is_empty() {
-            QueryRequest::Stats(
-                round
-                    .stat_checks
-                    .iter()
-                    .map(|stat_check| stat_check.id)
-                    .collect(),
-            )
+            let ids = round.stat_checks.iter().map(|check| check.id);
+            Some(QueryRequest::Stats(ids.collect()))
+        } else if round.parts.is_empty() {
+            return Ok(None);
         } else {
-            return Ok((!round.parts.is_empty()).then_some(round));
+            None
         };
-        round.query = Some((self.send_query(bulk, request, self.query_after)?, locations));
+        if let Some(request) = request {
+            round.query = Some((self.send_query(bulk, request, self.query_after)?, locations));
+        }
+        self.prefetch_round(&mut round);
         Ok(Some(round))
+    }
+
+    /// Starts reading the data of `round`, unless that would delay the requests of a busy application.
+    fn prefetch_round(&self, round: &mut Round) {
+        for part in round.parts.iter().filter(|part| part.bytes > 0) {
+            let ranges = part.ranges.iter().map(|(from, to)| (part.id, *from, *to));
+            round.unread.extend(ranges);
+        }
+        if !self.pacer.is_application_busy() {
+            let ranges = std::mem::take(&mut round.unread);
+            self.volume.objects.prefetch(&ranges);
+        }
     }
 
     /// Returns true if digests should be requested for the file ranges in `part`. They are skipped
@@ -601,6 +617,7 @@ impl ResyncSource<'_> {
         let is_small =
             !self.scope.everything && part.is_last && file.dirty_bytes <= COMPARE_FINE as u64;
         !file.is_remote_empty
+            && !part.is_unsent
             && !part.ranges.is_empty()
             && !is_small
             && !self.contents.density.try_skip_comparison(bytes)
@@ -623,6 +640,12 @@ impl ResyncSource<'_> {
             && !volume.is_content_in_sync(id, self.epoch)
             && !self.contents.files.contains_key(&id.0)
         {
+            let guard = volume.objects.locks.lock_one(id);
+            if volume.cursors.take_restart_request(id) {
+                // The operation that requested it may replace the secondary's file.
+                self.query_after = self.stream.last_seq();
+            }
+            drop(guard);
             if volume.objects.table.with_entry(id, |entry| entry.kind) != Some(Kind::File) {
                 return Ok(Some(
                     self.contents
@@ -638,33 +661,29 @@ impl ResyncSource<'_> {
             }
             // The entry in `empty_on_secondary` is consumed here: if the transfer has to restart,
             // the secondary's file is no longer empty.
-            if fully_dirty && self.empty_on_secondary.remove(id) {
-                let file = self.contents.files.entry(id.0).or_insert(FileSync::new(
-                    fully_dirty,
-                    true,
-                    u64::MAX,
-                    vec![(0, u64::MAX)],
-                ));
-                return Ok(Some(file.take_remaining_ranges(id)));
+            let is_remote_empty = fully_dirty && self.empty_on_secondary.remove(id);
+            if is_remote_empty && size <= RESYNC_CHUNK as u64 {
+                // A small file need not be opened yet. Anything that it has grown by is sent too.
+                let mut file = FileSync::new(fully_dirty, true, size, vec![(0, size)]);
+                let part = Part {
+                    bytes: size,
+                    ..file.take_remaining_ranges(id)
+                };
+                self.contents.files.insert(id.0, file);
+                return Ok(Some(part));
             }
             if let Some(object) =
                 Self::none_if_object_removed(id, volume.objects.open_for_reading(id))?
             {
-                let current_size = rustix::fs::fstat(&*object)
+                let size = rustix::fs::fstat(&*object)
                     .map_err(|err| ResyncError::Local(id, err))?
                     .st_size as u64;
-                // The extents are not clipped to the file size, because the file may grow into
-                // them.
-                let file = FileSync::new(
-                    fully_dirty,
-                    false,
-                    current_size,
-                    if fully_dirty {
-                        vec![(0, current_size)]
-                    } else {
-                        self.list_dirty_ranges(id)
-                    },
-                );
+                let file = if fully_dirty {
+                    FileSync::new(fully_dirty, is_remote_empty, size, vec![(0, size)])
+                } else {
+                    // The regions are not clipped to the file size, because the file may grow into them.
+                    FileSync::for_regions(self.scope.dirty_ranges(id))
+                };
                 self.contents.files.insert(id.0, file);
                 return Ok(Some(self.take_next_file_ranges(id, &object, max_bytes)));
             }
@@ -681,14 +700,19 @@ impl ResyncSource<'_> {
 
     fn take_next_file_ranges(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
         let data = |at| {
-            sys::find_next_data(object, at)
+            find_next_data(object, at)
                 .ok()
                 .flatten()
                 .unwrap_or(u64::MAX)
         };
-        let hole = |at| sys::find_next_hole(object, at).unwrap_or(u64::MAX);
+        let hole = |at, limit| find_data_end(object, at, limit).unwrap_or(limit);
+        let size = rustix::fs::fstat(object).map_or(u64::MAX, |stat| stat.st_size as u64);
         let file = self.contents.files.entry(id.0).or_default();
+        file.list_dirty_blocks(size, |region, blocks| {
+            narrow_region(self.volume, id, region, blocks)
+        });
         let part = file.take_next_range_batch(id, max_bytes, data, hole);
+        self.progress.steps.fetch_add(1, Relaxed);
         self.contents.continued = (!part.is_last).then_some(id);
         part
     }

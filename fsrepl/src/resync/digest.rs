@@ -7,7 +7,9 @@ use crate::limits::{
 };
 use crate::objects::{Kind, Objects, mtime};
 use crate::op::{Bytes, Digests};
-use crate::sys::{self, Sys, find_next_data, find_next_hole, read_fully};
+use crate::parallel::map_overlapped;
+use crate::sys::{self, Sys, find_data_end, find_next_data, read_fully};
+use parking_lot::Mutex;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -161,11 +163,10 @@ fn read_in_chunks(
             return Ok(());
         };
         let first = (data - data % block as u64).max(at);
-        let data_end = find_next_hole(file, data)?.min(end);
         // Read whole blocks, at most one chunk at a time.
-        let until = (data_end.next_multiple_of(block as u64))
-            .min(end)
-            .min(first + (COMPARE_BLOCK * 16) as u64);
+        let limit = end.min(first + RESYNC_CHUNK as u64);
+        let data_end = find_data_end(file, data, limit)?;
+        let until = data_end.next_multiple_of(block as u64).min(limit);
         let read_length = (until - first) as usize;
         let needed = read_length.next_multiple_of(DIRECT_ALIGN) + DIRECT_ALIGN;
         if memory.len() < needed {
@@ -188,39 +189,62 @@ fn read_in_chunks(
 /// Returns the secondary's digests of these chunks. A chunk that cannot be read is reported as
 /// unknown, and the primary then sends all of it. With `direct`, the blocks are read from the disk
 /// instead of the page cache.
-pub fn compute_digests(
-    objects: &Objects,
-    direct: bool,
-    block: u32,
-    chunks: &[(ObjectId, u64, u32)],
-) -> Digests {
+pub fn compute_digests(objects: &Objects, direct: bool, block: u32, chunks: &[Chunk]) -> Digests {
     crate::objects::credentials::switch_to_root();
     let block = if block as usize == COMPARE_FINE {
         COMPARE_FINE
     } else {
         COMPARE_BLOCK
     };
-    let mut remaining = 2 * RESYNC_ROUND_BYTES;
-    let mut digest_chunk = |id: ObjectId, offset: u64, length: u32| -> Sys<(u64, Bytes)> {
+    if !direct {
+        objects.prefetch(&list_ranges_to_prefetch(chunks));
+    }
+    let remaining = Mutex::new(2 * RESYNC_ROUND_BYTES);
+    let digest_chunk = |&(id, offset, length): &Chunk| -> Sys<(u64, Bytes)> {
         let file = objects.open_for_reading(id)?;
         let source = Reader::new(file.as_fd(), direct)?;
         let size = rustix::fs::fstat(&*file)?.st_size as u64;
+        let mut remaining = remaining.lock();
         // Limit the requested length in whole blocks: the digest of a partial block is useless.
         let length = u64::from(length)
-            .min(remaining - remaining % block as u64)
+            .min(*remaining - *remaining % block as u64)
             .min(size.saturating_sub(offset));
-        remaining -= length;
+        *remaining -= length;
+        drop(remaining);
         Ok((
             size,
             pack_digests(&source.compute_range_digests(offset, length, block)?),
         ))
     };
-    chunks
-        .iter()
-        .map(|(id, offset, length)| {
-            digest_chunk(*id, *offset, *length).unwrap_or((UNKNOWN_SIZE, Bytes::new()))
-        })
-        .collect()
+    map_chunks(chunks, direct, |chunk| {
+        digest_chunk(chunk).unwrap_or((UNKNOWN_SIZE, Bytes::new()))
+    })
+}
+
+/// A range of a file: object, offset and length.
+pub type Chunk = (ObjectId, u64, u32);
+
+/// Returns the ranges of `chunks` for [`Objects::prefetch`], as far as one query may cover them.
+pub fn list_ranges_to_prefetch(chunks: &[Chunk]) -> Vec<(ObjectId, u64, u64)> {
+    let mut remaining = 2 * RESYNC_ROUND_BYTES;
+    let to_range = |&(id, offset, length): &Chunk| {
+        remaining = remaining.checked_sub(length.into())?;
+        Some((id, offset, offset.checked_add(length.into())?))
+    };
+    chunks.iter().map_while(to_range).collect()
+}
+
+/// Calls `read` for each chunk. Direct reads cannot be prefetched, so they run concurrently instead.
+pub fn map_chunks<R: Send>(
+    chunks: &[Chunk],
+    direct: bool,
+    read: impl Fn(&Chunk) -> R + Sync,
+) -> Vec<R> {
+    if direct {
+        map_overlapped(chunks, read)
+    } else {
+        chunks.iter().map(read).collect()
+    }
 }
 
 /// Returns the size and modification time of each file, or `None` if the secondary does not have
@@ -236,7 +260,7 @@ pub fn stat_files(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<(u64, crate
         objects.times.apply_pending_mtime(*id, &mut stat);
         Some((stat.st_size as u64, mtime(&stat)))
     };
-    ids.iter().take(RESYNC_ROUND).map(stat).collect()
+    map_overlapped(&ids[..ids.len().min(RESYNC_ROUND)], stat)
 }
 
 /// Encodes the digests of the consecutive blocks of one chunk for the wire: the count (`u16`), a

@@ -12,22 +12,35 @@
 //!   secondary's digests beyond the cursor stay valid. Once a hole punch or a truncation has been
 //!   replicated, they are invalid, and the rest is sent without comparing. An operation that shifts
 //!   data ends the pass, and the file is queued again.
-//! - In other files, only the dirty extents may differ, and every change is replicated. Replaying a
-//!   change on top of a comparison yields the same bytes whether or not the comparison saw it.
+//! - In other files, only the blocks of the dirty bitmap may differ, and every change is replicated.
+//!   Replaying a change on top of a comparison yields the same bytes whether or not the comparison saw
+//!   it. Blocks that no secondary has received are sent without a comparison.
 //!
 //! Within a session, a large file resumes at its cursor. No offset outlives the session: the next
 //! session compares digests and sends the missing data.
 
 use super::digest::{self, Digest};
+use crate::activity_log::DirtyBlocks;
 use crate::apply::FileCursor;
 use crate::id::ObjectId;
-use crate::limits::{COMPARE_BLOCK, COMPARE_FINE, RESYNC_QUERY_BYTES, RESYNC_ROUND};
+use crate::limits::{
+    BLOCK_MAP_LIST_BYTES, BLOCK_MAP_LIST_RANGES, BLOCK_MAP_LIST_ROUND_BYTES, COMPARE_BLOCK,
+    COMPARE_FINE, RESYNC_QUERY_BYTES, RESYNC_REQUEST_BYTES, RESYNC_ROUND,
+};
 use crate::op::Bytes;
 use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
 
 /// A byte range: start and exclusive end.
 pub type Range = (u64, u64);
+
+/// Splits dirty regions into parts whose blocks can be listed at once.
+pub fn split_regions(regions: &[Range]) -> impl Iterator<Item = Range> {
+    regions.iter().flat_map(|&(from, to)| {
+        let starts = (from..to).step_by(BLOCK_MAP_LIST_BYTES as usize);
+        starts.map(move |start| (start, to.min(start + BLOCK_MAP_LIST_BYTES)))
+    })
+}
 
 /// The secondary's digests for one part of a file, that is, for the ranges of one query.
 #[derive(Debug, Default)]
@@ -68,6 +81,8 @@ pub struct Part {
     pub is_last: bool,
     /// The size in bytes of the whole blocks that hold data.
     pub bytes: u64,
+    /// True if the secondary has not received the ranges, so that they need no comparison.
+    pub is_unsent: bool,
     pub remote: RemoteDigests,
 }
 
@@ -96,8 +111,8 @@ pub enum NextAction {
     Wait,
     /// Send the attributes, which completes the file.
     Finish,
-    /// Stop this transfer: a range was inserted or collapsed (`fallocate`), which shifted the
-    /// file's data, and the file has been queued again.
+    /// Stop this transfer, because the file has been queued again. For example, a range was inserted or
+    /// collapsed (`fallocate`), which shifted the file's data.
     Restart,
 }
 
@@ -116,10 +131,14 @@ pub struct FileSync {
     pub fully_dirty: bool,
     /// True if the secondary's file has no content.
     pub is_remote_empty: bool,
-    /// The number of bytes that could differ when the transfer began.
+    /// The number of bytes that have been found to be dirty.
     pub dirty_bytes: u64,
-    /// The file ranges that are not yet assigned to a digest query ([`Part`]).
+    /// The dirty regions whose blocks have not been listed yet.
+    regions: VecDeque<Range>,
+    /// The file ranges that need a comparison, and are not yet assigned to a [`Part`].
     unqueried: VecDeque<Range>,
+    /// The ranges that need none, and are not yet assigned to a [`Part`].
+    unsent: VecDeque<Range>,
     pub state: FileState,
     /// In a fully dirty file, the offset up to which everything has been sent.
     sent_until: u64,
@@ -154,12 +173,69 @@ impl FileSync {
         }
     }
 
+    /// Creates the state for a file that may differ only in parts of `regions`. Each batch of ranges must
+    /// be preceded by [`FileSync::list_dirty_blocks`].
+    pub fn for_regions(regions: &[Range]) -> FileSync {
+        FileSync {
+            regions: split_regions(regions).collect(),
+            ..FileSync::default()
+        }
+    }
+
+    /// Narrows further regions with `narrow` if no ranges are left. The ranges of a large file would not
+    /// fit into memory all at once. `size` is the size of the file.
+    pub fn list_dirty_blocks(&mut self, size: u64, narrow: impl Fn(Range, &mut DirtyBlocks)) {
+        if !self.unqueried.is_empty() || !self.unsent.is_empty() {
+            return;
+        }
+        let mut blocks = DirtyBlocks::default();
+        let mut bytes = 0;
+        while blocks.unsent.len() + blocks.uncertain.len() < BLOCK_MAP_LIST_RANGES
+            && bytes < BLOCK_MAP_LIST_ROUND_BYTES
+            && let Some(region) = self.regions.pop_front()
+        {
+            narrow(region, &mut blocks);
+            bytes += region.1 - region.0;
+        }
+        self.dirty_bytes += blocks.count_bytes_below(size);
+        (self.unqueried, self.unsent) = (blocks.uncertain.into(), blocks.unsent.into());
+    }
+
+    fn has_unassigned_ranges(&self) -> bool {
+        !(self.unqueried.is_empty() && self.unsent.is_empty() && self.regions.is_empty())
+    }
+
     /// Takes all remaining file ranges as one final batch, for which no digests are requested.
     pub fn take_remaining_ranges(&mut self, id: ObjectId) -> Part {
+        let queues = [&mut self.unqueried, &mut self.unsent, &mut self.regions];
         Part {
             id,
-            ranges: std::mem::take(&mut self.unqueried),
+            ranges: queues.into_iter().flat_map(std::mem::take).collect(),
             is_last: true,
+            is_unsent: true,
+            ..Part::default()
+        }
+    }
+
+    /// Takes ranges that need no comparison, which amount to about `max_bytes` of work.
+    fn take_unsent_ranges(&mut self, id: ObjectId, max_bytes: u64) -> Part {
+        let (mut ranges, mut bytes) = (VecDeque::new(), 0);
+        while bytes < max_bytes
+            && let Some((from, to)) = self.unsent.pop_front()
+        {
+            let until = to.min(from + (max_bytes - bytes).next_multiple_of(COMPARE_BLOCK as u64));
+            ranges.push_back((from, until));
+            bytes += (until - from).max(RESYNC_REQUEST_BYTES);
+            if until < to {
+                self.unsent.push_front((until, to));
+            }
+        }
+        Part {
+            id,
+            ranges,
+            is_last: !self.has_unassigned_ranges(),
+            bytes,
+            is_unsent: true,
             ..Part::default()
         }
     }
@@ -167,15 +243,18 @@ impl FileSync {
     /// Takes the file ranges for the next digest query, with up to `max_bytes` of data. Holes do
     /// not count towards the limit.
     ///
-    /// `data` and `hole` return the offset of the next data or hole at or after a given offset.
-    /// They are only hints: data written in the meantime is detected later.
+    /// `data` returns the offset of the next data at or after a given offset, and `hole` the end of the data
+    /// at a given offset, up to a limit. They are only hints: data written in the meantime is detected later.
     pub fn take_next_range_batch(
         &mut self,
         id: ObjectId,
         max_bytes: u64,
         data: impl Fn(u64) -> u64,
-        hole: impl Fn(u64) -> u64,
+        hole: impl Fn(u64, u64) -> u64,
     ) -> Part {
+        if !self.unsent.is_empty() {
+            return self.take_unsent_ranges(id, max_bytes);
+        }
         let (mut part, block) = (
             Part {
                 id,
@@ -193,7 +272,7 @@ impl FileSync {
                 part.ranges.push_back((from, first));
             }
             let until = to.min(first + (max_bytes - part.bytes).next_multiple_of(block));
-            let hole = hole(data);
+            let hole = hole(data, until);
             let until = if hole < until {
                 until.min(hole.next_multiple_of(block))
             } else {
@@ -208,7 +287,7 @@ impl FileSync {
                 self.unqueried.push_front((until, to));
             }
         }
-        part.is_last = self.unqueried.is_empty();
+        part.is_last = !self.has_unassigned_ranges();
         part
     }
 
@@ -351,7 +430,7 @@ impl FileSync {
     /// Ends the transfer, even if digest queries for later ranges of the file are in flight.
     pub fn end_transfer(&mut self) {
         self.state = FileState::Done;
-        self.unqueried.clear();
+        (self.unqueried, self.unsent, self.regions) = Default::default();
     }
 
     /// Returns true if the secondary may have data at or after `offset`.

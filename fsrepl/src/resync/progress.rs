@@ -2,6 +2,7 @@
 //! at which a file resumes is tracked in `file.rs`.
 
 use crate::id::{ObjectId, Seq};
+use crate::limits::RESYNC_REQUEST_BYTES;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -51,7 +52,7 @@ pub struct Progress {
     pub bytes: (AtomicU64, AtomicU64, AtomicU64),
     /// True while directory entries are being compared, so the totals are still growing.
     pub is_comparing_names: AtomicBool,
-    /// The number of directories sent plus the number of query responses received.
+    /// Counts other progress, such as directories sent and query responses received.
     pub steps: AtomicU64,
     /// The status text, if the primary compares everything although the secondary has admitted it
     /// for a comparison of the changes.
@@ -72,12 +73,12 @@ impl Progress {
     /// Returns the remaining seconds at the average rate, or `None` while the totals are growing or
     /// nothing is complete.
     pub fn estimate_remaining_seconds(&self) -> Option<f64> {
-        let fraction = |(total, done): (&AtomicU64, &AtomicU64)| {
-            done.load(Relaxed) as f64 / total.load(Relaxed).max(1) as f64
+        // Each object costs some work besides its content.
+        let count_work = |bytes: &AtomicU64, files: &AtomicU64| {
+            bytes.load(Relaxed) as f64 + files.load(Relaxed) as f64 * RESYNC_REQUEST_BYTES as f64
         };
-        let done = fraction((&self.bytes.0, &self.bytes.1))
-            .min(fraction((&self.files.0, &self.files.1)))
-            .min(1.0);
+        let total = count_work(&self.bytes.0, &self.files.0).max(1.0);
+        let done = (count_work(&self.bytes.1, &self.files.1) / total).min(1.0);
         (!self.is_comparing_names.load(Relaxed) && done > 0.0)
             .then(|| self.elapsed_seconds() * (1.0 - done) / done)
     }
@@ -192,6 +193,22 @@ mod tests {
             ResyncActivity::Names(ObjectId(20)).describe(|id| format!("/d{}", id.0)),
             "comparing the entries of /d20"
         );
+    }
+
+    /// Regression test: there was no estimate until a whole file was done, and a volume is one file.
+    #[test]
+    fn single_large_file_has_an_estimate() {
+        let progress = Progress {
+            started_at: Instant::now() - Duration::from_secs(10),
+            ..Progress::default()
+        };
+        progress.is_comparing_names.store(false, Relaxed);
+        progress.files.0.store(1, Relaxed);
+        progress.bytes.0.store(4 << 30, Relaxed);
+        assert_eq!(progress.estimate_remaining_seconds(), None);
+        progress.bytes.1.store(1 << 30, Relaxed);
+        let ratio = progress.estimate_remaining_seconds().unwrap() / progress.elapsed_seconds();
+        assert!((2.0..3.1).contains(&ratio), "{ratio}");
     }
 
     #[test]

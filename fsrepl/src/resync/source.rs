@@ -1,13 +1,15 @@
 //! The primary's side of a resync: the work queues and the order of the phases.
 
 use super::digest::DiffDensity;
-use super::file::{FileSync, Part};
+use super::file::{FileSync, Part, Range, split_regions};
 use super::progress::Progress;
-use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
+use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level, RegionKey};
 use crate::apply::{Plan, ReplicatedDir, Scope};
 use crate::faults::inject_fault_at;
 use crate::id::{IdSet, ObjectId, Seq, Timestamp};
-use crate::limits::RESYNC_WINDOW;
+use crate::io::activity::REQUESTS;
+use crate::io::pacer::Pacer;
+use crate::limits::{BUSY_RESYNC_WINDOW, RESYNC_ROUND, RESYNC_WINDOW};
 use crate::objects::Kind;
 use crate::op::{DecodeError, Op, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::sys::Sys;
@@ -133,6 +135,7 @@ pub struct ResyncSource<'a> {
     query_count: u64,
     responses: FxHashMap<u64, QueryResult>,
     send_window: SendWindow,
+    pub(super) pacer: Pacer,
     /// Returns the current rate limit in bytes per second, or 0 for no limit.
     read_max_rate: &'a dyn Fn() -> u64,
 }
@@ -171,6 +174,8 @@ pub(super) struct Round {
     /// The query number and, for each chunk of the query, the index of its entry in `parts` and its
     /// offset.
     pub query: Option<(u64, Vec<(usize, u64)>)>,
+    /// The ranges of `parts` that have not been prefetched, because the application was busy.
+    pub unread: Vec<(ObjectId, u64, u64)>,
 }
 
 /// Limits the amount of unacknowledged data and the send rate.
@@ -192,8 +197,8 @@ impl SendWindow {
 
     /// If the window is full, removes and returns the oldest operation, which must be applied
     /// before more is sent.
-    fn pop_oldest_if_full(&mut self) -> Option<Seq> {
-        let (seq, bytes) = if self.bytes_in_flight > RESYNC_WINDOW {
+    fn pop_oldest_if_full(&mut self, capacity: usize) -> Option<Seq> {
+        let (seq, bytes) = if self.bytes_in_flight > capacity {
             self.window.pop_front()?
         } else {
             return None;
@@ -256,6 +261,7 @@ impl<'a> ResyncSource<'a> {
                 started_at: Instant::now(),
                 max_rate: read_max_rate(),
             },
+            pacer: Pacer::new(Instant::now()),
             read_max_rate,
         }
     }
@@ -432,22 +438,30 @@ impl<'a> ResyncSource<'a> {
             .filter(|(id, _)| !self.volume.objects.table.is_excluded(*id))
             .collect();
         found.sort_unstable();
-        for (id, is_entries) in found {
-            if is_entries {
-                self.directories.push_back(id);
-            } else {
-                self.queue_content_sync(id);
+        for batch in found.chunks(RESYNC_ROUND) {
+            let ids: Vec<ObjectId> = batch.iter().map(|(id, _)| *id).collect();
+            self.volume.objects.load_inodes(&ids);
+            for &(id, is_entries) in batch {
+                if is_entries {
+                    self.directories.push_back(id);
+                } else {
+                    self.queue_content_sync(id);
+                }
             }
         }
     }
 
-    /// Returns the byte ranges in which a partially dirty file may differ.
-    pub(super) fn list_dirty_ranges(&self, id: ObjectId) -> Vec<(u64, u64)> {
-        let ranges = self.scope.dirty_ranges(id);
-        match &self.volume.activity_log {
-            Some(activity_log) => activity_log.narrow_dirty_ranges(id, ranges),
-            None => ranges.to_vec(),
-        }
+    /// Returns the number of bytes in which a partially dirty file of `size` bytes may differ.
+    fn count_dirty_bytes(&self, id: ObjectId, size: u64) -> u64 {
+        split_regions(self.scope.dirty_ranges(id))
+            .take_while(|(from, _)| *from < size)
+            .map(|region| {
+                let mut blocks = DirtyBlocks::default();
+                narrow_region(self.volume, id, region, &mut blocks);
+                self.progress.steps.fetch_add(1, Relaxed);
+                blocks.count_bytes_below(size)
+            })
+            .sum()
     }
 
     /// Queues an object whose content or attributes may differ.
@@ -463,11 +477,7 @@ impl<'a> ResyncSource<'a> {
             .map_or(0, |stat| stat.st_size as u64);
         let size = match self.volume.objects.table.with_entry(id, |entry| entry.kind) {
             Some(Kind::File) if self.scope.is_fully_dirty(id) => size,
-            Some(Kind::File) => self
-                .list_dirty_ranges(id)
-                .into_iter()
-                .map(|(from, to)| to.min(size).saturating_sub(from))
-                .sum(),
+            Some(Kind::File) => self.count_dirty_bytes(id, size),
             _ => 0,
         };
         self.queue_content_sync_with_size(id, size);
@@ -538,7 +548,13 @@ impl<'a> ResyncSource<'a> {
         if let Some(unlocked_hook) = self.unlocked_hook {
             unlocked_hook();
         }
-        while let Some(seq) = self.send_window.pop_oldest_if_full() {
+        let began = Instant::now();
+        let capacity = if self.pacer.is_application_busy() {
+            BUSY_RESYNC_WINDOW
+        } else {
+            RESYNC_WINDOW
+        };
+        while let Some(seq) = self.send_window.pop_oldest_if_full(capacity) {
             if !self.stream.wait_applied(seq) {
                 return Err(ResyncError::Connection);
             }
@@ -549,6 +565,18 @@ impl<'a> ResyncSource<'a> {
             }
             std::thread::sleep(pause.min(Duration::from_millis(100)));
         }
+        self.pacer.record_wait(began.elapsed());
+        Ok(())
+    }
+
+    /// Ends a round, and pauses if the application is busy. Must not be called with an object lock held.
+    pub(super) fn yield_to_application(&mut self) -> Result<(), ResyncError> {
+        let pause = (self.pacer).end_step(Instant::now(), REQUESTS.has_pending_request());
+        // The secondary can apply the round while this node pauses or reads the next one.
+        if !self.stream.flush_pending() {
+            return Err(ResyncError::Connection);
+        }
+        std::thread::sleep(pause);
         Ok(())
     }
 
@@ -581,7 +609,9 @@ impl<'a> ResyncSource<'a> {
             if let Some(result) = self.responses.remove(&query_id) {
                 return Ok(result);
             }
+            let began = Instant::now();
             let response = bulk.receive().map_err(ResyncError::Bulk)?;
+            self.pacer.record_wait(began.elapsed());
             self.progress.steps.fetch_add(1, Relaxed);
             if response.number > self.query_count {
                 return Err(ResyncError::unexpected_response());
@@ -614,6 +644,19 @@ impl<'a> ResyncSource<'a> {
             Err(Errno::STALE | Errno::NOENT) => Ok(None),
             Err(err) => Err(ResyncError::Local(id, err)),
         }
+    }
+}
+
+/// Appends the parts of a dirty region of file `id` that may differ to `blocks`.
+pub(super) fn narrow_region(
+    volume: &ReplicatedDir,
+    id: ObjectId,
+    region: Range,
+    blocks: &mut DirtyBlocks,
+) {
+    match &volume.activity_log {
+        Some(activity_log) => activity_log.list_dirty_blocks(id, region, blocks),
+        None => blocks.push_uncertain(region),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::id::ObjectId;
 use crate::limits::RESYNC_ROUND;
 use crate::objects::{Kind, credentials, mtime};
 use crate::op::{Op, kind};
-use crate::sys::{find_next_data, find_next_hole};
+use crate::sys::{find_data_end, find_next_data};
 use std::sync::atomic::Ordering::Relaxed;
 
 impl ResyncSource<'_> {
@@ -42,7 +42,7 @@ impl ResyncSource<'_> {
         if self.scope.is_fully_dirty(id) {
             return vec![(0, u64::MAX)];
         }
-        self.list_dirty_ranges(id).into_iter().rev().collect()
+        self.scope.dirty_ranges(id).iter().copied().rev().collect()
     }
 
     /// Sends one SYNC_TRIM, and removes the ranges that it covers from the end of `ranges`.
@@ -72,7 +72,7 @@ impl ResyncSource<'_> {
                 holes.push((from, data));
             }
             if data < to {
-                ranges.push((find_next_hole(&*object, data).map_err(local_error)?, to));
+                ranges.push((find_data_end(&*object, data, to).map_err(local_error)?, to));
             }
         }
         let op = Op {

@@ -8,7 +8,9 @@
 
 use super::Purpose;
 use crate::faults::inject_disk_fault_at;
-use crate::limits::{SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECORD_BYTES};
+use crate::limits::{
+    SNAPSHOT_BATCH_BYTES, SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECORD_BYTES, SNAPSHOT_WRITEBACK_BYTES,
+};
 use crate::op::{self, Bytes};
 use crate::sys::Handle;
 use rustix::fd::OwnedFd;
@@ -227,8 +229,8 @@ pub struct UndoLog {
     purpose: Purpose,
     header: UndoHeader,
     end: u64,
-    /// Whether records have been appended since the last flush.
-    has_unflushed: bool,
+    /// The bytes that have been appended since the last flush.
+    unflushed_bytes: u64,
     /// Whether a flush marker must be written before the next record.
     needs_flush_marker: bool,
 }
@@ -240,7 +242,7 @@ impl UndoLog {
             purpose,
             header,
             end: BLOCK as u64,
-            has_unflushed: false,
+            unflushed_bytes: 0,
             needs_flush_marker: false,
         }
     }
@@ -369,6 +371,15 @@ impl UndoLog {
             self.write_record(&UndoRecord::Flushed(used), &[])?;
         }
         self.write_record(record, payload)?;
+        // Recovery relies on a bound for the torn tail.
+        if self.unflushed_bytes >= SNAPSHOT_BATCH_BYTES {
+            self.flush()?;
+        } else if self.purpose == Purpose::Rollback
+            && before / SNAPSHOT_WRITEBACK_BYTES < self.end / SNAPSHOT_WRITEBACK_BYTES
+        {
+            // The disk can write while the rest of a batch is being read. The flush reports any error.
+            let _ = crate::sys::start_writeback(&self.file);
+        }
         Ok(self.end - before)
     }
 
@@ -388,7 +399,7 @@ impl UndoLog {
         inject_disk_fault_at("snapshot-append")?;
         self.file.write_all_at(&bytes, self.end)?;
         self.end += bytes.len() as u64;
-        self.has_unflushed = true;
+        self.unflushed_bytes += bytes.len() as u64;
         Ok(())
     }
 
@@ -407,10 +418,10 @@ impl UndoLog {
 
     /// Makes all appended records durable, unless the log belongs to a view.
     pub fn flush(&mut self) -> io::Result<()> {
-        if self.has_unflushed && self.purpose == Purpose::Rollback {
+        if self.unflushed_bytes > 0 && self.purpose == Purpose::Rollback {
             inject_disk_fault_at("snapshot-flush")?;
             self.file.sync_data()?;
-            (self.has_unflushed, self.needs_flush_marker) = (false, true);
+            (self.unflushed_bytes, self.needs_flush_marker) = (0, true);
         }
         Ok(())
     }

@@ -6,7 +6,8 @@
 //! instead. A snapshot has one of two purposes, which never overlap in time:
 //!
 //! - The *pre-resync snapshot* in `.understudy/consistent` preserves the last consistent state
-//!   while a resync changes the tree. Its log is flushed before each change. [`rollback`] restores
+//!   while a resync changes the tree. Its log is flushed before each change; the changes of a batch are
+//!   staged first, and share that flush. [`rollback`] restores
 //!   everything in the log. The records describe the target state rather than the steps to reach
 //!   it, so an interrupted rollback can be restarted.
 //! - A *view* ([`view`]) preserves one state of an in-sync secondary for a backup. Its log is never
@@ -33,7 +34,7 @@ pub use rollback::{RollbackReport, roll_back};
 use crate::faults::inject_disk_fault_at;
 use crate::free_space::measure_free_bytes;
 use crate::id::IdSet;
-use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_RESERVE_BYTES, SNAPSHOT_SAVE_AHEAD};
+use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_BLOCK, SNAPSHOT_RESERVE_BYTES};
 use crate::objects::Kind;
 use crate::objects::trees::{list_names, open_directory, open_file_or_dir, remove_tree};
 use crate::resync::space::Space;
@@ -77,26 +78,17 @@ struct OriginalFile {
     size: u64,
     saved: RangeSet,
     cloned: bool,
-    /// The end offset of the last change, and the length in bytes of the sequential run that led up
-    /// to it.
-    sequential_run: (u64, u64),
 }
 
 impl OriginalFile {
-    /// Records a change of the range `from..to` and returns the offset up to which to save.
-    ///
-    /// A sequential rewrite would otherwise need one flush per chunk, so data beyond `to` is saved
-    /// in advance, like readahead: as many bytes as have just been rewritten sequentially. These
-    /// bytes count against the snapshot's size limit even if they are never overwritten.
-    fn extend_range_to_save_if_sequential(&mut self, from: u64, to: u64) -> u64 {
-        let run = if from == self.sequential_run.0 {
-            self.sequential_run.1 + (to - from)
-        } else {
-            0
-        };
-        self.sequential_run = (to, run);
-        to.saturating_add(run.min(SNAPSHOT_SAVE_AHEAD))
-            .min(self.size)
+    /// Returns the blocks of the original file that a change of `from..to` affects, if there are any.
+    fn find_affected_blocks(&self, from: u64, to: u64) -> Option<(u64, u64)> {
+        let to = to.checked_next_multiple_of(SNAPSHOT_BLOCK);
+        let blocks = (
+            from - from % SNAPSHOT_BLOCK,
+            to.unwrap_or(u64::MAX).min(self.size),
+        );
+        (blocks.0 < blocks.1).then_some(blocks)
     }
 }
 

@@ -4,18 +4,18 @@
 //! abandoned. Only an expendable snapshot is abandoned; otherwise the hook fails.
 
 use super::log::{Attributes, InodeStatus, ObjectRef, UndoRecord};
-use super::{DISK_FULL, Inner, Purpose, Snapshot, hash_directory_entry};
+use super::{DISK_FULL, Inner, OriginalFile, Purpose, Snapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
 use crate::faults::inject_disk_fault_at;
 use crate::id::ObjectId;
 use crate::inode_flags;
 use crate::inode_flags::retry_with_immutable_and_append_cleared;
 use crate::limits::{
-    SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS, VIEW_MAX_RECORDS,
-    VIEW_MAX_SAVE_TIME, VIEW_MIN_SPARSE_RANGE,
+    SNAPSHOT_CLONE_MIN_BYTES, SNAPSHOT_MAX_RECORDS, VIEW_MAX_RECORDS, VIEW_MAX_SAVE_TIME,
+    VIEW_MIN_SPARSE_RANGE,
 };
 use crate::objects::trees::{list_names, open_directory, open_file_or_dir};
-use crate::objects::{Kind, SnapshotWriter};
+use crate::objects::{Change, Kind, SnapshotWriter};
 use crate::op::Bytes;
 use crate::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -90,7 +90,13 @@ impl Inner {
 impl Snapshot {
     /// Runs `save` and flushes the log. If either fails, [`Snapshot::abandon`] decides whether the
     /// change may proceed.
+    ///
+    /// The flush is needed even if `save` appends nothing, because the state may only have been staged.
     fn save_or_abandon_snapshot(&self, save: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
+        self.update_or_abandon(|inner| save(inner).and_then(|()| Ok(inner.log.flush()?)))
+    }
+
+    fn update_or_abandon(&self, update: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
         if !self.is_active() {
             return Ok(());
         }
@@ -101,7 +107,7 @@ impl Snapshot {
         if let Some(reason) = inner.failure.clone() {
             return self.abandon(&mut inner, &reason);
         }
-        match save(&mut inner).and_then(|()| Ok(inner.log.flush()?)) {
+        match update(&mut inner) {
             Ok(()) => Ok(()),
             Err(err) => self.abandon(&mut inner, &err.to_string()),
         }
@@ -211,36 +217,26 @@ impl Snapshot {
         &self,
         inner: &mut Inner,
         file: BorrowedFd<'_>,
-        inode: u64,
         (from, to): (u64, u64),
     ) -> SaveResult {
+        let Some(inode) = self.save_attributes(inner, file)? else {
+            return Ok(());
+        };
         let original = inner.files.entry(inode).or_default();
-        let block = SNAPSHOT_BLOCK;
-        let (from, to) = (
-            from - from % block,
-            to.checked_next_multiple_of(block)
-                .unwrap_or(u64::MAX)
-                .min(original.size),
-        );
-        if from >= to {
+        let Some((from, to)) = original.find_affected_blocks(from, to) else {
             return Ok(());
-        }
-        let ahead = original.extend_range_to_save_if_sequential(from, to);
-        if original.saved.find_missing_ranges(from, to).is_empty() {
-            return Ok(());
-        }
-        let cloned = original.cloned;
-        // Saving ahead only reduces the number of flushes.
-        let saves_ahead = !cloned && self.purpose == Purpose::Rollback;
-        let to = if saves_ahead { ahead } else { to };
+        };
         let missing = original.saved.find_missing_ranges(from, to);
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let (cloned, is_large) = (original.cloned, original.size >= SNAPSHOT_CLONE_MIN_BYTES);
         original.saved.add(from, to);
         if self.should_skip_save_for_fault_injection() {
             return Ok(());
         }
-        if cloned
-            || inner.supports_reflink != Some(false) && self.save_as_reflink(inner, file, inode)?
-        {
+        let may_clone = is_large && inner.supports_reflink != Some(false);
+        if cloned || may_clone && self.save_as_reflink(inner, file, inode)? {
             // A reflink uses no space at first, so count only the blocks that the change will
             // unshare against the snapshot's size limit.
             let mut bytes = 0;
@@ -252,19 +248,14 @@ impl Snapshot {
             }
             return inner.consume_space_budget(bytes);
         }
-        let (mut unflushed, began) = (0, Instant::now());
+        let began = Instant::now();
         for (from, to) in missing {
             let finds_holes =
                 self.purpose == Purpose::Rollback || to - from >= VIEW_MIN_SPARSE_RANGE;
             let mut at = from;
             while at < to {
                 self.ensure_save_may_continue(began)?;
-                let (end, bytes) = save_chunk(inner, (file, inode), (at, to), finds_holes)?;
-                (at, unflushed) = (end, unflushed + bytes);
-                if unflushed >= SNAPSHOT_BATCH_BYTES {
-                    inner.log.flush()?;
-                    unflushed = 0;
-                }
+                at = save_chunk(inner, (file, inode), (at, to), finds_holes)?;
             }
         }
         Ok(())
@@ -319,6 +310,30 @@ impl SnapshotWriter for Snapshot {
         if self.is_active() {
             self.inner.lock().created.insert(ObjectId(inode));
         }
+    }
+
+    fn stage(&self, object: BorrowedFd<'_>, change: Change<'_>) {
+        // A failure persists, so the change itself is refused.
+        let _ = self.update_or_abandon(|inner| match change {
+            Change::Attributes => self.save_attributes(inner, object).map(drop),
+            Change::Content(from, to) => self.save_content(inner, object, (from, to)),
+            Change::Entry(name) => self.save_directory_entry(inner, object, name),
+        });
+    }
+
+    fn needs_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> bool {
+        let Ok(stat) = rustix::fs::fstat(file) else {
+            return false;
+        };
+        let inner = self.inner.lock();
+        let is_unsaved = |original: &OriginalFile| {
+            let blocks = original.find_affected_blocks(from, to);
+            let is_missing = |(from, to)| !original.saved.find_missing_ranges(from, to).is_empty();
+            !original.cloned && blocks.is_some_and(is_missing)
+        };
+        self.is_active()
+            && !inner.is_newly_created(stat.st_ino)
+            && inner.files.get(&stat.st_ino).is_none_or(is_unsaved)
     }
 
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()> {
@@ -459,12 +474,7 @@ impl SnapshotWriter for Snapshot {
     }
 
     fn save_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()> {
-        self.save_or_abandon_snapshot(|inner| {
-            let Some(inode) = self.save_attributes(inner, file)? else {
-                return Ok(());
-            };
-            self.save_content(inner, file, inode, (from, to))
-        })
+        self.save_or_abandon_snapshot(|inner| self.save_content(inner, file, (from, to)))
     }
 
     fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()> {
@@ -512,14 +522,14 @@ fn read_inode_flags(object: BorrowedFd<'_>, stat: &Stat) -> Option<u32> {
         .or_else(|| inode_flags::get_flags(sys::reopen(object, open).ok()?.as_fd()))
 }
 
-/// Saves the hole or the chunk of data at the start of `from..to`. Returns its end and the number of
-/// bytes copied. Without `finds_holes`, a hole is saved as zeros.
+/// Saves the hole or the chunk of data at the start of `from..to`. Returns its end. Without
+/// `finds_holes`, a hole is saved as zeros.
 fn save_chunk(
     inner: &mut Inner,
     (file, inode): (BorrowedFd<'_>, u64),
     (from, to): (u64, u64),
     finds_holes: bool,
-) -> SaveResult<(u64, u64)> {
+) -> SaveResult<u64> {
     let mut end = to.min(from + COPY_CHUNK_BYTES as u64);
     if finds_holes {
         let data = sys::find_next_data(file, from)?.map_or(to, |data| data.min(to));
@@ -530,9 +540,9 @@ fn save_chunk(
                 length: data - from,
             };
             inner.append_undo_record(&hole, &[])?;
-            return Ok((data, 0));
+            return Ok(data);
         }
-        end = end.min(sys::find_next_hole(file, from)?);
+        end = sys::find_data_end(file, from, end)?;
     }
     let mut chunk = vec![0; (end - from) as usize];
     if sys::read_fully(file, from, &mut chunk)? < chunk.len() {
@@ -545,7 +555,7 @@ fn save_chunk(
         },
         &chunk,
     )?;
-    Ok((end, end - from))
+    Ok(end)
 }
 
 /// Bytes read and saved at a time.

@@ -115,6 +115,8 @@ fn run_random_changes_and_roll_back(seed: u64, skipped_save: u64) -> Outcome {
     let mut snapshot = take_snapshot(&pair, u64::MAX);
     snapshot.skip_save.store(skipped_save, SeqCst);
     let before = copy_tree_to_temp_dir(&pair.secondary_root);
+    // Operations that are applied together are staged together.
+    pair.pipe.lag.store(seed % 3 * 8, SeqCst);
     let mut plan = pair.build_resync_plan();
     let mut saves = 0;
     for _ in 0..1 + rng.next_below(3) {
@@ -188,10 +190,9 @@ fn rollback_restores_the_original_tree() {
     }
 }
 
-/// A large file that is rewritten sequentially is saved ahead of the writes, and is restored after
-/// an interruption.
+/// A large file that is rewritten in batches is restored after an interruption.
 #[test]
-fn sequential_rewrite_saves_following_range_in_advance() {
+fn interrupted_rewrite_of_a_large_file_is_rolled_back() {
     use crate::resync::tests::workload::{create_file, fallocate, write};
     const MIB: u64 = 1 << 20;
     let mut pair = Pair::new(1024);
@@ -216,8 +217,9 @@ fn sequential_rewrite_saves_following_range_in_advance() {
     fill(&pair, 2);
     let snapshot = take_snapshot(&pair, u64::MAX);
     let before = copy_tree_to_temp_dir(&pair.secondary_root);
+    pair.pipe.lag.store(4, SeqCst);
     let plan = pair.build_resync_plan();
-    pair.run_session(plan, &|| (), Some(12)).unwrap_err();
+    pair.run_session(plan, &|| (), Some(16)).unwrap_err();
     assert!(
         !diff_trees(before.path(), &pair.secondary_root).is_empty(),
         "the resync was interrupted before it changed anything"
@@ -261,6 +263,45 @@ fn file_removed_during_resync_is_not_left_pending() {
         .unwrap();
     pair.secondary.objects.set_snapshot_writer(None);
     assert!(calls.get() >= 2 && pair.diff_replicas().is_empty());
+}
+
+/// Regression test: a file that was changed under an excluded name kept its old content on the secondary, if
+/// the resync had already compared or sent it.
+#[test]
+fn file_that_is_briefly_excluded_during_a_resync_is_sent_again() {
+    use crate::resync::tests::workload::{create_file_with_content, rename, write};
+    for (is_full, point) in [false, true]
+        .into_iter()
+        .flat_map(|is_full| (1..10).map(move |point| (is_full, point)))
+    {
+        let mut pair = Pair::with_exclusions(1024, &["/*.tmp"]);
+        for name in ["first", "second"] {
+            create_file_with_content(&pair.primary, name, &vec![1; 3 << 20]).unwrap();
+        }
+        pair.run_session(Plan::compare_everything(), &|| (), None)
+            .unwrap();
+        pair.disconnect_replicas();
+        for name in ["first", "second"] {
+            write(&pair.primary, name, 1 << 20, &vec![2; 2 << 20]).unwrap();
+        }
+        let _snapshot = take_snapshot(&pair, u64::MAX);
+        let (replicated_dir, calls) = (pair.primary.clone(), std::cell::Cell::new(0));
+        let between = || {
+            if calls.replace(calls.get() + 1) == point {
+                rename(&replicated_dir, "first", "first.tmp", 0).unwrap();
+                write(&replicated_dir, "first.tmp", 0, b"changed").unwrap();
+                rename(&replicated_dir, "first.tmp", "first", 0).unwrap();
+            }
+        };
+        let plan = if is_full {
+            Plan::compare_everything()
+        } else {
+            pair.build_resync_plan()
+        };
+        pair.run_session(plan, &between, None).unwrap();
+        pair.secondary.objects.set_snapshot_writer(None);
+        assert_eq!(pair.diff_replicas(), [""; 0], "{is_full}, {point}");
+    }
 }
 
 /// Negative control: if the snapshot skips saving one object's old state, the rollback must differ

@@ -3,24 +3,23 @@
 //! read at the same time.
 
 use super::{
-    Difference, DifferenceKind, Verifier, VerifyError, differences, invalid_response_error,
+    Difference, DifferenceKind, Verifier, VerifyError, differences, ignore_error_if_object_deleted,
+    invalid_response_error,
 };
+use crate::apply::ReplicatedDir;
 use crate::id::ObjectId;
-use crate::limits::{
-    COMPARE_BLOCK, COMPARE_FINE, RESYNC_CHUNK, RESYNC_ROUND, RESYNC_ROUND_BYTES, VERIFY_HOLE,
-};
+use crate::io::activity::REQUESTS;
+use crate::limits::{COMPARE_BLOCK, COMPARE_FINE, RESYNC_CHUNK, RESYNC_REQUEST_BYTES, VERIFY_HOLE};
 use crate::objects::OpenObject;
 use crate::op::{Digests, QueryRequest, QueryResult};
-use crate::resync::digest::{self, Digest, HOLE, Reader};
+use crate::resync::digest::{self, Chunk, Digest, HOLE, Reader};
 use crate::sys;
 use rustc_hash::FxHashMap;
 use rustix::fd::AsFd;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-
-/// A range of a file: object, offset and length.
-type Chunk = (ObjectId, u64, u32);
+use std::time::Instant;
 
 /// Splits the files of a batch into chunks.
 struct ChunkSource {
@@ -69,9 +68,14 @@ impl Verifier<'_> {
             next = self.request_next_batch_of_digests(&mut chunks)?;
             let mut suspects: Vec<(ObjectId, u64)> = Vec::new();
             let mut bytes = 0;
-            let local_digests = round
-                .iter()
-                .map(|chunk| self.read_local_digests(*chunk, COMPARE_BLOCK))
+            let (replicated_dir, direct) = (self.replicated_dir, self.options.direct);
+            if self.pacer.is_application_busy() {
+                self.prefetch_chunks(&round);
+            }
+            let read =
+                |chunk: &Chunk| read_local_digests(replicated_dir, direct, *chunk, COMPARE_BLOCK);
+            let local_digests = digest::map_chunks(&round, direct, read)
+                .into_iter()
                 .collect::<Result<Vec<_>, _>>()?;
             let QueryResult::Blocks(remote) = self.wait_for_response(number)? else {
                 return Err(invalid_response_error());
@@ -100,8 +104,17 @@ impl Verifier<'_> {
             }
             self.recheck_blocks(&suspects)?;
             self.throttle(bytes)?;
+            let is_busy = REQUESTS.has_pending_request();
+            std::thread::sleep(self.pacer.end_step(Instant::now(), is_busy));
         }
         Ok(())
+    }
+
+    fn prefetch_chunks(&self, chunks: &[Chunk]) {
+        if !self.options.direct {
+            let ranges = digest::list_ranges_to_prefetch(chunks);
+            self.replicated_dir.objects.prefetch(&ranges);
+        }
     }
 
     /// Requests the secondary's digests for as many chunks as fit into one round. Returns `None` if
@@ -111,11 +124,11 @@ impl Verifier<'_> {
         chunks: &mut ChunkSource,
     ) -> Result<Option<(u64, Vec<Chunk>)>, VerifyError> {
         let (mut round, mut bytes) = (Vec::new(), 0);
-        while round.len() < RESYNC_ROUND && bytes < RESYNC_ROUND_BYTES {
+        while bytes < self.pacer.step_bytes() {
             let Some(chunk) = self.next_chunk(chunks)? else {
                 break;
             };
-            bytes += u64::from(chunk.2);
+            bytes += u64::from(chunk.2).max(RESYNC_REQUEST_BYTES);
             round.push(chunk);
         }
         if round.is_empty() {
@@ -126,7 +139,11 @@ impl Verifier<'_> {
             block: COMPARE_BLOCK as u32,
             ranges: round.clone(),
         };
-        Ok(Some((self.send_query(request)?, round)))
+        let number = self.send_query(request)?;
+        if !self.pacer.is_application_busy() {
+            self.prefetch_chunks(&round);
+        }
+        Ok(Some((number, round)))
     }
 
     /// Returns the next chunk. A long local hole is skipped as far as the secondary has a hole too.
@@ -136,7 +153,8 @@ impl Verifier<'_> {
                 let Some(id) = chunks.files.pop_front() else {
                     return Ok(None);
                 };
-                let file = self.ignore_error_if_object_deleted(
+                let file = ignore_error_if_object_deleted(
+                    self.replicated_dir,
                     id,
                     self.replicated_dir.objects.open_for_reading(id),
                 )?;
@@ -178,42 +196,6 @@ impl Verifier<'_> {
             *position = from + length;
             return Ok(Some((id, from, length as u32)));
         }
-    }
-
-    /// Returns the file's size and the local digests of a chunk, or `None` if the file no longer
-    /// exists.
-    fn read_local_digests(
-        &self,
-        (id, offset, length): Chunk,
-        block: usize,
-    ) -> Result<Option<(u64, Vec<Digest>)>, VerifyError> {
-        let Some(file) = self
-            .ignore_error_if_object_deleted(id, self.replicated_dir.objects.open_for_reading(id))?
-        else {
-            return Ok(None);
-        };
-        let direct = self.options.direct;
-        let reader = Reader::new(file.as_fd(), direct).map_err(|err| match direct {
-            true => VerifyError::DirectIoUnsupported("the primary's file system"),
-            false => VerifyError::Local(
-                differences::resolve_object_path(self.replicated_dir, id),
-                err,
-            ),
-        })?;
-        let local_error = |err| {
-            VerifyError::Local(
-                differences::resolve_object_path(self.replicated_dir, id),
-                err,
-            )
-        };
-        let size = rustix::fs::fstat(&*file).map_err(local_error)?.st_size as u64;
-        let length = u64::from(length).min(size.saturating_sub(offset));
-        Ok(Some((
-            size,
-            reader
-                .compute_range_digests(offset, length, block)
-                .map_err(local_error)?,
-        )))
     }
 
     /// Rechecks the blocks that appeared to differ, under their file's lock, after everything sent
@@ -261,7 +243,7 @@ impl Verifier<'_> {
         let mut ranges = Vec::new();
         for (chunk, (size, remote)) in chunks.iter().zip(remote) {
             let Some((local_size, local_digests)) =
-                self.read_local_digests(*chunk, COMPARE_FINE)?
+                read_local_digests(replicated_dir, self.options.direct, *chunk, COMPARE_FINE)?
             else {
                 return Ok(());
             };
@@ -309,6 +291,29 @@ impl Verifier<'_> {
             _ => Err(invalid_response_error()),
         }
     }
+}
+
+/// Returns the file's size and the local digests of a chunk, or `None` if the file no longer exists.
+fn read_local_digests(
+    replicated_dir: &ReplicatedDir,
+    direct: bool,
+    (id, offset, length): Chunk,
+    block: usize,
+) -> Result<Option<(u64, Vec<Digest>)>, VerifyError> {
+    let opened = replicated_dir.objects.open_for_reading(id);
+    let Some(file) = ignore_error_if_object_deleted(replicated_dir, id, opened)? else {
+        return Ok(None);
+    };
+    let local_error =
+        |err| VerifyError::Local(differences::resolve_object_path(replicated_dir, id), err);
+    let reader = Reader::new(file.as_fd(), direct).map_err(|err| match direct {
+        true => VerifyError::DirectIoUnsupported("the primary's file system"),
+        false => local_error(err),
+    })?;
+    let size = rustix::fs::fstat(&*file).map_err(local_error)?.st_size as u64;
+    let length = u64::from(length).min(size.saturating_sub(offset));
+    let digests = reader.compute_range_digests(offset, length, block);
+    Ok(Some((size, digests.map_err(local_error)?)))
 }
 
 /// Returns the offsets of the blocks of the local file that differ on the secondary, given each

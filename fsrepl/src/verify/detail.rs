@@ -162,7 +162,9 @@ fn compute_entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
 /// least one.
 pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<ObjectDetails>> {
     let (mut results, mut bytes, mut names) = (Vec::new(), 0, 0);
-    for id in ids.iter().take(RESYNC_ROUND) {
+    let ids = &ids[..ids.len().min(RESYNC_ROUND)];
+    objects.load_inodes(ids);
+    for id in ids {
         // Lock the object. Modification times are cached and written to disk later, and during that
         // write the time is briefly neither in the cache nor on disk.
         let guard = objects.locks.lock_one(*id);

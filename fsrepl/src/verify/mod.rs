@@ -22,6 +22,7 @@ pub use differences::{Difference, DifferenceKind, Differences, Side};
 
 use crate::apply::ReplicatedDir;
 use crate::id::{IdSet, ObjectId};
+use crate::io::pacer::Pacer;
 use crate::limits::{OBJECTS_RANGE, RESYNC_ROUND};
 use crate::objects::Kind;
 use crate::op::{
@@ -163,6 +164,7 @@ pub struct Verifier<'a> {
     first: u64,
     last: u64,
     responses: BTreeMap<u64, QueryResult>,
+    pacer: Pacer,
 }
 
 impl<'a> Verifier<'a> {
@@ -191,6 +193,7 @@ impl<'a> Verifier<'a> {
             first,
             last: first,
             responses,
+            pacer: Pacer::new(Instant::now()),
         }
     }
 
@@ -280,6 +283,7 @@ impl<'a> Verifier<'a> {
         } else {
             Some(self.send_query(QueryRequest::Details(remaining.clone()))?)
         };
+        objects.load_inodes(&remaining);
         let files = mirrored
             .iter()
             .filter(|(_, kind)| *kind == Kind::File)
@@ -347,22 +351,7 @@ impl<'a> Verifier<'a> {
                 ..detail
             })),
             Ok((detail, _)) => Ok(Some(detail)),
-            Err(err) => self.ignore_error_if_object_deleted(id, Err(err)),
-        }
-    }
-
-    fn ignore_error_if_object_deleted<T>(
-        &self,
-        id: ObjectId,
-        result: Sys<T>,
-    ) -> Result<Option<T>, VerifyError> {
-        match result {
-            Ok(value) => Ok(Some(value)),
-            Err(Errno::STALE | Errno::NOENT) => Ok(None),
-            Err(err) => Err(VerifyError::Local(
-                differences::resolve_object_path(self.replicated_dir, id),
-                err,
-            )),
+            Err(err) => ignore_error_if_object_deleted(self.replicated_dir, id, Err(err)),
         }
     }
 
@@ -507,6 +496,21 @@ impl<'a> Verifier<'a> {
     }
 }
 
+fn ignore_error_if_object_deleted<T>(
+    replicated_dir: &ReplicatedDir,
+    id: ObjectId,
+    result: Sys<T>,
+) -> Result<Option<T>, VerifyError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(Errno::STALE | Errno::NOENT) => Ok(None),
+        Err(err) => Err(VerifyError::Local(
+            differences::resolve_object_path(replicated_dir, id),
+            err,
+        )),
+    }
+}
+
 fn invalid_response_error() -> VerifyError {
     PeerError::Bulk(BulkError::UnexpectedResponse).into()
 }
@@ -517,12 +521,16 @@ impl Verifier<'_> {
     /// Reports the entries that differ in a directory. The caller holds its lock.
     fn compare_entries(&mut self, dir: ObjectId) -> Result<(), VerifyError> {
         let replicated_dir = self.replicated_dir;
-        let Some(open_dir) =
-            self.ignore_error_if_object_deleted(dir, replicated_dir.objects.open_for_reading(dir))?
+        let Some(open_dir) = ignore_error_if_object_deleted(
+            self.replicated_dir,
+            dir,
+            replicated_dir.objects.open_for_reading(dir),
+        )?
         else {
             return Ok(());
         };
-        let Some(local) = self.ignore_error_if_object_deleted(
+        let Some(local) = ignore_error_if_object_deleted(
+            self.replicated_dir,
             dir,
             read_sorted_entries(&replicated_dir.objects, &open_dir, &replicated_dir.exclude),
         )?

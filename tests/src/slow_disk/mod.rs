@@ -30,6 +30,16 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command};
 
+/// A job file for fio. Random reads and commits compete with a copy, and with random writes that
+/// are flushed only at their end. A hard disk needs longer for that flush than any single request may take.
+pub const SATURATING_JOBS: &str = "\
+    [global]\nbs=4k\nruntime=40\n\
+    [prepare]\nfilename=cold\nsize=128m\nrw=write\nbs=1m\nend_fsync=1\n\
+    [read]\nstonewall\nfilename=cold\nrw=randread\ndirect=1\nnumjobs=32\ntime_based\n\
+    [commit]\nsize=1m\nrw=randwrite\nfdatasync=1\nnumjobs=8\ntime_based\n\
+    [copy]\nsize=200m\nrw=write\nbs=1m\nend_fsync=1\n\
+    [scatter]\nsize=400m\nrw=randwrite\nnumber_ios=10000\nend_fsync=1\n";
+
 /// A simulated disk. Dropping it discards the content and fails all further requests.
 #[derive(Debug)]
 pub struct SlowDisk {

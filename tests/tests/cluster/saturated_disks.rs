@@ -7,22 +7,12 @@ use tests::cluster::{Node, Setup};
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::rig::Rig;
 use tests::lab::run_scenario;
-use tests::slow_disk::Profile;
+use tests::slow_disk::{Profile, SATURATING_JOBS};
 
 const SUITE: SlowSuite = SlowSuite {
     name: "saturated disks",
     files: &[],
 };
-
-/// Random reads and commits compete with a copy, and with random writes that are flushed only at
-/// their end. The disks then need longer for that flush than any single request may take.
-const JOBS: &str = "\
-    [global]\nbs=4k\nruntime=40\n\
-    [prepare]\nfilename=cold\nsize=128m\nrw=write\nbs=1m\nend_fsync=1\n\
-    [read]\nstonewall\nfilename=cold\nrw=randread\ndirect=1\nnumjobs=32\ntime_based\n\
-    [commit]\nsize=1m\nrw=randwrite\nfdatasync=1\nnumjobs=8\ntime_based\n\
-    [copy]\nsize=200m\nrw=write\nbs=1m\nend_fsync=1\n\
-    [scatter]\nsize=400m\nrw=randwrite\nnumber_ios=10000\nend_fsync=1\n";
 
 /// Returns the sockets of the connections to the peer that have carried replicated data.
 fn list_busy_connections(node: &Node) -> Vec<String> {
@@ -54,7 +44,8 @@ fn assert_pair_stays_connected(name: &str, ack: AckMode) {
         assert_eq!(before.0.len(), 1, "{before:?}");
 
         let mut fio = std::process::Command::new("fio");
-        testbed::run_checked(fio.arg("-").current_dir(&dir), JOBS).expect("fio succeeds");
+        testbed::run_checked(fio.arg("-").current_dir(&dir), SATURATING_JOBS)
+            .expect("fio succeeds");
         assert_eq!(before, observe(), "{:?}", primary.logged_reason_codes());
         assert_eq!(rig.query_status().synchronised_primary(), Some(0));
     });

@@ -40,15 +40,7 @@ impl Rig {
         lab.clear_scratch_dir();
         let hosts = ["a", "b"].map(|name| lab.start_host(name));
         let disks = hosts.each_ref().map(|host| {
-            // All hosts share `/dev`.
-            host.run([
-                "mount",
-                "--mkdir",
-                "-t",
-                "tmpfs",
-                "tmpfs",
-                "/dev/understudy",
-            ]);
+            host.isolate_volume_devices();
             Disk::new(host, &configured_fs_type(), 512)
         });
         let [dir_a, dir_b] = disks.each_ref().map(|disk| disk.mount_point().join("data"));

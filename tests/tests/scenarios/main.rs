@@ -15,6 +15,7 @@ mod degrade_on_full_disk;
 mod direct_writes;
 mod directory_in_use;
 mod directory_times;
+mod dirty_bitmap;
 mod disk_full_primary;
 mod disk_full_secondary;
 mod exchange;

@@ -16,7 +16,7 @@ use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
-use tests::slow_disk::{Profile, SlowDisk};
+use tests::slow_disk::{Counters, Profile, SATURATING_JOBS, SlowDisk};
 
 const MIB: usize = 1 << 20;
 
@@ -42,7 +42,7 @@ impl Rig {
     fn create(lab: &Arc<Lab>, slow: &str) -> Rig {
         let [a, b] = ["a", "b"].map(|name| lab.start_host(name));
         let host = if slow == "a" { &a } else { &b };
-        let disk = SlowDisk::create_with_ext4(1).expect("create a disk");
+        let disk = SlowDisk::create_with_ext4(2).expect("create a disk");
         let [mounted, alias] = ["disk", "alias"].map(|name| host.dir.join(name));
         for path in [&mounted, &alias] {
             host.run([
@@ -59,6 +59,47 @@ impl Rig {
             backing,
             disk,
         }
+    }
+
+    /// Returns the mount point of a volume of `size`, and the options of `mount` that create it.
+    fn prepare_volume(&self, size: &str) -> (PathBuf, [String; 3]) {
+        let host = &self.pair.a;
+        host.isolate_volume_devices();
+        let mount_point = host.dir.join("volume");
+        let options = [
+            "--ack=fsync".to_owned(),
+            format!("--volume={size}"),
+            format!("--mount-point={}", mount_point.display()),
+        ];
+        (host.path_from_test_process(&mount_point), options)
+    }
+
+    /// Leaves a pair whose secondary is stopped. Both nodes have the file `cold`, which is neither cached
+    /// nor dirty.
+    fn start_and_stop_secondary(lab: &Arc<Lab>, slow: &str, length: usize) -> Rig {
+        let mut rig = Rig::create(lab, slow);
+        fs::write(rig.pair.mount_path().join("cold"), generate_content(length)).expect("write");
+        rig.pair.start();
+        rig.pair.primary.take().expect("it is running").stop();
+        rig.pair.secondary.take().expect("it is running").stop();
+        rig.start_alone();
+        rig
+    }
+
+    fn start_alone(&mut self) {
+        self.pair.primary = Some(self.pair.primary_engine_command().args(["--alone"]).spawn());
+        self.pair.primary().wait_ready();
+    }
+
+    /// Returns the requests that the disk receives during `work`, which begins with cold caches.
+    fn count_requests(&mut self, work: impl FnOnce(&mut Pair)) -> Counters {
+        self.evict();
+        self.disk.set_profile(Some(Profile::CLOUD)).expect("set");
+        let before = self.disk.read_counters().expect("read the counters");
+        work(&mut self.pair);
+        let after = self.disk.read_counters().expect("read the counters");
+        self.disk.set_profile(None).expect("set");
+        after.since(before)
     }
 
     fn list_copies(&self) -> [PathBuf; 2] {
@@ -325,27 +366,8 @@ fn stop_of_a_volume_waits_for_a_long_flush() {
     }
     run_scenario("long-flush", LIMIT + 3 * FLUSH_TIME, |lab| {
         let mut rig = Rig::create(lab, "a");
-        // All hosts share `/dev`.
-        let host = &rig.pair.a;
-        host.run([
-            "mount",
-            "--mkdir",
-            "-t",
-            "tmpfs",
-            "tmpfs",
-            "/dev/understudy",
-        ]);
-        let mount_point = host.dir.join("volume");
-        let volume = host.path_from_test_process(&mount_point);
-        let mount_point = mount_point.to_str().expect("UTF-8");
-        let options = [
-            "--ack",
-            "fsync",
-            "--volume",
-            "64MiB",
-            "--mount-point",
-            mount_point,
-        ];
+        let (volume, options) = rig.prepare_volume("64MiB");
+        let options: Vec<&str> = options.iter().map(String::as_str).collect();
         rig.pair.start_with_mount_options(&options);
         fs::write(volume.join("pages"), generate_content(WRITES * 3 * 4096)).expect("write");
         rig.pair.flush_both_nodes();
@@ -370,4 +392,115 @@ fn stop_of_a_volume_waits_for_a_long_flush() {
         rig.pair.start_with_mount_options(&options);
         assert_eq!(fs::read(volume.join("last")).expect("read"), b"cached");
     });
+}
+
+/// Overwrites the page at `offset` in every 256 KiB of `path`, and returns the number of pages.
+fn overwrite_sparsely(path: &Path, offset: u64) -> u64 {
+    let file = File::options().write(true).open(path).expect("open");
+    let offsets = (offset..file.metadata().expect("stat").len()).step_by(256 << 10);
+    let write = |offset: &u64| file.write_all_at(&[7; 4096], *offset).expect("write");
+    offsets.inspect(write).count() as u64
+}
+
+/// Regression test: both nodes read every 4 MiB extent that had a change.
+#[test]
+fn resync_reads_only_the_written_blocks_even_after_a_clean_restart() {
+    for slow in ["a", "b"] {
+        run_scenario(&format!("read-changes-{slow}"), LIMIT, move |lab| {
+            let mut rig = Rig::start_and_stop_secondary(lab, slow, 64 * MIB);
+            let path = rig.pair.mount_path().join("cold");
+            let mut pages = overwrite_sparsely(&path, 0);
+            rig.pair.primary.take().expect("it is running").stop();
+            // A primary that is stopped while it waits for its secondary retains the bitmap too.
+            let mut waiting = rig.pair.primary_engine_command().spawn();
+            waiting.wait_state("WAIT", "uptodate");
+            waiting.stop();
+            rig.start_alone();
+            pages += overwrite_sparsely(&path, 128 << 10);
+            let read = rig.count_requests(Pair::restart_secondary).bytes_read;
+            // The secondary also reads its activity log, unless that is cached.
+            let limit = pages * 4096 + 6 * MIB as u64;
+            assert!((pages * 4096..limit).contains(&read), "{read} bytes");
+            rig.pair.stop_and_compare();
+        });
+    }
+}
+
+/// Regression test: the pre-resync snapshot was flushed before every write.
+#[test]
+fn writes_of_a_resync_share_the_flushes_of_the_snapshot() {
+    run_scenario("shared-snapshot-flush", LIMIT, |lab| {
+        let mut rig = Rig::start_and_stop_secondary(lab, "b", 256 * MIB);
+        let pages = overwrite_sparsely(&rig.pair.mount_path().join("cold"), 0);
+        let flushes = rig.count_requests(Pair::restart_secondary).flushes;
+        assert!(flushes < pages / 4, "{flushes} flushes for {pages} pages");
+        rig.pair.stop_and_compare();
+    });
+}
+
+#[test]
+fn writes_of_the_application_during_a_resync_share_them_too() {
+    run_scenario("shared-live-flush", LIMIT, |lab| {
+        let mut rig = Rig::start_and_stop_secondary(lab, "b", 256 * MIB);
+        let mount = rig.pair.mount_path();
+        fs::write(mount.join("backlog"), generate_content(64 * MIB)).expect("write");
+        rig.pair.primary.take().expect("it is running").stop();
+        let slowly = ["--alone", "--resync-max-rate", "100KiB/s"];
+        rig.pair.primary = Some(rig.pair.primary_engine_command().args(slowly).spawn());
+        rig.pair.primary().wait_ready();
+        rig.pair.secondary = Some(rig.pair.secondary_engine_command().spawn());
+        let has_begun = || fs::metadata(rig.backing.join("backlog")).ok();
+        poll_until_some(DEFAULT_TIMEOUT, has_begun).expect("the resync begins");
+        let mut pages = 0;
+        let requests = rig.count_requests(|pair| {
+            pages = overwrite_sparsely(&mount.join("cold"), 0);
+            fs::write(mount.join("last"), "").expect("write");
+            let has_arrived = || fs::metadata(pair.replica_path().join("last")).ok();
+            poll_until_some(DEFAULT_TIMEOUT, has_arrived).expect("the writes are replicated");
+        });
+        assert!(requests.bytes_read >= pages * 4096, "nothing was saved");
+        assert!(requests.flushes < pages / 2, "{} flushes", requests.flushes);
+    });
+}
+
+#[test]
+fn saturated_disk_does_not_disconnect_a_volume() {
+    const SUITE: SlowSuite = SlowSuite {
+        name: "saturated disks",
+        files: &[],
+    };
+    if !SUITE.should_run() {
+        return;
+    }
+    run_scenario("saturated-volume", 6 * LIMIT, |lab| {
+        // The secondary's disk is the harder case, because the primary's does not slow the writers down.
+        let mut rig = Rig::create(lab, "b");
+        let (volume, options) = rig.prepare_volume("1GiB");
+        rig.pair
+            .start_with_mount_options(&options.each_ref().map(String::as_str));
+        rig.disk.set_profile(Some(Profile::HDD)).expect("set");
+        let mark = rig.pair.primary().event_count();
+        let mut fio = Command::new("fio");
+        testbed::run_checked(fio.arg("-").current_dir(&volume), SATURATING_JOBS)
+            .expect("fio succeeds");
+        let events = rig.pair.primary().events_since(mark);
+        let is_degraded = events.iter().any(|event| event.is_state("ALONE"));
+        assert!(!is_degraded, "{events:?}");
+    });
+}
+
+#[test]
+fn manual_raises_the_threshold_of_writeback_throttling() {
+    const MANUAL: &str = include_str!("../../../docs/performance.md");
+    testbed::require_root();
+    let disk = SlowDisk::create(1).expect("create a disk");
+    let name = disk.device_path().file_name().expect("a name");
+    let name = name.to_str().expect("UTF-8");
+    let setting = format!("/sys/block/{name}/queue/wbt_lat_usec");
+    let command = MANUAL.lines().find(|line| line.starts_with("echo 75000"));
+    let command = command.expect("the manual has it").replace("DISK", name);
+    testbed::run_checked(Command::new("sh").args(["-c", &command]), "").expect("it succeeds");
+    assert_eq!(fs::read_to_string(&setting).expect("read"), "75000\n");
+    // The device may be reused, and this value selects the default.
+    fs::write(setting, "-1").expect("write");
 }

@@ -4,6 +4,7 @@
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tests::tree::{Ignore, list_tree_differences};
 
 const LIMIT: Duration = Duration::from_secs(600);
 const FILES: u8 = 8;
+const LARGE_RANGES: u64 = 200;
 const FAIL: &str = "UNDERSTUDY_TEST_FAIL";
 /// Terminates the secondary when the whole resync has been applied but not yet recorded.
 const BEFORE_COMPLETION: &str = "done-before-record:1";
@@ -116,6 +118,15 @@ impl Rig {
         self.round += 1;
         let new = self.round;
         fs::create_dir(root.join(format!("dir-{new}"))).expect("mkdir");
+        // Only a large file is saved as a reflink. It is overwritten in separate ranges.
+        let mut options = File::options();
+        let large = options.write(true).create(true).truncate(false);
+        let large = large.open(root.join("large")).expect("open");
+        for range in 0..LARGE_RANGES {
+            large
+                .write_all_at(&[new; 4096], range << 16)
+                .expect("write");
+        }
         for n in 0..FILES {
             let content = vec![new; 20_000 + 999 * usize::from((n + new) % 5)];
             fs::write(root.join(format!("file-{n}")), &content).expect("write");
@@ -407,6 +418,49 @@ fn enospc_while_saving_snapshot_is_handled_at_every_step() {
 #[test]
 fn eio_while_saving_snapshot_is_handled_at_every_step() {
     check_fault_at_each_snapshot_step("snapshot-save-eio", Fault::Io);
+}
+
+/// Cuts the secondary's power before write number `write` of a resync. The earlier writes have reached the
+/// disk, whether or not the undo log has. Returns the differences that remain after the rollback.
+fn roll_back_after_power_cut_in_batch(rig: &mut Rig, write: u64, loses_log: bool) -> Vec<String> {
+    rig.pair.primary.take().expect("it is running").stop();
+    rig.stop_secondary();
+    rig.start_primary();
+    rig.pair.primary().wait_ready();
+    rig.make_replicas_diverge();
+    let point = format!("apply-write:{write}");
+    let engine_builder = Fault::Crash.inject_at_fail_point(rig.secondary_engine_builder(), &point);
+    rig.resync_until_secondary_exits(engine_builder);
+    let large = File::open(rig.pair.replica_path().join("large")).expect("open");
+    large.sync_data().expect("flush");
+    drop(large);
+    rig.cut_secondary_power();
+    if loses_log {
+        let path = rig.pair.replica_path().join(".understudy/consistent/log");
+        let log = File::options().write(true).open(path).expect("open");
+        log.set_len(4096).expect("truncate");
+    }
+    rig.start_secondary(rig.secondary_engine_builder());
+    let output = rig.run_snapshot_restore();
+    assert!(output.status.success(), "{output:?}");
+    rig.pair.secondary().wait_state("WAIT", "outdated");
+    rig.differences_from_expected_tree()
+}
+
+#[test]
+fn old_data_of_a_batch_is_durable_before_it_is_overwritten() {
+    run_scenario("snapshot-batch", LIMIT, |lab| {
+        let mut rig = Rig::new(lab);
+        for write in [2, 30, LARGE_RANGES - 60, LARGE_RANGES] {
+            let found = roll_back_after_power_cut_in_batch(&mut rig, write, false);
+            assert_eq!(found, [""; 0], "write {write}");
+            rig.resync_and_assert_equal();
+        }
+        // Negative control: the records of the undo log were never flushed.
+        let found = roll_back_after_power_cut_in_batch(&mut rig, LARGE_RANGES, true);
+        let is_overwritten = |line: &String| line.contains("large") && line.contains("content");
+        assert!(found.iter().any(is_overwritten), "{found:?}");
+    });
 }
 
 /// Interrupts the same rollback to the pre-resync snapshot with each fault in turn. The rollback

@@ -418,6 +418,14 @@ impl<R: Recv> FrameReader<R> {
         }
     }
 
+    /// Changes the size of the buffer, which bounds a batch of [`Self::frames`]. Received bytes are kept.
+    pub fn set_buffer_size(&mut self, bytes: usize) {
+        self.buffer.drain(..self.start);
+        (self.start, self.end) = (0, self.end - self.start);
+        self.buffer.resize(bytes.max(self.end + MIN_FREE_SPACE), 0);
+        self.buffer.shrink_to_fit();
+    }
+
     /// Performs one receive and returns the number of bytes read.
     ///
     /// Returns `Ok(0)` if the buffer is full of frames, which `next_frame` must consume first.

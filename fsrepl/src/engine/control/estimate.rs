@@ -1,9 +1,10 @@
 //! Estimates the work of a resync from the dirty set, without walking the tree.
 
-use crate::activity_log::{Aspect, DirtySet, Level};
+use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level};
 use crate::id::ObjectId;
 use crate::limits::ESTIMATE_OBJECTS;
 use crate::objects::{Kind, Objects};
+use crate::resync::split_regions;
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
 
@@ -37,12 +38,17 @@ pub struct Estimate {
 struct DirtyParts {
     entries: bool,
     fully_dirty: bool,
-    extents: u64,
+    /// The dirty bytes in regions that cover only part of the file, if there are any.
+    extents: Option<u64>,
     attributes: bool,
 }
 
-/// Computes the estimate for `dirty`.
-pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
+/// Computes the estimate for `dirty`. `narrow` lists the dirty blocks in a region of a file.
+pub fn estimate_resync(
+    objects: &Objects,
+    dirty: &DirtySet,
+    narrow: impl Fn(ObjectId, (u64, u64), &mut DirtyBlocks),
+) -> Estimate {
     let mut estimate = Estimate {
         marks: dirty.len() as u64,
         ..Estimate::default()
@@ -59,12 +65,18 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
             spans.insert((first, last, key.aspect()));
             continue;
         }
-        accumulate_dirty_region(
-            touched.entry(first.0).or_default(),
-            key.aspect(),
-            key.level() < Level::Object,
-            key.byte_range().1,
-        );
+        if key.level() == Level::Object {
+            accumulate_dirty_region(touched.entry(first.0).or_default(), key.aspect());
+        }
+    }
+    for (id, regions) in dirty.ranges_by_file() {
+        let count_bytes = |region| {
+            let mut blocks = DirtyBlocks::default();
+            narrow(id, region, &mut blocks);
+            blocks.count_bytes_below(u64::MAX)
+        };
+        touched.entry(id.0).or_default().extents =
+            Some(split_regions(&regions).map(count_bytes).sum());
     }
     let new_ids = (ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX));
     spans.extend([
@@ -73,7 +85,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     ]);
     for (first, last, aspect) in spans {
         for (id, _) in objects.table.objects_in_range(first, last) {
-            accumulate_dirty_region(touched.entry(id.0).or_default(), aspect, false, 0);
+            accumulate_dirty_region(touched.entry(id.0).or_default(), aspect);
         }
     }
     estimate.more = touched.len() > ESTIMATE_OBJECTS;
@@ -83,9 +95,8 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     estimate
 }
 
-fn accumulate_dirty_region(touched: &mut DirtyParts, aspect: Aspect, extent: bool, bytes: u64) {
+fn accumulate_dirty_region(touched: &mut DirtyParts, aspect: Aspect) {
     match aspect {
-        Aspect::Content if extent => touched.extents += bytes,
         Aspect::Content => touched.fully_dirty = true,
         Aspect::Entries => touched.entries = true,
         Aspect::Attrs => touched.attributes = true,
@@ -106,7 +117,7 @@ fn add_object_to_estimate(
     if kind == Kind::Directory {
         estimate.directories += u64::from(touched.entries);
         estimate.attributes += u64::from(!touched.entries && touched.attributes);
-    } else if touched.fully_dirty || touched.extents > 0 {
+    } else if touched.fully_dirty || touched.extents.is_some() {
         let Ok(stat) = objects.stat(id) else { return };
         let size = if kind == Kind::File {
             stat.st_size as u64
@@ -117,7 +128,7 @@ fn add_object_to_estimate(
         let bytes = if touched.fully_dirty {
             size
         } else {
-            size.min(touched.extents)
+            size.min(touched.extents.unwrap_or(0))
         };
         estimate.bytes_at_most = estimate.bytes_at_most.saturating_add(bytes);
     } else if touched.attributes {
@@ -167,16 +178,18 @@ mod tests {
             RegionKey::for_object(Aspect::Entries, ObjectId::ROOT),
             RegionKey::for_object(Aspect::Content, ObjectId(ids[0].0 + 1_000_000)),
         ];
-        let found = estimate_resync(&objects, &DirtySet::new(keys, ids[2]));
+        let narrow =
+            |_, (from, _), blocks: &mut DirtyBlocks| blocks.unsent.push((from, from + 4096));
+        let found = estimate_resync(&objects, &DirtySet::new(keys, ids[2]), narrow);
         let expected = Estimate {
             marks: 5,
             directories: 1,
             files: 3,
             attributes: 1,
-            bytes_at_most: (4 << 20) + 5000 + 77,
+            bytes_at_most: 4096 + 5000 + 77,
             ..Estimate::default()
         };
         assert_eq!(found, expected);
-        assert!(estimate_resync(&objects, &DirtySet::everything()).everything);
+        assert!(estimate_resync(&objects, &DirtySet::everything(), narrow).everything);
     }
 }

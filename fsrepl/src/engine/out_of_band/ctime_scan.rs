@@ -14,9 +14,12 @@ use super::markers::Marker;
 pub use super::markers::Span;
 use crate::apply::META_DIR;
 use crate::id::{ObjectId, Timestamp};
-use crate::limits::{OUT_OF_BAND_PATH_BYTES, OUT_OF_BAND_PATHS, UNGUARDED_SCAN_WINDOW};
+use crate::limits::{
+    BLOCKED_CALL, OUT_OF_BAND_PATH_BYTES, OUT_OF_BAND_PATHS, RESYNC_ROUND, UNGUARDED_SCAN_WINDOW,
+};
 use crate::objects::trees::{list_names, open_directory};
 use crate::objects::{Kind, Objects, credentials};
+use crate::parallel::map_overlapped;
 use crate::reserve::retry_with_reserve;
 use crate::sys::{self, Sys};
 use crossbeam::channel::{Sender, bounded};
@@ -224,7 +227,22 @@ struct ListedDirectory {
     id: ObjectId,
     /// The path for messages, which is empty for the root.
     path: String,
+    /// The entries that have not been examined. The last one is next.
     remaining: Vec<CString>,
+    /// The number of entries at the start of `remaining` whose inodes have not been read ahead.
+    unloaded: usize,
+}
+
+impl ListedDirectory {
+    /// Reads the inodes of the next entries concurrently, unless that has been done. `fd` is the directory.
+    fn load_next_inodes(&mut self, fd: BorrowedFd<'_>) {
+        if self.remaining.len() <= self.unloaded {
+            self.unloaded = self.remaining.len().saturating_sub(RESYNC_ROUND);
+            map_overlapped(&self.remaining[self.unloaded..], |name| {
+                statat(fd, &**name, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+            });
+        }
+    }
 }
 
 /// Walks the tree of a running primary and calls `mark` for each object that changed in one of
@@ -285,7 +303,13 @@ impl Scan<'_> {
                         innermost = self.reopen(dir)?;
                     }
                     if let (Some(fd), Some(name)) = (&innermost, dir.remaining.pop()) {
-                        self.examine_entry(fd.as_fd(), dir, name, &mut result, &mut report)?
+                        let began = Instant::now();
+                        let entered =
+                            self.examine_entry(fd.as_fd(), dir, name, &mut result, &mut report)?;
+                        if began.elapsed() >= BLOCKED_CALL {
+                            dir.load_next_inodes(fd.as_fd());
+                        }
+                        entered
                     } else {
                         stack.pop();
                         innermost = None;
@@ -398,6 +422,7 @@ fn list_directory_if_unvisited(
         handle: sys::name_to_handle(fd.as_fd(), c"")?,
         id,
         path,
+        unloaded: remaining.len(),
         remaining,
     }))
 }

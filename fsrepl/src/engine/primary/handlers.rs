@@ -117,7 +117,9 @@ pub(crate) fn handle_primary_request(
                 let dirty = directory.activity_log.dirty_regions();
                 (
                     directory.options.name.clone(),
-                    estimate_resync(directory.objects(), &dirty),
+                    estimate_resync(directory.objects(), &dirty, |id, region, blocks| {
+                        directory.activity_log.list_dirty_blocks(id, region, blocks)
+                    }),
                 )
             };
             encode_response(Estimate::merge_if_several(

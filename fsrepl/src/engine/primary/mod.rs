@@ -35,7 +35,7 @@ use crate::arbiter::AlwaysConsents;
 use crate::event_flag::EventFlag;
 use crate::fs_limits::{FsLimits, load_peer_limits};
 use crate::fuse::{self, FuseMount};
-use crate::id::ObjectId;
+use crate::id::{ObjectId, Seq};
 use crate::io::page_cache;
 use crate::limits::{
     FAILED_MOUNT_CONNECT_TIMEOUT, IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL,
@@ -179,6 +179,8 @@ fn run_replicated(
         next_resync_start: AtomicUsize::new(0),
         incarnation: Uuid::new_v4(),
         lost_power: AtomicBool::new(lost_power),
+        has_flushed: AtomicBool::new(false),
+        degraded_flush: Mutex::default(),
         has_failed_flush: AtomicBool::new(false),
         checkpoint_due: EventFlag::default(),
         mounted: AtomicBool::new(false),
@@ -319,9 +321,6 @@ fn open_directory(
             Provisioning::Thick
         };
         objects.set_volume(&meta_dir, Some(provisioning.into()));
-    }
-    if objects.provisioning().is_some() {
-        activity_log.configure_for_volume();
     }
     crate::snapshot::view::delete_leftovers_in_background(&meta_dir);
     objects
@@ -536,7 +535,13 @@ fn serve_until_stopped(
                 shared.begin_shutdown();
                 let _ = supervisor.join();
                 return match wake {
-                    StopReason::Terminate => Ok(()),
+                    StopReason::Terminate => {
+                        for directory in &shared.directories {
+                            // Nothing was written, so a failure only loses the dirty bitmap.
+                            let _ = close_activity_log(directory, 0, ObjectId(0));
+                        }
+                        Ok(())
+                    }
                     StopReason::Fatal(failure) => Err(failure),
                 };
             }
@@ -894,8 +899,24 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     shared.advance_identity_revision();
     crate::faults::inject_fault_at("left-before-journal");
     for ((directory, highest_id), stable) in directories().zip(stable_seqs) {
-        (directory.activity_log.close_clean(stable, highest_id))
-            .map_err(|err| replication_failure(&directory.options.path, err))?;
+        close_activity_log(directory, stable, highest_id)?;
+    }
+    Ok(())
+}
+
+/// Closes the activity log as [`ActivityLog::close_clean`] describes, and saves the dirty bitmap.
+fn close_activity_log(
+    directory: &PrimaryDirectory,
+    stable: Seq,
+    highest_id: ObjectId,
+) -> EngineResult {
+    (directory.activity_log.close_clean(stable, highest_id))
+        .map_err(|err| replication_failure(&directory.options.path, err))?;
+    if let Err(error) = directory.activity_log.save_block_map(&directory.meta_dir) {
+        tracing::warn!(
+            %error,
+            "failed to save the dirty bitmap: the next resync compares the dirty regions in full"
+        );
     }
     Ok(())
 }

@@ -33,8 +33,9 @@ use crate::id::ObjectId;
 use crate::identity::{IdentityStore, boot_id};
 use crate::io::activity::LOCAL_FLUSHES;
 use crate::limits::{
-    BUSY_TIMEOUT, HELLO_DIRTY_REGIONS, HELLO_DIRTY_REGIONS_EXACT, RECONNECT_MAX_DELAY,
-    RECONNECT_MIN_DELAY, RESYNC_STALL_BACKOFF, RETRY_REPORT_DELAY,
+    BUSY_TIMEOUT, FLUSH_STALL_TIMEOUT, HELLO_DIRTY_REGIONS, HELLO_DIRTY_REGIONS_EXACT,
+    RECONNECT_MAX_DELAY, RECONNECT_MIN_DELAY, RECONNECT_UNREACHABLE_DELAY, RESYNC_STALL_BACKOFF,
+    RETRY_REPORT_DELAY,
 };
 use crate::objects::Objects;
 use crate::parallel::map_in_parallel;
@@ -266,6 +267,10 @@ pub(crate) struct PrimaryShared {
     /// True if a flush has failed, so the page cache may hold data that is not on disk. A resync
     /// sends that data to the secondary, but does not write it locally.
     pub has_failed_flush: AtomicBool,
+    /// True once a flush has covered the data that an earlier run left in the page cache.
+    pub has_flushed: AtomicBool,
+    /// Held during the first flush in degraded mode, so that a resync does not wait for a second one.
+    pub degraded_flush: Mutex<()>,
     /// Set to request an immediate checkpoint.
     pub checkpoint_due: EventFlag,
     /// True while the directories are mounted.
@@ -316,6 +321,31 @@ impl PrimaryShared {
     /// therefore records that unflushed writes were lost, even after a resync, and the activity log
     /// keeps its entries.
     pub fn flush_backing_fs(&self) -> Result<(), Failure> {
+        let _guard = (self.current_generation_if_degraded_and_unflushed())
+            .map(|_| self.degraded_flush.lock());
+        self.flush_and_record_origin()
+    }
+
+    /// Waits until the writes that were acknowledged while in sync are flushed, or a flush has failed.
+    fn flush_mirrored_writes(&self) {
+        let (began, _guard) = (Instant::now(), self.degraded_flush.lock());
+        if self
+            .current_generation_if_degraded_and_unflushed()
+            .is_some()
+        {
+            // The identity records a failure.
+            let _ = self.flush_and_record_origin();
+        }
+        if began.elapsed() >= FLUSH_STALL_TIMEOUT {
+            tracing::warn!(
+                seconds = began.elapsed().as_secs(),
+                "no resync could start during a slow flush of the local disk; see \"Writeback \
+                 throttling\" in the manual"
+            );
+        }
+    }
+
+    fn flush_and_record_origin(&self) -> Result<(), Failure> {
         // Check for degraded mode before the flush. A flush that began while the pair was still in
         // sync may miss the last mirrored writes, so it must not be recorded as covering them.
         let completes_origin = self.current_generation_if_degraded_and_unflushed();
@@ -341,6 +371,7 @@ impl PrimaryShared {
                     .record_failed_flush(&mut self.identity.lock());
                 self.status.notify_watchers();
             })?;
+        self.has_flushed.store(true, SeqCst);
         if let Some(generation) = completes_origin {
             let recorded = self.store_identity(|identity| {
                 if identity.current == generation {
@@ -381,12 +412,13 @@ impl PrimaryShared {
             .then_some(identity.current)
     }
 
-    /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
+    /// Requests a flush if the outdated secondary may hold the only durable copy of some writes, or if
+    /// this run has not flushed yet. The next resync needs that flush, which is still short now.
     fn request_flush_if_degraded(&self) {
-        if self
+        let is_unflushed = self
             .current_generation_if_degraded_and_unflushed()
-            .is_some()
-        {
+            .is_some();
+        if is_unflushed || !self.has_flushed.load(SeqCst) {
             self.checkpoint_due.set();
         }
     }
@@ -543,7 +575,6 @@ pub(crate) fn start_supervisor(
             started: Instant::now(),
             last_failure: None,
             stalled_resyncs: 0,
-            received_data_flushed: false,
             resync_checkpoint: Cell::new(None),
             tree_sizes: TreeSizeMeter::default(),
         };
@@ -564,8 +595,6 @@ struct Supervisor {
     last_failure: Option<String>,
     /// The number of consecutive resyncs that stalled.
     stalled_resyncs: u32,
-    /// True once the data that an earlier run left in the page cache has been flushed.
-    received_data_flushed: bool,
     /// The checkpoint at the end of the last session's resync, if that resync completed.
     resync_checkpoint: Cell<Option<ResyncCheckpoint>>,
     tree_sizes: TreeSizeMeter,
@@ -582,13 +611,7 @@ impl Supervisor {
             // Flush before connecting, and record a failure in the identity. The secondary may hold
             // the only durable copy of some writes, and it decides whether to save them as a
             // conflict copy only once, from the identity in this node's hello.
-            if self
-                .shared
-                .current_generation_if_degraded_and_unflushed()
-                .is_some()
-            {
-                self.received_data_flushed |= self.shared.flush_backing_fs().is_ok();
-            }
+            self.shared.flush_mirrored_writes();
             let sizes = self.tree_sizes.measure_if_due(&self.shared);
             if self.shared.is_stopping() {
                 break;
@@ -626,10 +649,11 @@ impl Supervisor {
                         delay = RECONNECT_MIN_DELAY;
                     }
                 }
-                Err(ConnectError::Unreachable(err)) => self.report_secondary_unavailable(
-                    &err.to_string(),
-                    EngineReason::Unreachable.into(),
-                ),
+                Err(ConnectError::Unreachable(err)) => {
+                    delay = delay.min(RECONNECT_UNREACHABLE_DELAY);
+                    let code = EngineReason::Unreachable.into();
+                    self.report_secondary_unavailable(&err.to_string(), code);
+                }
                 Err(ConnectError::Refused(refusal)) => self.handle_refusal(refusal)?,
                 Err(ConnectError::Local(failure)) => return Err(failure),
             }
@@ -787,16 +811,14 @@ impl Supervisor {
     /// That data is marked dirty only on the former primary, which clears its dirty regions when
     /// the resync completes, so it must be durable here first. One flush per run is enough, because
     /// this run logs its own changes.
-    fn flush_data_received_as_secondary(&mut self, shared: &PrimaryShared) {
-        if self.received_data_flushed {
-            return;
-        }
-        match shared.flush_backing_fs() {
-            Ok(()) => self.received_data_flushed = true,
-            Err(err) => shared.primary.disconnect_peer(
+    fn flush_data_received_as_secondary(&self, shared: &PrimaryShared) {
+        if !shared.has_flushed.load(SeqCst)
+            && let Err(err) = shared.flush_backing_fs()
+        {
+            shared.primary.disconnect_peer(
                 format!("failed to flush the local disk: {}", err.reason),
                 EngineReason::DiskError,
-            ),
+            );
         }
     }
 

@@ -106,6 +106,11 @@ impl Purger {
         Ok(())
     }
 
+    /// Returns true if removals have been started and not awaited.
+    pub fn has_work(&self) -> bool {
+        self.thread.is_some()
+    }
+
     /// Waits until all removals have completed.
     pub fn wait_for_removals(mut self) -> Sys<()> {
         self.thread

@@ -263,7 +263,7 @@ impl Model {
                     ID,
                     CHUNK * (1 + self.rng.next_below(4)),
                     |at| seek_data_or_hole(&self.primary, at, false),
-                    |at| seek_data_or_hole(&self.primary, at, true),
+                    |at, _| seek_data_or_hole(&self.primary, at, true),
                 );
                 last = part.is_last;
                 let late = self.rng.next_below(5) as usize;

@@ -7,6 +7,7 @@ use crate::apply::{Completion, Exclude, META_DIR, ReplicatedDir, ReplicationSink
 use crate::id::{ObjectId, Seq, Timestamp};
 use crate::objects::Objects;
 use crate::op::{Op, Query, QueryRequest, QueryResponse, QueryResult};
+use crate::replica::prefetch::{prefetch_batch, save_batch};
 use crate::resync::source::{BulkChannel, BulkError, ResyncError, ResyncSource, ResyncStream};
 use crate::resync::target::ResyncTarget;
 use crate::resync::{Plan, Progress, digest};
@@ -31,6 +32,21 @@ struct QueuedOp {
     aux: u32,
     body: Vec<u8>,
     payload: Vec<u8>,
+}
+
+impl QueuedOp {
+    fn decode(&self) -> Incoming<'_> {
+        Incoming {
+            kind: self.kind,
+            flags: self.flags,
+            object: self.object,
+            offset: self.offset,
+            mtime: self.mtime,
+            aux: self.aux,
+            body: &self.body,
+            payload: &self.payload,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -92,21 +108,23 @@ impl Pipe {
     fn apply_queued_up_to(&self, state: &mut State, seq: Seq) {
         let secondary = self.secondary.lock().clone();
         let objects = &secondary.objects;
+        let count = seq.saturating_sub(state.applied) as usize;
+        let batch: Vec<_> = state
+            .queue
+            .iter()
+            .take(count)
+            .map(QueuedOp::decode)
+            .collect();
+        prefetch_batch(objects, &batch);
+        if state.target.is_some() {
+            save_batch(objects, &batch);
+        }
         while state.applied < seq && state.error.is_none() {
             let Some(op) = state.queue.pop_front() else {
                 break;
             };
             state.applied += 1;
-            let op = Incoming {
-                kind: op.kind,
-                flags: op.flags,
-                object: op.object,
-                offset: op.offset,
-                mtime: op.mtime,
-                aux: op.aux,
-                body: &op.body,
-                payload: &op.payload,
-            };
+            let op = op.decode();
             if std::env::var_os("UNDERSTUDY_SHOW").is_some() {
                 eprintln!(
                     "  {} {} {} at {} {:x} +{}",
@@ -424,10 +442,10 @@ impl Pair {
 
     /// Returns a resync plan from the dirty regions of both replicas.
     pub fn build_resync_plan(&self) -> Plan {
-        let mut plan = Plan::from_dirty_regions(
-            &Self::activity_log(&self.primary).dirty_regions(),
-            &Self::activity_log(&self.secondary).dirty_regions(),
-        );
+        let local = Self::activity_log(&self.primary);
+        let remote = Self::activity_log(&self.secondary).dirty_regions();
+        local.merge_peer_regions(remote.keys()).unwrap();
+        let mut plan = Plan::from_dirty_regions(&local.dirty_regions(), &remote);
         plan.dirty = plan.dirty.union(&DirtySet::new([], self.id_high_water));
         plan
     }
@@ -506,7 +524,9 @@ impl Pair {
             (state.session, state.mirror) = (None, true);
             true
         };
+        Self::activity_log(&self.primary).set_connected(true);
         let outcome = sync.run(&mut channel, finish);
+        Self::activity_log(&self.primary).set_connected(outcome.is_ok());
         let mut state = self.pipe.state.lock();
         let seq = state.seq;
         let mut stats = SessionStats {
@@ -625,6 +645,7 @@ impl Pair {
             state.error
         );
         state.mirror = false;
+        Self::activity_log(&self.primary).set_connected(false);
     }
 
     /// Returns the differences between the trees.
