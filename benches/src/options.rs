@@ -164,6 +164,9 @@ pub struct Options {
     /// Replace the latency of the simulated disks, for example with `8ms`.
     #[arg(long, value_parser = humantime::parse_duration)]
     pub disk_latency: Option<Duration>,
+    /// Relax the kernel's writeback throttling on the disks of `disk-*`, as the manual recommends.
+    #[arg(long)]
+    pub tuned: bool,
     /// Add a network round trip to the `disk-*` benchmarks, for example `1ms`.
     #[arg(long, value_parser = humantime::parse_duration)]
     pub round_trip: Option<Duration>,

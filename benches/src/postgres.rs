@@ -242,6 +242,12 @@ impl Database {
         ))?;
         let wal_bytes =
             self.run_sql("SELECT pg_current_wal_lsn() - redo_lsn FROM pg_control_checkpoint()")?;
+        self.crash()?;
+        Ok(wal_bytes.parse()?)
+    }
+
+    /// Stops the server without a checkpoint.
+    pub fn crash(&mut self) -> Result<()> {
         run_and_capture_stdout(self.install.build_command("pg_ctl").args([
             "kill",
             "QUIT",
@@ -250,7 +256,7 @@ impl Database {
         while self.server.ensure_running().is_ok() {
             std::thread::sleep(Duration::from_millis(10)); // This wait ends, because the postmaster kills its remaining children after 5 s.
         }
-        Ok(wal_bytes.parse()?)
+        Ok(())
     }
 
     /// Starts the stopped server, and returns the time until it accepts connections.

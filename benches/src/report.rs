@@ -95,6 +95,9 @@ pub fn format_table(
     if let Some(profile) = load.disk_profile(&settings.options) {
         let _ = writeln!(out, "simulated disks: {profile}");
     }
+    if load.required_resources().slow_disks && settings.options.tuned {
+        let _ = writeln!(out, "writeback throttling is relaxed");
+    }
     if let Some(round_trip) = load.required_resources().round_trip(&settings.options) {
         let _ = writeln!(out, "added round trip: {round_trip:?}");
     }
@@ -245,6 +248,7 @@ pub fn benchmark_to_json(
     json!({
         "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics,
         "aims": targets, "disk": load.disk_profile(&settings.options),
+        "tuned": load.required_resources().slow_disks && settings.options.tuned,
         "round_trip": load.required_resources().round_trip(&settings.options),
     })
 }

@@ -1,12 +1,15 @@
 //! The fixture that provides directories and servers for one benchmark, and starts the engines as
 //! an operator would.
 
-use crate::disks::{NodeDisk, count_cached_bytes, evict_page_cache};
+use crate::disks::{
+    NodeDisk, count_cached_bytes, evict_page_cache, restore_boot_id, simulate_reboot,
+};
 use crate::echo::{self, EchoClient, EchoServer};
 use crate::hosts::{Hosts, Relay, run_and_capture_stdout};
 use crate::options::{BenchConfig, Options, Regime};
 use crate::process::{self, Server, Signal};
 use ::tests::slow_disk::Counters;
+use ::tests::tree::{Ignore, list_tree_differences};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::mount::UnmountFlags;
 use serde_json::Value;
@@ -96,6 +99,8 @@ pub struct Rig {
 const RELAY_PORT_OFFSET: u16 = 1000;
 /// The space that a simulated disk has in addition to the size of the volume, in GiB.
 const SPARE_DISK_GIB: u64 = 32;
+/// The value of `wbt_lat_usec` that the manual recommends.
+const TUNED_THROTTLING_THRESHOLD: u32 = 75_000;
 
 impl Rig {
     /// Creates the directories and hosts, and starts the engines that the given configurations
@@ -164,14 +169,18 @@ impl Rig {
             vec![vec![configuration.name().to_owned()]]
         } else {
             let config = PairConfig::find(configuration)?;
-            let nodes = config.directory_names().into_iter().zip(config.nodes);
-            nodes
-                .map(|(data, node)| vec![data, format!("{node}-state")])
-                .collect()
+            let nodes = config
+                .directory_names()
+                .into_iter()
+                .zip(config.state_names());
+            nodes.map(|(data, state)| vec![data, state]).collect()
         };
         for names in directories_by_node {
             let dir = self.root.join("disks").join(&names[0]);
             let disk = NodeDisk::create(&dir, self.needs.volume_size_gib() + SPARE_DISK_GIB)?;
+            if self.options().tuned {
+                disk.set_throttling_threshold(Some(TUNED_THROTTLING_THRESHOLD))?;
+            }
             fs::create_dir(disk.mount_point.join(&names[0]))?;
             for name in names {
                 let path = disk.mount_point.join(&name);
@@ -185,25 +194,106 @@ impl Rig {
     /// Starts the pair of `configuration` and waits until it is in sync.
     pub fn start_pair(&mut self, configuration: BenchConfig) -> Result<()> {
         let pair = Pair::start(self, PairConfig::find(configuration)?)?;
+        self.add_pair(pair)
+    }
+
+    fn add_pair(&mut self, pair: Pair) -> Result<()> {
+        let configuration = pair.config.configuration;
         if configuration == BenchConfig::Volume && self.needs.slow_disks {
             // The background initialisation of inode tables would compete with the workload.
             let mut mount = Command::new("mount");
             mount.args(["-o", "remount,noinit_itable"]);
             run_and_capture_stdout(mount.arg(self.working_dir(configuration)))?;
         }
-        if configuration == BenchConfig::Ours {
+        self.store_pair(pair);
+        Ok(())
+    }
+
+    fn store_pair(&mut self, pair: Pair) {
+        if pair.config.configuration == BenchConfig::Ours {
             self.pair = Some(pair);
         } else {
             self.other_pairs.push(pair);
         }
-        Ok(())
     }
 
     /// Stops the pair of `configuration` cleanly, beginning with the primary.
     fn stop_pair(&mut self, configuration: BenchConfig) {
-        let is_selected = |pair: &Pair| pair.config.configuration == configuration;
-        self.pair.take_if(|pair| is_selected(pair));
-        self.other_pairs.retain(|pair| !is_selected(pair));
+        drop(self.take_pair(configuration));
+    }
+
+    fn take_pair(&mut self, configuration: BenchConfig) -> Result<Pair> {
+        let is_selected = |pair: &mut Pair| pair.config.configuration == configuration;
+        (self.pair.take_if(is_selected))
+            .or_else(|| self.other_pairs.extract_if(.., is_selected).next())
+            .context("the pair is not running")
+    }
+
+    /// Calls `action` with the pair of `configuration`.
+    pub fn with_pair<T>(
+        &mut self,
+        configuration: BenchConfig,
+        action: impl FnOnce(&mut Pair, &Rig) -> Result<T>,
+    ) -> Result<T> {
+        let mut pair = self.take_pair(configuration)?;
+        let result = action(&mut pair, self);
+        self.store_pair(pair);
+        result
+    }
+
+    /// Stops the pair of `configuration`, fails unless its replicas are equal, and starts it again.
+    pub fn compare_replicas_and_restart(&mut self, configuration: BenchConfig) -> Result<()> {
+        self.stop_pair(configuration);
+        let [primary, secondary] = (PairConfig::find(configuration)?.directory_names())
+            .map(|name| self.path_in_benchmark_dir(&name));
+        // Whether an unwritten extent counts as a hole depends on the page cache.
+        let ignore = Ignore {
+            holes: true,
+            ..Ignore::default()
+        };
+        let differences = list_tree_differences(&primary, &secondary, &ignore);
+        ensure!(
+            differences.is_empty(),
+            "the replicas differ: {}",
+            differences.join("; ")
+        );
+        self.start_pair(configuration)
+    }
+
+    /// Changes the boot ID for the programs that start from now on.
+    pub fn simulate_reboot(&self) -> Result<()> {
+        simulate_reboot(&self.root.join("boot-id"))
+    }
+
+    /// Cuts the power of the primary's simulated disk, calls `stop_application`, and makes the data of the
+    /// secondary the primary's. The former primary returns with [`Pair::measure_return_of_secondary`].
+    pub fn cut_power_and_fail_over(
+        &mut self,
+        configuration: BenchConfig,
+        stop_application: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let mut pair = self.take_pair(configuration)?;
+        let config = pair.config;
+        let engine = rustix::process::Pid::from_raw(pair.primary.pid() as i32);
+        rustix::process::kill_process(engine.context("invalid process ID")?, Signal::KILL)?;
+        let disks = self
+            .disks
+            .get(&configuration)
+            .context("no simulated disk")?;
+        disks[0].cut_power()?;
+        stop_application()?;
+        pair.secondary = None;
+        drop(pair);
+        disks[0].remount()?;
+        self.simulate_reboot()?;
+        for [first, second] in [config.directory_names(), config.state_names()] {
+            let paths = [&second, &first].map(|name| self.path_in_benchmark_dir(name));
+            self.paths_on_disks
+                .extend([first, second].into_iter().zip(paths));
+        }
+        self.disks.entry(configuration).or_default().reverse();
+        let primary = Pair::start_primary(self, config, &["--alone"])?;
+        self.add_pair(Pair::new(self, config, primary, None))
     }
 
     /// Stops and starts the pair of `configuration`, if it has one.
@@ -217,11 +307,19 @@ impl Rig {
 
     /// Stops the pair of `configuration`, and deletes the data and state of both nodes.
     pub fn reset_pair(&mut self, configuration: BenchConfig) -> Result<()> {
-        let config = PairConfig::find(configuration)?;
         self.stop_pair(configuration);
-        let states = config.nodes.map(|node| format!("{node}-state"));
-        for name in states.into_iter().chain(config.directory_names()) {
-            let path = self.path_in_benchmark_dir(&name);
+        (0..2).try_for_each(|node| self.erase_node(configuration, node))
+    }
+
+    /// Deletes the data and state of the secondary of `configuration`, which must not be running.
+    pub fn erase_secondary(&self, configuration: BenchConfig) -> Result<()> {
+        self.erase_node(configuration, 1)
+    }
+
+    fn erase_node(&self, configuration: BenchConfig, node: usize) -> Result<()> {
+        let config = PairConfig::find(configuration)?;
+        for name in [&config.state_names()[node], &config.directory_names()[node]] {
+            let path = self.path_in_benchmark_dir(name);
             fs::remove_dir_all(&path)?;
             fs::create_dir(&path)?;
         }
@@ -434,6 +532,7 @@ impl Drop for Rig {
         self.fuse = None;
         self.echo = None;
         self.disks.clear();
+        restore_boot_id();
         if let Err(error) = fs::remove_dir_all(&self.root) {
             eprintln!("benches: failed to remove {}: {error}", self.root.display());
         }
@@ -546,6 +645,11 @@ impl PairConfig {
         ]
     }
 
+    /// Returns the names of the state directories of the primary and the secondary.
+    fn state_names(&self) -> [String; 2] {
+        self.nodes.map(|node| format!("{node}-state"))
+    }
+
     /// Returns the arguments that select the transport.
     fn transport_args(&self) -> impl Iterator<Item = &'static str> {
         self.transport
@@ -555,7 +659,8 @@ impl PairConfig {
 }
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// A busy primary flushes its disk before it connects.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(900);
 /// The timeout for a resync of very many files or very much data.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
@@ -671,18 +776,27 @@ impl Pair {
             )?;
         }
         let secondary = start_secondary(rig, &key, config)?;
-        let replica = rig.path_in_benchmark_dir(config.replica);
-        let pair = Pair {
-            primary: Pair::start_primary(rig, config)?,
-            secondary: Some(secondary),
-            config,
-            working_dir: rig.working_dir(config.configuration),
-            replica,
-            probes: 0,
-        };
+        let primary = Pair::start_primary(rig, config, &[])?;
+        let pair = Pair::new(rig, config, primary, Some(secondary));
         pair.wait_in_sync()?;
         pair.ensure_configured_transport_is_used(rig)?;
         Ok(pair)
+    }
+
+    fn new(
+        rig: &Rig,
+        config: PairConfig,
+        primary: MountedEngine,
+        secondary: Option<Server>,
+    ) -> Pair {
+        Pair {
+            primary,
+            secondary,
+            config,
+            working_dir: rig.working_dir(config.configuration),
+            replica: rig.path_in_benchmark_dir(config.replica),
+            probes: 0,
+        }
     }
 
     /// Fails if an engine has fallen back to another transport than its configuration specifies.
@@ -704,7 +818,7 @@ impl Pair {
     }
 
     /// Starts the primary and waits until its directory is mounted.
-    fn start_primary(rig: &Rig, config: PairConfig) -> Result<MountedEngine> {
+    fn start_primary(rig: &Rig, config: PairConfig, options: &[&str]) -> Result<MountedEngine> {
         let dir = rig.path_in_benchmark_dir(&config.directory_names()[0]);
         let mut command = understudy_command(rig, config.nodes[0]);
         command.arg("mount").arg(&dir).arg("--to").arg(
@@ -717,6 +831,7 @@ impl Pair {
             .arg("--key")
             .arg(rig.path_in_benchmark_dir("key"))
             .args(["--name", "bench", "--ack", config.ack, "--json"])
+            .args(options)
             .args(config.transport_args());
         if config.configuration == BenchConfig::Volume {
             command
@@ -809,6 +924,12 @@ impl Pair {
         Ok(start.elapsed())
     }
 
+    /// Like [`Pair::restart_secondary`], but measures from the start of the process.
+    pub fn measure_return_of_secondary(&mut self, rig: &Rig) -> Result<Duration> {
+        let start = Instant::now();
+        self.restart_secondary(rig).map(|_| start.elapsed())
+    }
+
     /// Restarts the secondary and waits until the resync has started.
     pub fn start_resync(&mut self, rig: &Rig) -> Result<()> {
         self.secondary = Some(start_secondary(
@@ -867,7 +988,7 @@ impl Pair {
         reboot()?;
         let secondary = start_secondary(rig, &rig.path_in_benchmark_dir("key"), config)?;
         let start = Instant::now();
-        let primary = Pair::start_primary(rig, config)?;
+        let primary = Pair::start_primary(rig, config, &[])?;
         let pair = Pair {
             primary,
             secondary: Some(secondary),

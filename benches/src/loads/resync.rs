@@ -18,7 +18,6 @@ use crate::process;
 use crate::rig::{DEFAULT_PAIR, Pair, Rig};
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
-use rustix::mount::UnmountFlags;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -356,7 +355,6 @@ const WIRE: &str = "on the wire, at most";
 const RETURN_FILES: u64 = 1_000_000;
 /// The kernel's boot ID. Mounting over it simulates a reboot for all programs in the benchmark's
 /// namespaces.
-const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Measures the resync after different kinds of outage.
 pub struct Returns;
@@ -448,30 +446,17 @@ impl Load for Returns {
         readings.insert(WIRE, max_wire_bytes);
         Ok(readings)
     }
-
-    fn tear_down(&mut self) {
-        // Undo the mounts over the boot ID. There is one for each simulated reboot, possibly none.
-        while rustix::mount::unmount(BOOT_ID_PATH, UnmountFlags::DETACH).is_ok() {}
-    }
 }
 
 fn restart_after_outage(rig: &Rig, mut pair: Pair, outage: &str) -> Result<(Pair, Duration)> {
     if outage == PRIMARY_CRASHED {
-        return pair.crash_and_restart_primary(rig, || simulate_reboot(rig));
+        return pair.crash_and_restart_primary(rig, || rig.simulate_reboot());
     }
     if outage == REBOOTED {
-        simulate_reboot(rig)?;
+        rig.simulate_reboot()?;
     }
     let elapsed = pair.restart_secondary(rig)?;
     Ok((pair, elapsed))
-}
-
-/// Changes the boot ID for programs that start from now on, so that they distrust saved state that
-/// is valid only until the next reboot.
-fn simulate_reboot(rig: &Rig) -> Result<()> {
-    let file = rig.path_in_benchmark_dir("boot-id");
-    fs::write(&file, fs::read_to_string("/proc/sys/kernel/random/uuid")?)?;
-    rustix::mount::mount_bind(&file, BOOT_ID_PATH).context("cannot mount a new boot ID")
 }
 
 const TIME: &str = "until in sync";

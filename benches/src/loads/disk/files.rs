@@ -15,17 +15,17 @@ use std::time::Instant;
 use tests::slow_disk::Counters;
 
 /// The file that is read, or overwritten sequentially.
-const DATA_FILE: &str = "data";
+pub(super) const DATA_FILE: &str = "data";
 /// The size of a file that receives synchronous writes. It is as small as a database's log segment.
 const LOG_SIZE: u64 = 16 << 20;
 const WRITERS: u64 = 16;
 const COMMIT_JOB: &str = "rw=randwrite bs=4k fdatasync=1 time_based filename_format=log$jobnum";
 
-fn data_size(rig: &Rig) -> u64 {
+pub(super) fn data_size(rig: &Rig) -> u64 {
     rig.choose_value_for_full_or_quick_run(1 << 30, 64 << 20)
 }
 
-fn create_data_file(rig: &Rig, config: BenchConfig) -> Result<()> {
+pub(super) fn create_data_file(rig: &Rig, config: BenchConfig) -> Result<()> {
     let file = File::create(rig.working_dir(config).join(DATA_FILE))?;
     fill_and_flush(&file, data_size(rig))
 }
@@ -38,7 +38,7 @@ fn create_log_files(rig: &Rig, config: BenchConfig, count: u64) -> Result<()> {
 }
 
 /// Writes the first `size` bytes of `file`, and flushes it.
-fn fill_and_flush(file: &File, size: u64) -> Result<()> {
+pub(super) fn fill_and_flush(file: &File, size: u64) -> Result<()> {
     let data = vec![FILL_BYTE; LARGE];
     for offset in (0..size).step_by(LARGE) {
         file.write_all_at(&data, offset)?;

@@ -6,6 +6,7 @@
 mod databases;
 mod files;
 mod fio;
+mod resync;
 
 use super::Load;
 use super::peak_memory::{PEAK_BOUND, PRIMARY_PEAK, SECONDARY_PEAK};
@@ -33,6 +34,13 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ("disk-pgbench", build_load(databases::Pgbench::default())),
         ("disk-sysbench", build_load(databases::Sysbench::default())),
         ("disk-recovery", build_load(databases::Recovery::default())),
+        ("disk-resync", build_load(resync::Changes::default())),
+        ("disk-resync-size", build_load(resync::FileSize::default())),
+        ("disk-copy", build_load(resync::FirstCopy)),
+        (
+            "disk-resync-pgbench",
+            build_load(resync::BusyDatabase::default()),
+        ),
     ]
 }
 
@@ -65,6 +73,7 @@ impl Goal {
 /// The part of a [`Load`] that differs between the `disk-*` benchmarks.
 trait Workload {
     const DESCRIPTION: &str;
+    const CONFIGS: &[BenchConfig] = &[BenchConfig::Plain, BenchConfig::Fsync, BenchConfig::Volume];
     const GOALS: &[Goal];
     const VOLUME_GIB: u64 = Needs::DEFAULT_VOLUME_GIB;
 
@@ -110,7 +119,7 @@ impl<W: Workload> Load for DiskLoad<W> {
     }
 
     fn supported_configs(&self) -> &'static [BenchConfig] {
-        &[BenchConfig::Plain, BenchConfig::Fsync, BenchConfig::Volume]
+        W::CONFIGS
     }
 
     fn required_resources(&self) -> Needs {
@@ -152,6 +161,15 @@ fn measure_cold<T>(
 ) -> Result<(T, Vec<Counters>)> {
     // This check ends with a flush, so the secondary has applied all earlier writes.
     rig.check_engines_healthy(config)?;
+    measure_cold_without_checks(rig, config, |rig| work(rig))
+}
+
+/// Like [`measure_cold`], for a pair that need not be in sync.
+fn measure_cold_without_checks<T>(
+    rig: &mut Rig,
+    config: BenchConfig,
+    work: impl FnOnce(&mut Rig) -> Result<T>,
+) -> Result<(T, Vec<Counters>)> {
     rig.evict_page_caches(config)?;
     let before = rig.read_disk_counters(config)?;
     rig.set_latency_enabled(config, true)?;
