@@ -12,6 +12,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tests::slow_disk::SlowDisk;
 
+/// The kernel's boot ID. Mounting over it simulates a reboot for all programs in the benchmark's
+/// namespaces.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 

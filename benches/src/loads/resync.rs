@@ -353,8 +353,6 @@ const REBOOTED: &str = "secondary rebooted: until in sync";
 const PRIMARY_CRASHED: &str = "primary cut: until in sync";
 const WIRE: &str = "on the wire, at most";
 const RETURN_FILES: u64 = 1_000_000;
-/// The kernel's boot ID. Mounting over it simulates a reboot for all programs in the benchmark's
-/// namespaces.
 
 /// Measures the resync after different kinds of outage.
 pub struct Returns;
