@@ -571,8 +571,6 @@ pub const RESYNC_SPACE_MAX_AGE: Duration = Duration::from_secs(5);
 pub const SNAPSHOT_BLOCK: u64 = 4096;
 /// The undo log is flushed once this many bytes have been appended.
 pub const SNAPSHOT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
-/// Writeback of the undo log starts whenever it has grown by this many bytes.
-pub const SNAPSHOT_WRITEBACK_BYTES: u64 = 1024 * 1024;
 /// The pre-resync snapshot copies the data of smaller files, because a reflink needs its own flushes.
 pub const SNAPSHOT_CLONE_MIN_BYTES: u64 = 256 * 1024;
 /// Maximum bytes at the end of the pre-resync snapshot's undo log that a crash can leave partially

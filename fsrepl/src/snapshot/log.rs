@@ -8,9 +8,7 @@
 
 use super::Purpose;
 use crate::faults::inject_disk_fault_at;
-use crate::limits::{
-    SNAPSHOT_BATCH_BYTES, SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECORD_BYTES, SNAPSHOT_WRITEBACK_BYTES,
-};
+use crate::limits::{SNAPSHOT_BATCH_BYTES, SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECORD_BYTES};
 use crate::op::{self, Bytes};
 use crate::sys::Handle;
 use rustix::fd::OwnedFd;
@@ -374,11 +372,6 @@ impl UndoLog {
         // Recovery relies on a bound for the torn tail.
         if self.unflushed_bytes >= SNAPSHOT_BATCH_BYTES {
             self.flush()?;
-        } else if self.purpose == Purpose::Rollback
-            && before / SNAPSHOT_WRITEBACK_BYTES < self.end / SNAPSHOT_WRITEBACK_BYTES
-        {
-            // The disk can write while the rest of a batch is being read. The flush reports any error.
-            let _ = crate::sys::start_writeback(&self.file);
         }
         Ok(self.end - before)
     }
