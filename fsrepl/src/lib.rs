@@ -29,6 +29,7 @@ pub mod op;
 pub mod panics;
 mod parallel;
 mod probe_file;
+mod ranges;
 pub mod replica;
 mod reserve;
 pub mod resolved_dir;

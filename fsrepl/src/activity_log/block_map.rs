@@ -13,17 +13,16 @@ use super::key::{Level, RegionKey};
 use super::set::Epoch;
 use crate::id::ObjectId;
 use crate::limits::{
-    ACTIVITY_LOG_EXTENT, BLOCK_MAP_PAGES, BLOCK_MAP_PAGES_PER_CHANGE, COMPARE_BLOCK, COMPARE_FINE,
-    RESYNC_MAX_GAP,
+    ACTIVITY_LOG_EXTENT, BLOCK_MAP_LIST_BYTES, BLOCK_MAP_PAGES, BLOCK_MAP_PAGES_PER_CHANGE,
+    COMPARE_BLOCK, COMPARE_FINE, RESYNC_MAX_GAP,
 };
+use crate::ranges::{Range, split_range};
 use rustc_hash::FxHashMap;
 use std::collections::BTreeMap;
 use uuid::Uuid;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// A byte range: start and exclusive end.
-type Range = (u64, u64);
 type Page = [u64; PAGE_WORDS];
 /// The pages of one layer, by object and page number.
 type Pages = FxHashMap<(ObjectId, u64), Box<Page>>;
@@ -83,6 +82,27 @@ impl DirtyBlocks {
             _ => self.unsent.push((from, to)),
         }
     }
+}
+
+/// Splits dirty regions into parts whose blocks can be listed at once.
+pub fn split_regions(regions: &[Range]) -> impl Iterator<Item = Range> {
+    (regions.iter()).flat_map(|region| split_range(*region, BLOCK_MAP_LIST_BYTES as usize))
+}
+
+/// Returns the number of dirty bytes in `regions` of a file of `size` bytes. `narrow` lists the dirty
+/// blocks of one part.
+pub fn count_dirty_bytes(
+    regions: &[Range],
+    size: u64,
+    narrow: impl Fn(Range, &mut DirtyBlocks),
+) -> u64 {
+    let count = |part| {
+        let mut blocks = DirtyBlocks::default();
+        narrow(part, &mut blocks);
+        blocks.count_bytes_below(size)
+    };
+    let parts = split_regions(regions).take_while(|(from, _)| *from < size);
+    parts.map(count).sum()
 }
 
 // A gap that is sent cannot contain an uncertain block.

@@ -31,7 +31,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 
-pub use block_map::DirtyBlocks;
+pub use block_map::{DirtyBlocks, count_dirty_bytes, split_regions};
 pub use key::{Aspect, Level, RegionKey};
 pub use position::{LogPosition, LogPositions, PeerPosition};
 pub use record::LogLoadError;

@@ -17,7 +17,7 @@ use crate::inode_flags;
 use crate::limits::FUSE_MAX_WRITE;
 use crate::objects::{Kind, credentials, mtime};
 use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
-use crate::sys::{Sys, find_next_data, find_next_hole, read_fully};
+use crate::sys::{Sys, find_data_end, find_next_data, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::Stat;
 use std::cell::Cell;
@@ -113,7 +113,7 @@ impl ReplicatedDir {
         let Some(start) = find_next_data(&*file, offset)? else {
             return Ok(Chunk::End);
         };
-        let length = (find_next_hole(&*file, start)? - start).min(FUSE_MAX_WRITE as u64);
+        let length = find_data_end(&*file, start, start + FUSE_MAX_WRITE as u64)? - start;
         buffer.resize(length as usize, 0);
         let length = read_fully(file.as_fd(), start, buffer)?;
         if length == 0 {

@@ -1,7 +1,7 @@
 //! Holds the writes to the frozen image of a volume, which are discarded after the backup.
 
 use crate::limits::VIEW_SCRATCH_BYTES;
-use crate::snapshot::RangeSet;
+use crate::ranges::RangeSet;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;

@@ -17,7 +17,7 @@ mod store;
 mod tests;
 mod tracker;
 
-pub use store::Range;
+pub use crate::ranges::Range;
 pub use tracker::{CopyUsage, ImageChange, ImageTrackers, LiveFile, SpaceDemand, Subject, Tracker};
 
 use crate::durable;

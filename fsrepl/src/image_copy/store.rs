@@ -3,6 +3,7 @@
 
 use crate::faults::inject_disk_fault_at;
 use crate::limits::CONFLICT_COPY_CHUNK;
+use crate::ranges::{Range, split_range};
 use crate::sys::{self, Sys, read_fully, to_errno};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, fdatasync, fstat, openat, unlinkat};
@@ -14,16 +15,6 @@ use std::os::unix::fs::FileExt;
 pub const BLOCK: u64 = 4096;
 /// The bytes of the image that one byte of the bitmap covers.
 const MAP_BYTE_SPAN: u64 = 8 * BLOCK;
-
-/// A byte range: start and exclusive end.
-pub type Range = (u64, u64);
-
-/// Splits a range into parts of at most `step` bytes.
-pub fn split_range((from, to): Range, step: usize) -> impl Iterator<Item = Range> {
-    (from..to)
-        .step_by(step)
-        .map(move |at| (at, to.min(at.saturating_add(step as u64))))
-}
 
 /// Reads a range. Bytes beyond the end of the file are zero.
 pub fn read_range(file: impl AsFd, (from, to): Range) -> Sys<Vec<u8>> {

@@ -1,6 +1,6 @@
 //! Saves the blocks of an image before the secondary overwrites them.
 
-use super::store::{BLOCK, BlockStore, Range, read_range, split_range};
+use super::store::{BLOCK, BlockStore, read_range};
 use super::{
     BASE_STORE, CHANGED_STORE, PROTECTED_FILE, RETAINED_FILE, STAMP_FILE, Stamp,
     stat_retained_file, store_json, write_json,
@@ -12,6 +12,7 @@ use crate::limits::{
     IMAGE_COPY_MIN_FREE, IMAGE_COPY_STATE_BYTES, IMAGE_COPY_TRACKED, LARGE_FILE_BASE_BYTES,
     LARGE_FILE_BASE_STORES, LARGE_FILE_SPACE_DIVISOR,
 };
+use crate::ranges::{Range, RangeSet, split_range};
 use crate::sys::{self, Sys};
 use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -251,27 +252,22 @@ impl Tracker {
 
     /// Durably saves the protected blocks in `ranges`, which are aligned to blocks.
     fn save_protected(&self, image: BorrowedFd<'_>, ranges: &[Range]) -> Sys<()> {
-        let mut unsaved: Vec<Range> = Vec::new();
+        let mut unsaved = RangeSet::default();
         for &(from, to) in ranges {
             let first = self.protected.partition_point(|range| range.1 <= from);
             for &(start, end) in self.protected[first..]
                 .iter()
                 .take_while(|range| range.0 < to)
             {
-                unsaved.extend(self.changed.find_unsaved((start.max(from), end.min(to)))?);
+                for (from, to) in self.changed.find_unsaved((start.max(from), end.min(to)))? {
+                    unsaved.add(from, to);
+                }
             }
         }
+        let unsaved: Vec<Range> = unsaved.iter().collect();
         if unsaved.is_empty() {
             return Ok(());
         }
-        unsaved.sort_unstable();
-        unsaved.dedup_by(|next, previous| {
-            let touches = next.0 <= previous.1;
-            if touches {
-                previous.1 = previous.1.max(next.1);
-            }
-            touches
-        });
         let before = self.changed.measure_bytes()?;
         let total = self.file.as_ref().map(|file| &file.usage.changed_bytes);
         let added = unsaved.iter().map(|(from, to)| to - from).sum();

@@ -1,8 +1,8 @@
 //! Gives the application priority over a resync or a verification (ADR 123). This module is pure.
 //!
 //! The background job works in steps. While the application is busy, the steps are small, nothing is read
-//! ahead, and each step is followed by a pause of its own length. The job thus keeps half of the time,
-//! however busy the application is.
+//! ahead, and the job pauses or waits for the secondary for as long as it has worked. It thus keeps half
+//! of the time, however busy the application is.
 
 use crate::limits::{BUSY_MAX_PAUSE, BUSY_PERIOD, BUSY_ROUND_BYTES, RESYNC_ROUND_BYTES};
 use std::time::{Duration, Instant};
@@ -51,6 +51,7 @@ impl Pacer {
         let waited = std::mem::take(&mut self.waited);
         let worked = (now - self.step_began).saturating_sub(waited);
         let pause = if self.is_application_busy() {
+            // The wait was not work, and it also counts as part of the pause.
             worked.saturating_sub(waited).min(BUSY_MAX_PAUSE)
         } else {
             Duration::ZERO

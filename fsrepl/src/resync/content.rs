@@ -4,7 +4,7 @@
 //! requested, and their data is prefetched, while the current one is sent.
 
 use super::digest::{self, Digest};
-use super::file::{BlockComparison, FileState, FileSync, NextAction, Part, Range};
+use super::file::{BlockComparison, FileState, FileSync, NextAction, Part};
 use super::progress::ResyncActivity;
 use super::source::{BulkChannel, ResyncError, ResyncSource, Round, StatCheck, narrow_region};
 use crate::apply::read_xattrs;
@@ -16,6 +16,7 @@ use crate::limits::{
 };
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
+use crate::ranges::Range;
 use crate::sys::{find_data_end, find_next_data, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, Stat};

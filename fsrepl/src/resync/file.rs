@@ -20,27 +20,17 @@
 //! session compares digests and sends the missing data.
 
 use super::digest::{self, Digest};
-use crate::activity_log::DirtyBlocks;
+use crate::activity_log::{DirtyBlocks, split_regions};
 use crate::apply::FileCursor;
 use crate::id::ObjectId;
 use crate::limits::{
-    BLOCK_MAP_LIST_BYTES, BLOCK_MAP_LIST_RANGES, BLOCK_MAP_LIST_ROUND_BYTES, COMPARE_BLOCK,
-    COMPARE_FINE, RESYNC_QUERY_BYTES, RESYNC_REQUEST_BYTES, RESYNC_ROUND,
+    BLOCK_MAP_LIST_RANGES, BLOCK_MAP_LIST_ROUND_BYTES, COMPARE_BLOCK, COMPARE_FINE,
+    RESYNC_QUERY_BYTES, RESYNC_REQUEST_BYTES, RESYNC_ROUND,
 };
 use crate::op::Bytes;
+use crate::ranges::Range;
 use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
-
-/// A byte range: start and exclusive end.
-pub type Range = (u64, u64);
-
-/// Splits dirty regions into parts whose blocks can be listed at once.
-pub fn split_regions(regions: &[Range]) -> impl Iterator<Item = Range> {
-    regions.iter().flat_map(|&(from, to)| {
-        let starts = (from..to).step_by(BLOCK_MAP_LIST_BYTES as usize);
-        starts.map(move |start| (start, to.min(start + BLOCK_MAP_LIST_BYTES)))
-    })
-}
 
 /// The secondary's digests for one part of a file, that is, for the ranges of one query.
 #[derive(Debug, Default)]

@@ -25,6 +25,5 @@ pub(crate) mod tests;
 mod trim;
 
 pub use crate::apply::{Plan, Scope};
-pub(crate) use file::split_regions;
 pub use progress::{Progress, ResyncActivity, ResyncWatchdog};
 pub use source::{BulkChannel, BulkError, ResyncError, ResyncSource, ResyncStream};

@@ -1,9 +1,9 @@
 //! The primary's side of a resync: the work queues and the order of the phases.
 
 use super::digest::DiffDensity;
-use super::file::{FileSync, Part, Range, split_regions};
+use super::file::{FileSync, Part};
 use super::progress::Progress;
-use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level, RegionKey};
+use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level, RegionKey, count_dirty_bytes};
 use crate::apply::{Plan, ReplicatedDir, Scope};
 use crate::faults::inject_fault_at;
 use crate::id::{IdSet, ObjectId, Seq, Timestamp};
@@ -12,6 +12,7 @@ use crate::io::pacer::Pacer;
 use crate::limits::{BUSY_RESYNC_WINDOW, RESYNC_ROUND, RESYNC_WINDOW};
 use crate::objects::Kind;
 use crate::op::{DecodeError, Op, Query, QueryRequest, QueryResponse, QueryResult, kind};
+use crate::ranges::Range;
 use crate::sys::Sys;
 use fsrepl_net::wire::WireError;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -453,15 +454,10 @@ impl<'a> ResyncSource<'a> {
 
     /// Returns the number of bytes in which a partially dirty file of `size` bytes may differ.
     fn count_dirty_bytes(&self, id: ObjectId, size: u64) -> u64 {
-        split_regions(self.scope.dirty_ranges(id))
-            .take_while(|(from, _)| *from < size)
-            .map(|region| {
-                let mut blocks = DirtyBlocks::default();
-                narrow_region(self.volume, id, region, &mut blocks);
-                self.progress.steps.fetch_add(1, Relaxed);
-                blocks.count_bytes_below(size)
-            })
-            .sum()
+        count_dirty_bytes(self.scope.dirty_ranges(id), size, |region, blocks| {
+            narrow_region(self.volume, id, region, blocks);
+            self.progress.steps.fetch_add(1, Relaxed);
+        })
     }
 
     /// Queues an object whose content or attributes may differ.

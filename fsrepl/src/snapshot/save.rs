@@ -21,7 +21,6 @@ use crate::sys::{self, Sys};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat, openat, statat};
 use rustix::io::Errno;
-use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
 use std::io;
 use std::rc::Rc;
@@ -587,79 +586,4 @@ fn measure_reclaimable_bytes(dir: &OwnedFd, name: &CStr) -> Sys<u64> {
         }
     }
     Ok(bytes)
-}
-
-// Tracking of the file ranges that are already saved.
-
-/// A set of disjoint, non-adjacent ranges, as a map from start to exclusive end.
-#[derive(Debug, Default)]
-pub struct RangeSet(BTreeMap<u64, u64>);
-
-impl RangeSet {
-    /// Returns the parts of `from..to` that are not in the set.
-    pub fn find_missing_ranges(&self, from: u64, to: u64) -> Vec<(u64, u64)> {
-        let mut missing = Vec::new();
-        let mut at = from;
-        let before = self.0.range(..=from).next_back();
-        for (&begin, &end) in before
-            .into_iter()
-            .chain(self.0.range(from + 1..to.max(from + 1)))
-        {
-            if begin > at {
-                missing.push((at, begin.min(to)));
-            }
-            at = at.max(end);
-        }
-        if at < to {
-            missing.push((at, to));
-        }
-        missing
-    }
-
-    /// Adds `from..to`, merging it with overlapping and adjacent ranges.
-    pub fn add(&mut self, from: u64, to: u64) {
-        let (mut from, mut to) = (from, to);
-        while let Some((&begin, &end)) = self
-            .0
-            .range(..=to)
-            .next_back()
-            .filter(|(_, end)| **end >= from)
-        {
-            self.0.remove(&begin);
-            (from, to) = (from.min(begin), to.max(end));
-        }
-        if from < to {
-            self.0.insert(from, to);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::resync::tests::workload::Rng;
-
-    #[test]
-    fn range_set_matches_bitmap_model() {
-        let mut rng = Rng(7);
-        for _ in 0..200 {
-            let (mut ranges, mut bytes) = (RangeSet::default(), [false; 64]);
-            for _ in 0..20 {
-                let from = rng.next_below(60);
-                let to = from + rng.next_below(64 - from) + 1;
-                let missing = ranges.find_missing_ranges(from, to);
-                let listed: Vec<u64> = missing.iter().flat_map(|(from, to)| *from..*to).collect();
-                let expected: Vec<u64> = (from..to).filter(|at| !bytes[*at as usize]).collect();
-                assert_eq!(listed, expected, "{ranges:?} {from} {to}");
-                if rng.one_in(2) {
-                    ranges.add(from, to);
-                    bytes[from as usize..to as usize].fill(true);
-                }
-                let runs = (0..64)
-                    .filter(|at| bytes[*at] && (*at == 0 || !bytes[at - 1]))
-                    .count();
-                assert_eq!(ranges.0.len(), runs);
-            }
-        }
-    }
 }

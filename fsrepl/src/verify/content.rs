@@ -8,7 +8,6 @@ use super::{
 };
 use crate::apply::ReplicatedDir;
 use crate::id::ObjectId;
-use crate::io::activity::REQUESTS;
 use crate::limits::{COMPARE_BLOCK, COMPARE_FINE, RESYNC_CHUNK, RESYNC_REQUEST_BYTES, VERIFY_HOLE};
 use crate::objects::OpenObject;
 use crate::op::{Digests, QueryRequest, QueryResult};
@@ -19,7 +18,6 @@ use rustix::fd::AsFd;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
 
 /// Splits the files of a batch into chunks.
 struct ChunkSource {
@@ -104,8 +102,6 @@ impl Verifier<'_> {
             }
             self.recheck_blocks(&suspects)?;
             self.throttle(bytes)?;
-            let is_busy = REQUESTS.has_pending_request();
-            std::thread::sleep(self.pacer.end_step(Instant::now(), is_busy));
         }
         Ok(())
     }

@@ -22,6 +22,7 @@ pub use differences::{Difference, DifferenceKind, Differences, Side};
 
 use crate::apply::ReplicatedDir;
 use crate::id::{IdSet, ObjectId};
+use crate::io::activity::REQUESTS;
 use crate::io::pacer::Pacer;
 use crate::limits::{OBJECTS_RANGE, RESYNC_ROUND};
 use crate::objects::Kind;
@@ -456,7 +457,9 @@ impl<'a> Verifier<'a> {
             if let Some(result) = self.responses.remove(&number) {
                 return Ok(result);
             }
+            let began = Instant::now();
             let response = self.channel.receive().map_err(PeerError::Bulk)?;
+            self.pacer.record_wait(began.elapsed());
             if response.number > self.last {
                 return Err(invalid_response_error());
             }
@@ -475,24 +478,27 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Accounts for `bytes` read and sleeps as needed to respect the rate limit. Must not be called
-    /// with a lock held.
-    fn throttle(&self, bytes: u64) -> Result<(), VerifyError> {
+    /// Ends a round that has read `bytes`, and sleeps as the rate limit and a busy application require.
+    /// Must not be called with a lock held.
+    fn throttle(&mut self, bytes: u64) -> Result<(), VerifyError> {
         let read = self.progress.bytes.fetch_add(bytes, Relaxed) + bytes;
+        let due = match self.options.max_rate {
+            0 => Duration::ZERO,
+            rate => Duration::from_secs_f64(read as f64 / rate as f64),
+        };
+        let began = Instant::now();
         loop {
             self.fail_if_stop_requested()?;
-            if self.options.max_rate == 0 {
-                return Ok(());
+            let delay = due.saturating_sub(self.progress.began.elapsed());
+            if delay <= Duration::from_millis(10) {
+                break;
             }
-            let due = Duration::from_secs_f64(read as f64 / self.options.max_rate as f64);
-            let Some(delay) = due
-                .checked_sub(self.progress.began.elapsed())
-                .filter(|delay| *delay > Duration::from_millis(10))
-            else {
-                return Ok(());
-            };
             std::thread::sleep(delay.min(Duration::from_millis(100)));
         }
+        self.pacer.record_wait(began.elapsed());
+        let is_busy = REQUESTS.has_pending_request();
+        std::thread::sleep(self.pacer.end_step(Instant::now(), is_busy));
+        Ok(())
     }
 }
 
@@ -570,17 +576,9 @@ impl Verifier<'_> {
                     let (Some((name, our)), Some((_, their))) = (ours.next(), theirs.next()) else {
                         continue;
                     };
-                    if our.0 == 0 && their.0 == 0 {
-                        // The name has no object ID on either node, so it was created out of band
-                        // on both. Content is compared by ID, so the two objects cannot be compared
-                        // and may be equal. Select them for the conflict copy, because a resync of
-                        // the directory would overwrite one of them.
-                        self.found.select_name_for_conflict_copy(
-                            dir,
-                            name,
-                            DifferenceKind::Replaced,
-                        );
-                    } else if our != their {
+                    // A name without an object ID on either node was created out of band on both.
+                    // Even if the two objects are equal, no change to them can be replicated.
+                    if our != their || our.0 == 0 {
                         self.found.mark_for_resend(*our);
                         self.reported_by_name.insert(*our);
                         self.report_differing_entry(dir, name, DifferenceKind::Replaced);

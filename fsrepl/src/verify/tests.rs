@@ -1,6 +1,8 @@
 //! Tests that verification finds each kind of difference and reports no false positives.
 
-use super::{DifferenceKind, Differences, Verifier, VerifyError, VerifyOptions, VerifyProgress};
+use super::{
+    Difference, DifferenceKind, Differences, Verifier, VerifyError, VerifyOptions, VerifyProgress,
+};
 use crate::apply::SetAttrRequest;
 use crate::id::Seq;
 use crate::op::{Query, QueryRequest, QueryResponse};
@@ -217,6 +219,18 @@ fn missing_extra_and_replaced_names_are_reported() {
         found.listed
     );
     assert_eq!(found.count, 2, "{:?}", found.listed);
+}
+
+/// Regression test: such a file was neither compared nor reported.
+#[test]
+fn name_that_was_created_out_of_band_on_both_nodes_is_reported() {
+    let pair = create_synced_pair();
+    for (root, content) in [(&pair.primary_root, "one"), (&pair.secondary_root, "two")] {
+        fs::write(root.join("d/e/stranger"), content).unwrap();
+    }
+    let found = run_verify(&pair, VerifyOptions::default()).unwrap();
+    let expected = Difference::new("/d/e/stranger", DifferenceKind::Replaced);
+    assert!(found.listed.contains(&expected), "{:?}", found.listed);
 }
 
 #[test]

@@ -1,10 +1,9 @@
 //! Estimates the work of a resync from the dirty set, without walking the tree.
 
-use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level};
+use crate::activity_log::{Aspect, DirtyBlocks, DirtySet, Level, count_dirty_bytes};
 use crate::id::ObjectId;
 use crate::limits::ESTIMATE_OBJECTS;
 use crate::objects::{Kind, Objects};
-use crate::resync::split_regions;
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::{Deserialize, Serialize};
 
@@ -70,13 +69,8 @@ pub fn estimate_resync(
         }
     }
     for (id, regions) in dirty.ranges_by_file() {
-        let count_bytes = |region| {
-            let mut blocks = DirtyBlocks::default();
-            narrow(id, region, &mut blocks);
-            blocks.count_bytes_below(u64::MAX)
-        };
-        touched.entry(id.0).or_default().extents =
-            Some(split_regions(&regions).map(count_bytes).sum());
+        let bytes = count_dirty_bytes(&regions, u64::MAX, |part, blocks| narrow(id, part, blocks));
+        touched.entry(id.0).or_default().extents = Some(bytes);
     }
     let new_ids = (ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX));
     spans.extend([

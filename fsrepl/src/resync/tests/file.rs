@@ -10,8 +10,9 @@ use crate::apply::Cursors;
 use crate::id::ObjectId;
 use crate::limits::{COMPARE_BLOCK, COMPARE_FINE};
 use crate::op::Bytes;
+use crate::ranges::Range;
 use crate::resync::digest::{self, HOLE};
-use crate::resync::file::{BlockComparison, FileSync, NextAction, Range};
+use crate::resync::file::{BlockComparison, FileSync, NextAction};
 use std::collections::{BTreeSet, VecDeque};
 
 const ID: ObjectId = ObjectId(7);
