@@ -1,11 +1,13 @@
 //! Measures whether the block devices of a file system complete writes, which distinguishes a
-//! saturated disk from a hung one. It reads only sysfs, so a hung disk cannot block it.
+//! saturated disk from a hung one, and finds their disks. It reads only sysfs, so a hung disk cannot block it.
 //!
 //! Devices are identified by their number in the form `major:minor`, as in sysfs and `mountinfo`.
 
+use crate::limits::BLOCK_DEVICE_DEPTH;
 use crate::sys;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{Mode, OFlags, Statx, fstat, major, makedev, minor, openat};
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -99,26 +101,74 @@ struct DeviceSample {
     has_writes_in_flight: bool,
 }
 
-impl WriteProgress {
+impl Devices {
     /// Finds the devices of the file system that contains `directory`. This may block on the disk.
-    pub fn for_directory(directory: BorrowedFd<'_>) -> io::Result<WriteProgress> {
+    fn for_directory(directory: BorrowedFd<'_>) -> io::Result<Devices> {
         let device = fstat(directory)?.st_dev;
         let (major, minor) = (major(device), minor(device));
         // Btrfs reports an anonymous device, whose major number is 0.
         let btrfs_id = (major == 0).then(|| read_btrfs_id(directory)).flatten();
-        Ok(WriteProgress::new(
-            Path::new("/sys"),
-            (major, minor),
-            btrfs_id,
-        ))
+        Ok(Devices::new(Path::new("/sys"), (major, minor), btrfs_id))
     }
 
-    fn new(sysfs: &Path, (major, minor): (u32, u32), btrfs_id: Option<Uuid>) -> WriteProgress {
+    fn new(sysfs: &Path, (major, minor): (u32, u32), btrfs_id: Option<Uuid>) -> Devices {
+        match btrfs_id {
+            Some(id) => Devices::Listed(sysfs.join(format!("fs/btrfs/{id}/devices"))),
+            None => Devices::Single(sysfs.join(format!("dev/block/{major}:{minor}"))),
+        }
+    }
+
+    /// Returns the sysfs directory of each device, or `None` if they cannot be listed.
+    fn list(&self) -> Option<Vec<PathBuf>> {
+        match self {
+            Devices::Single(path) => Some(vec![path.clone()]),
+            Devices::Listed(list) => (fs::read_dir(list).ok()?)
+                .map(|entry| Some(entry.ok()?.path()))
+                .collect(),
+        }
+    }
+}
+
+/// Returns the sysfs directories of the request queues below the file system that contains `directory`.
+/// This may block on the disk.
+pub(crate) fn list_request_queues(directory: BorrowedFd<'_>) -> BTreeSet<PathBuf> {
+    let devices = Devices::for_directory(directory).ok();
+    find_request_queues(
+        devices
+            .and_then(|devices| devices.list())
+            .unwrap_or_default(),
+    )
+}
+
+/// Follows `devices` through partitions, device-mapper and software RAID, and returns all their queues.
+fn find_request_queues(mut devices: Vec<PathBuf>) -> BTreeSet<PathBuf> {
+    let mut queues = BTreeSet::new();
+    for _ in 0..BLOCK_DEVICE_DEPTH {
+        let links = std::mem::take(&mut devices);
+        for mut disk in links.iter().filter_map(|link| link.canonicalize().ok()) {
+            if disk.join("partition").exists() {
+                disk.pop();
+            }
+            queues.insert(disk.join("queue"));
+            devices.extend(
+                Devices::Listed(disk.join("slaves"))
+                    .list()
+                    .unwrap_or_default(),
+            );
+        }
+    }
+    queues
+}
+
+impl WriteProgress {
+    /// Finds the devices of the file system that contains `directory`. This may block on the disk.
+    pub fn for_directory(directory: BorrowedFd<'_>) -> io::Result<WriteProgress> {
+        Devices::for_directory(directory).map(WriteProgress::new)
+    }
+
+    fn new(devices: Devices) -> WriteProgress {
         WriteProgress {
-            devices: match btrfs_id {
-                Some(id) => Devices::Listed(sysfs.join(format!("fs/btrfs/{id}/devices"))),
-                None => Devices::Single(sysfs.join(format!("dev/block/{major}:{minor}"))),
-            },
+            devices,
             previous: Vec::new(),
             counter: 0,
         }
@@ -127,12 +177,8 @@ impl WriteProgress {
     /// Returns a counter that differs from the previous result if the file system has made progress
     /// since then, or `None` if its progress cannot be measured.
     pub fn read_counter(&mut self) -> Option<u64> {
-        let current: Vec<DeviceSample> = match &self.devices {
-            Devices::Single(path) => vec![sample_device(path.clone())?],
-            Devices::Listed(list) => (fs::read_dir(list).ok()?)
-                .map(|entry| sample_device(entry.ok()?.path()))
-                .collect::<Option<_>>()?,
-        };
+        let devices = self.devices.list()?.into_iter();
+        let current: Vec<DeviceSample> = devices.map(sample_device).collect::<Option<_>>()?;
         // A device whose I/O statistics are disabled would always appear to hang.
         if current.iter().all(|device| device.written_sectors == 0) {
             return None;
@@ -199,7 +245,7 @@ mod tests {
     #[test]
     fn single_device_progresses_with_its_written_sectors() {
         let sysfs = tempfile::tempdir().unwrap();
-        let mut progress = WriteProgress::new(sysfs.path(), (8, 1), None);
+        let mut progress = WriteProgress::new(Devices::new(sysfs.path(), (8, 1), None));
         assert_eq!(progress.read_counter(), None, "no such device, as with ZFS");
         let mut read = |written_sectors| {
             write_device(&sysfs.path().join("dev/block/8:1"), written_sectors, 1);
@@ -209,12 +255,33 @@ mod tests {
         assert_eq!([read(42), read(42), read(50)], [Some(0), Some(0), Some(1)]);
     }
 
+    #[test]
+    fn queues_are_found_below_partitions_and_stacked_devices() {
+        let temp = tempfile::tempdir().unwrap();
+        let sysfs = temp.path().canonicalize().unwrap();
+        for directory in ["dm-0/slaves", "md0/slaves", "sda/sda1/partition", "sdb"] {
+            fs::create_dir_all(sysfs.join(directory)).unwrap();
+        }
+        for (upper, name, lower) in [
+            ("dm-0", "md0", "md0"),
+            ("md0", "sda1", "sda/sda1"),
+            ("md0", "sdb", "sdb"),
+            ("md0", "cycle", "dm-0"),
+        ] {
+            let link = sysfs.join(upper).join("slaves").join(name);
+            std::os::unix::fs::symlink(sysfs.join(lower), link).unwrap();
+        }
+        let expected = ["dm-0", "md0", "sda", "sdb"].map(|name| sysfs.join(name).join("queue"));
+        let devices = vec![sysfs.join("dm-0"), sysfs.join("missing")];
+        assert_eq!(find_request_queues(devices), expected.into());
+    }
+
     /// Regression test: each sync(2) on the host made a frozen file system appear to work again.
     #[test]
     fn flush_without_data_is_not_progress() {
         let sysfs = tempfile::tempdir().unwrap();
         let device = sysfs.path().join("dev/block/8:1");
-        let mut progress = WriteProgress::new(sysfs.path(), (8, 1), None);
+        let mut progress = WriteProgress::new(Devices::new(sysfs.path(), (8, 1), None));
         write_device(&device, 336, 0);
         assert_eq!(progress.read_counter(), Some(0));
         fs::write(device.join("stat"), "10 0 80 3 8 1 336 9\n").unwrap();
@@ -226,7 +293,7 @@ mod tests {
     fn btrfs_progresses_unless_one_of_its_devices_is_stuck() {
         let sysfs = tempfile::tempdir().unwrap();
         let devices = sysfs.path().join(BTRFS_DEVICES);
-        let mut progress = WriteProgress::new(sysfs.path(), (0, 35), Some(BTRFS_ID));
+        let mut progress = WriteProgress::new(Devices::new(sysfs.path(), (0, 35), Some(BTRFS_ID)));
         assert_eq!(progress.read_counter(), None);
         let mut read = |sda: (u64, u64), sdb: (u64, u64)| {
             write_device(&devices.join("sda"), sda.0, sda.1);

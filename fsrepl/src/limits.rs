@@ -455,10 +455,14 @@ pub const VOLUME_BACKLOG_INITIAL_BYTES: u64 = 8 << 20;
 pub const VOLUME_BACKLOG_MIN_BYTES: u64 = 2 << 20;
 /// A volume's device counts as saturated if its writes take this long on average.
 pub const VOLUME_SATURATED_LATENCY: Duration = Duration::from_millis(250);
-/// The kernel throttles the writeback of a volume while its reads take longer than this. It is the default
-/// for rotating disks. The default of 2 ms would let a volume on an ordinary disk write only one request
-/// at a time.
-pub const VOLUME_READ_LATENCY_TARGET: Duration = Duration::from_millis(75);
+/// The kernel throttles the writeback of a volume, or of a disk during a slow flush, while its reads take
+/// longer than this. It is the default for rotating disks. The default of 2 ms would let an ordinary disk
+/// write only one request at a time.
+pub const RELAXED_READ_LATENCY_TARGET: Duration = Duration::from_millis(75);
+/// The flush of a backing file system relaxes the throttling of its disks after this time.
+pub const THROTTLED_FLUSH_DELAY: Duration = Duration::from_secs(2);
+/// The maximum number of stacked block devices that are followed to find a file system's disks.
+pub const BLOCK_DEVICE_DEPTH: usize = 8;
 /// The limit for a request to a volume helper that copies or checks a whole volume.
 pub const VOLUME_REQUEST_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The interval at which such a request is checked for progress or cancellation.

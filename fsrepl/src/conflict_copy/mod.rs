@@ -398,7 +398,7 @@ impl CopyBuilder {
             after_power_cut: provenance.after_power_cut,
             ..self.build_manifest(provenance.generation, provenance.reason)
         };
-        crate::sys::syncfs(&self.tree)?;
+        crate::io::flush_file_system(&self.tree)?;
         manifest.store(&self.copies_dir)?;
         Ok(Some(manifest))
     }
@@ -520,7 +520,7 @@ pub fn export_copy(
     let has_mixed_image = image::export_image(meta_dir.as_fd(), &tree, to)?;
     let mixed_files = large_files::export_large_files(meta_dir.as_fd(), &tree, to)?;
     copy::copy_attributes(from.as_fd(), to)?;
-    crate::sys::syncfs(to)?;
+    crate::io::flush_file_system(to)?;
     Ok(Some(Exported {
         has_mixed_image,
         mixed_files,

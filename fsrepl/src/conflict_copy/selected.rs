@@ -38,7 +38,7 @@ pub fn save_matching_as_conflict_copy(
         if is_reusable.is_ok() {
             // The existing copy's manifest is visible but may not be durable, because an earlier
             // flush of its directory may have failed.
-            crate::sys::syncfs(meta_dir)?;
+            crate::io::flush_file_system(meta_dir)?;
             return Ok(None);
         }
     }

@@ -113,7 +113,7 @@ pub(super) fn activate_snapshot(
 ) -> Result<(), ActivateError> {
     let flush_tree = || {
         objects.write_pending_mtimes(0);
-        crate::sys::syncfs(objects.root())
+        crate::io::flush_file_system(objects.root())
     };
     let writer = match Snapshot::open(meta_dir, &boot_id().unwrap_or_default(), flush_tree) {
         Ok(writer) => writer,

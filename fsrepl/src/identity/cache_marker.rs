@@ -13,13 +13,19 @@
 use crate::sys;
 use std::os::fd::BorrowedFd;
 
+/// No engine has recorded an intact cache since the file system was mounted.
 const ABSENT: u64 = 0; // RWH_WRITE_LIFE_NOT_SET
 const PRESENT: u64 = 1; // RWH_WRITE_LIFE_NONE
+/// The marker was present, but a flush has failed since.
+const REVOKED: u64 = 2; // RWH_WRITE_LIFE_SHORT
 
-/// Sets or clears the page cache marker, an in-memory write hint, on the directory `root`. This
+/// Sets or revokes the page cache marker, an in-memory write hint, on the directory `root`. This
 /// does not touch the disk.
 pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
-    if let Err(err) = sys::set_write_hint(root, if is_present { PRESENT } else { ABSENT }) {
+    if !is_present && was_never_set(root) {
+        return;
+    }
+    if let Err(err) = sys::set_write_hint(root, if is_present { PRESENT } else { REVOKED }) {
         tracing::debug!(
             %err,
             "failed to update the in-memory inode marker that shows whether the page cache was \
@@ -33,4 +39,9 @@ pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
 /// loss of the cache.
 pub(super) fn is_missing(root: BorrowedFd<'_>) -> bool {
     sys::get_write_hint(root).is_ok_and(|hint| hint != PRESENT)
+}
+
+/// Returns true if the marker of `root` has not been set since the file system was mounted.
+pub(super) fn was_never_set(root: BorrowedFd<'_>) -> bool {
+    sys::get_write_hint(root) == Ok(ABSENT)
 }

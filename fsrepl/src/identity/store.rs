@@ -11,10 +11,12 @@
 
 use super::file::{self, Placement};
 use super::location::Location;
-use super::{cache_marker, legacy};
+use super::{boot_id, cache_marker, legacy};
 use crate::limits::IDENTITY_UNSEEN_REVISIONS;
 use crate::parallel::map_in_parallel;
-use fsrepl_types::identity::{Cache, Identity, IdentityChange, Member, MemberState, Role};
+use fsrepl_types::identity::{
+    Activity, Cache, Identity, IdentityChange, Member, MemberState, Role,
+};
 use fsrepl_types::report::{DataState, Failure, FailureKind};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -215,6 +217,20 @@ impl IdentityStore {
         {
             tracing::warn!(%err, "failed to update the replica metadata");
         }
+    }
+
+    /// Returns true if the host has booted since the pair was in sync, and no engine has changed the data
+    /// since. The page cache then holds nothing that differs from the disks.
+    ///
+    /// A new boot ID alone is no proof, because a container gets one at each start.
+    pub fn is_unused_since_reboot(&self, identity: &Identity) -> bool {
+        let is_remounted = |directory: &StoredDirectory| {
+            (directory.root.as_ref()).is_some_and(|root| cache_marker::was_never_set(root.as_fd()))
+        };
+        // An engine records another state before its first change.
+        matches!(identity.state.last_activity(), Some(Activity::Mirrored(..)))
+            && boot_id().is_ok_and(|boot| boot != identity.boot_id)
+            && self.directories.iter().all(is_remounted)
     }
 
     /// Records that a flush of one of the file systems has failed.

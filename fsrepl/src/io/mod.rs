@@ -9,5 +9,7 @@ pub(crate) mod pacer;
 pub(crate) mod page_cache;
 pub(crate) mod pattern;
 mod pool;
+mod throttling;
 
 pub(crate) use pool::Pool;
+pub(crate) use throttling::flush_file_system;

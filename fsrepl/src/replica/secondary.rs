@@ -829,7 +829,7 @@ impl Session {
         let results = map_in_parallel(&self.directories, |directory| {
             directory.objects.write_pending_mtimes(0);
             crate::faults::block_while_held("syncfs");
-            sys::syncfs(directory.objects.root())
+            crate::io::flush_file_system(directory.objects.root())
         });
         (results.into_iter().enumerate()).try_for_each(|(index, result)| {
             result.map_err(|err| self.record_flush_failure(index, err))

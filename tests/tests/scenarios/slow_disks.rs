@@ -489,6 +489,39 @@ fn saturated_disk_does_not_disconnect_a_volume() {
     });
 }
 
+/// Regression test: under a database's load, the flush before a resync took more than 7 minutes.
+#[test]
+fn slow_flush_relaxes_writeback_throttling_until_it_ends() {
+    run_scenario("throttled-flush", LIMIT, |lab| {
+        let mut rig = Rig::start(lab, &generate_content(64 * MIB));
+        let name = rig.disk.device_path().file_name().expect("a name");
+        let setting = Path::new("/sys/block")
+            .join(name)
+            .join("queue/wbt_lat_usec");
+        if fs::write(&setting, "2000").is_err() {
+            return testbed::skip("the kernel has no writeback throttling");
+        }
+        let wait_for_threshold = |expected: &str| {
+            let matches = || (fs::read_to_string(&setting).ok()?.trim() == expected).then_some(());
+            poll_until_some(DEFAULT_TIMEOUT, matches).expect(expected);
+        };
+        let profile = Profile {
+            latency: Duration::from_millis(50),
+            queue_depth: 1,
+            ..Profile::CLOUD
+        };
+        rig.disk.set_profile(Some(profile)).expect("set");
+        overwrite_sparsely(&rig.pair.mount_path().join("cold"), 0);
+        rig.pair.secondary.take().expect("it is running").stop();
+        wait_for_threshold("75001");
+        rig.disk.set_profile(None).expect("set");
+        wait_for_threshold("2000");
+        rig.pair.secondary = Some(rig.pair.secondary_engine_command().spawn());
+        rig.pair.wait_in_sync();
+        rig.pair.stop_and_compare();
+    });
+}
+
 #[test]
 fn manual_raises_the_threshold_of_writeback_throttling() {
     const MANUAL: &str = include_str!("../../../docs/performance.md");

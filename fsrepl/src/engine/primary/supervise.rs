@@ -339,8 +339,8 @@ impl PrimaryShared {
         if began.elapsed() >= FLUSH_STALL_TIMEOUT {
             tracing::warn!(
                 seconds = began.elapsed().as_secs(),
-                "no resync could start during a slow flush of the local disk; see \"Writeback \
-                 throttling\" in the manual"
+                "no resync could start during a slow flush of the local disk; check the load of \
+                 that disk with `iostat -x`"
             );
         }
     }
@@ -531,7 +531,7 @@ pub(crate) fn flush_directory(
     directory: &DirectoryOptions,
     root: impl AsFd,
 ) -> Result<(), Failure> {
-    crate::sys::syncfs(root).map_err(|err| {
+    crate::io::flush_file_system(root).map_err(|err| {
         tracing::error!(
             %err,
             directory = %directory.path.display(),

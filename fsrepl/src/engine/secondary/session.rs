@@ -52,8 +52,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
@@ -120,6 +120,10 @@ pub(crate) struct Secondary {
     /// True while the pre-resync snapshot is being restored. No primary is admitted during that
     /// time.
     restoring: AtomicBool,
+    /// True if no engine had changed the replica since the host booted, when this one started.
+    is_first_use_since_boot: bool,
+    /// The number of replication sessions that have begun.
+    sessions: AtomicU64,
     /// True once no primary is admitted any more, because the old session must not continue after a
     /// new generation has begun.
     quiesced: AtomicBool,
@@ -149,7 +153,11 @@ impl Secondary {
             reason_code: EngineReason::Waiting.into(),
             cause: None,
         };
+        let is_first_use_since_boot = (identity.as_ref())
+            .is_some_and(|identity| identity_store.is_unused_since_reboot(identity));
         Arc::new(Secondary {
+            is_first_use_since_boot,
+            sessions: AtomicU64::new(0),
             options,
             directories,
             identity_store,
@@ -214,7 +222,7 @@ impl Secondary {
     fn flush_replica_after_disconnect(&self) -> Result<(), QuiesceError> {
         let results = map_in_parallel(&self.directories, |directory| {
             directory.persist_object_ids();
-            crate::sys::syncfs(&directory.root).map_err(|err| QuiesceError::Flush {
+            crate::io::flush_file_system(&directory.root).map_err(|err| QuiesceError::Flush {
                 path: directory.path.clone(),
                 err,
             })
@@ -421,6 +429,7 @@ impl Secondary {
         stream: TcpStream,
         established: Established,
     ) -> io::Result<()> {
+        self.sessions.fetch_add(1, SeqCst);
         let (link, receiver) =
             transport::open_link(stream, self.options.transport, ReaderThread::Fixed)?;
         let objects = (self
@@ -542,6 +551,17 @@ impl Secondary {
         self.status
             .set(State::Wait, self.data_state(), reason, code);
         Ok(())
+    }
+
+    /// Returns true if digests must be read with direct I/O, because the page cache can hold data that a
+    /// failed flush did not write.
+    ///
+    /// A reboot empties the cache, and a later failure ends the session. The first session after a power
+    /// cut thus reads each block once, instead of once for each digest and again for the snapshot.
+    fn may_have_stale_pages(&self) -> bool {
+        let cache = (self.identity()).and_then(|identity| identity.state.page_cache_state());
+        let is_cache_fresh = self.is_first_use_since_boot && self.sessions.load(SeqCst) <= 1;
+        cache == Some(Cache::Lost) && !is_cache_fresh
     }
 
     fn activate_snapshots(&self, session: &Session) -> Result<(), rollback::ActivateError> {
@@ -671,12 +691,7 @@ impl Secondary {
                         block,
                         ranges: chunks,
                     } => {
-                        // Read with direct I/O if cached writes were lost: after a failed flush,
-                        // the page cache can hold data that is not on disk.
-                        let cache = self
-                            .identity()
-                            .and_then(|identity| identity.state.page_cache_state());
-                        let direct = cache == Some(Cache::Lost);
+                        let direct = self.may_have_stale_pages();
                         QueryResult::Digests(digest::compute_digests(
                             objects, direct, *block, chunks,
                         ))

@@ -14,7 +14,7 @@ use crate::engine::mount::volume as mounts;
 use crate::engine::mount::volume_users::find_users;
 use crate::engine::mount::writable::set_superblock_flag;
 use crate::free_space::{count_free_bytes, is_file_system_full};
-use crate::limits::{VOLUME_PENDING_NOTICES, VOLUME_READ_LATENCY_TARGET};
+use crate::limits::{RELAXED_READ_LATENCY_TARGET, VOLUME_PENDING_NOTICES};
 use crate::resolved_dir::ResolvedDir;
 use crate::sys;
 use fsrepl_types::report::{Failure, FailureKind, format_bytes};
@@ -406,7 +406,7 @@ fn attach_image(spec: &VolumeSpec) -> io::Result<LoopDevice> {
         spec.options.mount.as_deref(),
     )?;
     // This affects only performance, and the kernel may have been built without it.
-    let latency = VOLUME_READ_LATENCY_TARGET.as_micros().to_string();
+    let latency = RELAXED_READ_LATENCY_TARGET.as_micros().to_string();
     let _ = device.set_attribute("queue/wbt_lat_usec", &latency);
     if !spec.options.thin {
         // If /sys is read-only, discards reach the engine, which keeps the space reserved.

@@ -206,7 +206,7 @@ impl SecondaryDirectory {
         {
             // The conflict copy exists already. Flush again, because its last flush may have
             // failed.
-            return Ok(crate::sys::syncfs(&self.meta_dir)?);
+            return Ok(crate::io::flush_file_system(&self.meta_dir)?);
         }
         let mut dirty = match scope {
             ConflictScope::Changes => self.activity_log.dirty_regions(),

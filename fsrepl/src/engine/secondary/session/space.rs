@@ -196,7 +196,8 @@ impl Secondary {
         demand: &SpaceDemand,
     ) -> io::Result<Space> {
         // Blocks are allocated and unshared only when they are written back.
-        crate::sys::syncfs(&directory.root).inspect_err(|_| self.record_flush_failure())?;
+        crate::io::flush_file_system(&directory.root)
+            .inspect_err(|_| self.record_flush_failure())?;
         let tree = measure_tree(
             directory.root.as_fd(),
             &admitted.exclude,

@@ -15,11 +15,15 @@ use crate::sys::run_in_private_mount_namespace;
 use fsrepl_net::connection_limiter::PortSlots;
 use fsrepl_net::wire::keys::Auth;
 use fsrepl_net::wire::{self, Channel};
-use fsrepl_types::identity::{ConflictCopy, ConflictScope, Identity, MemberState, Side};
+use fsrepl_types::identity::{
+    ConflictCopy, ConflictScope, Identity, MemberState, ReplicaState, Side,
+};
 use fsrepl_types::report::DataState;
 use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
@@ -236,6 +240,41 @@ fn scan_error_after_out_of_band_change_forces_full_comparison() {
             }
         );
     });
+}
+
+/// Regression test: direct reads tripled the disk I/O of a resync after a power cut.
+#[test]
+fn page_cache_is_bypassed_after_its_loss_except_in_the_first_session_since_a_reboot() {
+    let (this_boot, earlier_boot) = (boot_id().unwrap(), "an earlier boot");
+    let mirrored = ReplicaState::in_sync(Side::Primary);
+    for (boot, is_remounted, state, in_first_session) in [
+        (earlier_boot, true, mirrored, false),
+        (earlier_boot, false, mirrored, true),
+        (&this_boot, true, mirrored, true),
+        (earlier_boot, true, mirrored.begin_sending(), true),
+        (earlier_boot, true, mirrored.begin_receiving(), true),
+    ] {
+        let replica = TestReplica::create();
+        for directory in replica.directories.iter().filter(|_| is_remounted) {
+            crate::sys::set_write_hint(File::open(&directory.path).unwrap().as_fd(), 0).unwrap();
+        }
+        let (store, identity) = replica.open_store();
+        let identity = Identity {
+            boot_id: boot.into(),
+            state: state.mark_page_cache_lost(),
+            ..identity.unwrap()
+        };
+        store.store(&identity).unwrap();
+        let secondary = replica.build_secondary();
+        for expected in [in_first_session, true] {
+            secondary.sessions.fetch_add(1, SeqCst);
+            assert_eq!(
+                secondary.may_have_stale_pages(),
+                expected,
+                "{boot} {state:?}"
+            );
+        }
+    }
 }
 
 /// Regression test: the scan's requirement was equal to the one that the session was fulfilling, so
