@@ -333,6 +333,9 @@ pub struct ModuleState {
     /// The first loop devices that the module's volumes no longer use, but that are still attached.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stale_devices: Vec<String>,
+    /// A process and a path in each of the first containers that can modify a directory without replication.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub writable_views: Vec<String>,
     /// True if the module is in maintenance on this node, so that its application is not managed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,

@@ -444,6 +444,7 @@ fn build_node(
         },
         secrets: crate::redaction::SecretStore::new(&options.config),
         unsafe_scripts: parking_lot::Mutex::default(),
+        writable_views: parking_lot::Mutex::default(),
         started_at: Instant::now(),
     };
     let node = Arc::new(node);

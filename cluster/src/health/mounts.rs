@@ -1,4 +1,4 @@
-//! The findings about unreplicated mounts and stale loop devices.
+//! The findings about unreplicated mounts, writable views and stale loop devices.
 
 use crate::api::codes::FindingCode;
 use crate::api::status::{Finding, Level, ModuleStatus};
@@ -27,6 +27,15 @@ pub(super) fn list_mount_problems(module: &ModuleStatus) -> Vec<Finding> {
                 "on {node}, another file system is mounted {location}, so {name} would lack its \
                  files after a failover; unmount it and move the files into {directory}, or mount \
                  it elsewhere"
+            );
+            add_warning(FindingCode::UnreplicatedMount, text);
+        }
+        if !status.writable_views.is_empty() {
+            let text = format!(
+                "on {node}, a container or mount namespace can modify the files of {name} without \
+                 replication ({}); stop it or make that mount read-only, and then run `understudy \
+                 verify {name}`",
+                status.writable_views.join(", ")
             );
             add_warning(FindingCode::UnreplicatedMount, text);
         }

@@ -509,7 +509,7 @@ impl Mirror {
             && !matches!(self.withdrawal, Withdrawal::Withdrawn(_));
         self.add_address_conflicts_to_status(&mut snapshot);
         self.add_evidence_to_status(&mut snapshot);
-        self.mount_problems.add_to_status(&mut snapshot);
+        self.add_mount_problems_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
         snapshot.maintenance = machine.decision_inputs().is_in_maintenance;
         if snapshot.maintenance == self.maintenance.is_desired() {

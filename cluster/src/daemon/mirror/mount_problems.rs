@@ -21,14 +21,17 @@ pub(super) struct MountProblems {
     stale_devices: Vec<String>,
 }
 
-impl MountProblems {
-    pub fn add_to_status(&self, status: &mut ModuleState) {
-        (status.unreplicated_mounts).clone_from(&self.unreplicated_mounts);
-        status.stale_devices.clone_from(&self.stale_devices);
-    }
-}
-
 impl Mirror {
+    /// Adds the results of the last inspection, and those of the daemon's audit.
+    pub(super) fn add_mount_problems_to_status(&self, status: &mut ModuleState) {
+        let problems = &self.mount_problems;
+        (status.unreplicated_mounts).clone_from(&problems.unreplicated_mounts);
+        status.stale_devices.clone_from(&problems.stale_devices);
+        let views = self.node.writable_views.lock();
+        let processes = views.get(&self.module.name).into_iter().flatten();
+        status.writable_views = processes.take(MAX_LISTED_PATHS).cloned().collect();
+    }
+
     /// Repeats the inspection if the phase or the mount table has changed.
     pub(super) fn update_mount_problems(&mut self) {
         let phase = self.controller.failover_state_machine().phase();

@@ -37,6 +37,7 @@ use crate::redaction::SecretStore;
 use cluster_core::failover::{AdvertisedState, ReasonCode, State};
 use cluster_core::{Moment, NodeId};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vip::manager::Manager;
@@ -73,6 +74,8 @@ pub struct Node {
     pub secrets: SecretStore,
     /// The warnings about scripts that another user can change.
     pub unsafe_scripts: Mutex<Vec<Warning>>,
+    /// For each module, the processes that can bypass the write protection of its directories.
+    pub writable_views: Mutex<BTreeMap<String, Vec<String>>>,
     /// The time at which this daemon started.
     pub started_at: Instant,
 }

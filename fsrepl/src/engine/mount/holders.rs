@@ -326,7 +326,7 @@ impl Scan {
             let mounts = mountinfo::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
             self.directories
                 .iter()
-                .flat_map(|directory| find_visible_paths(directory, &mounts))
+                .flat_map(|directory| find_visible_paths(directory, &mounts, |_| true))
                 .collect()
         });
         Some(seen)
@@ -351,10 +351,17 @@ fn resolve_device_paths(dir: &Path) -> io::Result<Vec<DevicePath>> {
     Ok(directories)
 }
 
-/// Returns the paths at which the given directory, or a part of it, is visible in a mount table.
-fn find_visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
+/// Returns the paths at which the given directory, or a part of it, is visible through those of
+/// `mounts` that `is_relevant` accepts.
+pub(super) fn find_visible_paths(
+    (device, root): &DevicePath,
+    mounts: &[Mount],
+    is_relevant: impl Fn(&Mount) -> bool,
+) -> Vec<PathBuf> {
     let mount_points: HashSet<_> = mounts.iter().map(|m| (m.parent, &*m.mount_point)).collect();
-    let of_device = mounts.iter().filter(|m| m.device == *device);
+    let of_device = mounts
+        .iter()
+        .filter(|m| m.device == *device && is_relevant(m));
     of_device
         .filter_map(|mount| {
             let path = match root.strip_prefix(&mount.root) {
@@ -682,7 +689,7 @@ mod tests {
             .filter_map(|id| mountinfo::parse_line(bind(id).as_bytes()))
             .collect();
         assert_eq!(
-            find_visible_paths(&("8:0".into(), "/data".into()), &table).len(),
+            find_visible_paths(&("8:0".into(), "/data".into()), &table, |_| true).len(),
             HOLDER_PATHS
         );
     }

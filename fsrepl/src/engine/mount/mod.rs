@@ -9,6 +9,7 @@ pub mod nested;
 mod pin;
 pub mod private;
 pub mod scratch;
+pub mod views;
 pub mod volume;
 pub mod volume_users;
 pub(super) mod writable;

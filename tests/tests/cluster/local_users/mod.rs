@@ -166,6 +166,48 @@ fn user_below_the_covers_does_not_prevent_a_takeover() {
     });
 }
 
+/// Regression test: the status was OK while an idle container could write to the backing directory.
+#[test]
+fn container_below_the_covers_is_reported() {
+    run_scenario("c-user-container", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        let start_container = |node: &Node, name: &str, setup: &str| {
+            let script = format!(
+                "export DATA; mkdir -p view
+                 unshare --mount sh -ec '{setup}; touch {name}.ready; exec sleep 600' &> /dev/null &
+                 echo $! > {name}.pid; until [ -e {name}.ready ]; do sleep 0.1; done"
+            );
+            run(node, &script);
+        };
+        let bind_only = "mount --bind $DATA view; umount --lazy home";
+        let read_only = format!("{bind_only}; mount -o remount,bind,ro view");
+        start_container(&site.nodes[0], "copy", ":");
+        start_container(&site.nodes[1], "bind", bind_only);
+        start_container(&site.nodes[1], "reader", &read_only);
+        site.perform_first_start();
+        let [a, b] = &site.nodes;
+        start_container(a, "later", ":");
+        for (node, peer, name, view) in [(a, b, "copy", "$DATA"), (b, a, "bind", "$LAB/view")] {
+            let pid = format!("$(cat {name}.pid)");
+            let is_reported = format!("(understudy status || :) | grep -w \"{pid})\"");
+            wait_until(
+                peer,
+                &format!("! understudy status --check && {is_reported}"),
+            );
+            run(
+                node,
+                &format!("echo {name} > /proc/{pid}/root{view}/stray; kill {pid}"),
+            );
+        }
+        wait_until(a, "understudy status --check");
+        run(
+            a,
+            "fails 5 /stray understudy verify ledger --repair --source a",
+        );
+        run(b, "grep copy $DATA/stray; understudy verify ledger");
+    });
+}
+
 #[test]
 fn moved_directory_is_reported_and_is_used_again_when_it_returns() {
     run_scenario("c-user-moved", SCENARIO_TIMEOUT, |lab| {

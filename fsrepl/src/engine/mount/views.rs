@@ -1,0 +1,94 @@
+//! Finds the containers that can write to a backing directory although it is covered (ADR 119).
+//!
+//! A private mount namespace does not receive the covers. Its processes are stopped at the start of an
+//! engine only if they use the directory at that moment, and whatever they write later is not replicated.
+
+use super::holders::{find_visible_paths, list_mount_namespaces};
+use super::mountinfo::{self, Mount};
+use crate::apply::Exclude;
+use crate::engine::options::DirectoryOptions;
+use std::cell::LazyCell;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// Longer names are cut off, because the status is sent to the other nodes.
+const MAX_NAME_BYTES: usize = 100;
+
+/// Returns the other mount namespaces that have a writable mount of one of the covered `directories`. Each
+/// result consists of the index of the directory, and a description with a process and the path there.
+///
+/// Nodes that share a machine are each in a copy of the host's namespace, and can all reach each other's
+/// directories. Such a node ignores the host and its other copies.
+pub fn list_writable_views(directories: &[DirectoryOptions]) -> Vec<(usize, String)> {
+    let own = LazyCell::new(|| mountinfo::list_mounts().unwrap_or_default());
+    let covers = LazyCell::new(|| {
+        let find = |(index, directory)| Some((index, find_cover(&own, directory)?));
+        Vec::from_iter(directories.iter().enumerate().filter_map(find))
+    });
+    let [of_init, of_thread] =
+        ["1", "thread-self"].map(|process| fs::read_link(format!("/proc/{process}/ns/mnt")).ok());
+    let mut views = Vec::new();
+    for process in list_mount_namespaces().skip(1) {
+        let table = mountinfo::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
+        let is_copy_of_host = find_root(&table) == find_root(&own);
+        if is_copy_of_host && of_thread != of_init {
+            continue;
+        }
+        for (index, cover) in covers.iter() {
+            let list_paths =
+                |table: &[Mount]| list_writable_paths(table, cover, &directories[*index]);
+            // If the directory is a bind mount, the host and every copy of it show the source too.
+            let is_new = |path: &PathBuf| !is_copy_of_host || !list_paths(&own).contains(path);
+            if let Some(path) = list_paths(&table).into_iter().find(is_new) {
+                views.push((*index, describe_view(&process, &path)));
+            }
+        }
+    }
+    views
+}
+
+/// Returns the paths at which the mount table `table` exposes replicated files below `cover`.
+fn list_writable_paths(
+    table: &[Mount],
+    cover: &Mount,
+    directory: &DirectoryOptions,
+) -> Vec<PathBuf> {
+    let exclude = LazyCell::new(|| Exclude::new(&directory.exclude).unwrap_or_default());
+    let is_writable = |mount: &Mount| {
+        // A pattern such as `/cache/**` covers every entry of a directory, but not the directory.
+        let is_excluded = |path: &Path| exclude.is_path_excluded(&path.join("*"));
+        mount.device == cover.device
+            && !mount.read_only
+            && !mount.root.strip_prefix(&cover.root).is_ok_and(is_excluded)
+    };
+    let mut paths = find_visible_paths(
+        &(cover.device.clone(), cover.root.clone()),
+        table,
+        is_writable,
+    );
+    // The mount may be hidden by one on a parent.
+    paths.retain(|path| mountinfo::find_containing_mount(table, path).is_some_and(is_writable));
+    paths
+}
+
+/// Returns a cover of `directory`, or `None` if it is not protected.
+fn find_cover<'a>(table: &'a [Mount], directory: &DirectoryOptions) -> Option<&'a Mount> {
+    let dir = mountinfo::canonicalize_mount_point(&directory.path).ok()?;
+    (table.iter()).find(|mount| mountinfo::find_covered_mount(table, mount, &dir).is_some())
+}
+
+/// Returns the device of the root directory, and its path within that file system.
+fn find_root(table: &[Mount]) -> Option<(&str, &Path)> {
+    let mount = mountinfo::find_containing_mount(table, Path::new("/"))?;
+    Some((&mount.device, &mount.root))
+}
+
+fn describe_view(process: &Path, path: &Path) -> String {
+    let command = fs::read(process.join("comm")).unwrap_or_default();
+    let pid = process.file_name().unwrap_or_default().display();
+    // Any user can choose these names.
+    let [command, path] = [command.trim_ascii_end(), path.as_os_str().as_bytes()]
+        .map(|name| name[..name.len().min(MAX_NAME_BYTES)].escape_ascii());
+    format!("{command} (pid {pid}) at {path}")
+}
