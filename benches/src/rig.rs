@@ -178,8 +178,11 @@ impl Rig {
         for names in directories_by_node {
             let dir = self.root.join("disks").join(&names[0]);
             let disk = NodeDisk::create(&dir, self.needs.volume_size_gib() + SPARE_DISK_GIB)?;
-            if self.options().tuned {
-                disk.set_throttling_threshold(Some(TUNED_THROTTLING_THRESHOLD))?;
+            // A reused loop device keeps the setting of an interrupted run.
+            let is_tuned = self.options().tuned;
+            let set = disk.set_throttling_threshold(is_tuned.then_some(TUNED_THROTTLING_THRESHOLD));
+            if is_tuned {
+                set?;
             }
             fs::create_dir(disk.mount_point.join(&names[0]))?;
             for name in names {
@@ -284,6 +287,11 @@ impl Rig {
         stop_application()?;
         pair.secondary = None;
         drop(pair);
+        // The nodes share one mount table, in which the dead volume would stay.
+        while configuration == BenchConfig::Volume
+            && rustix::mount::unmount(self.working_dir(configuration), UnmountFlags::DETACH).is_ok()
+        {
+        }
         disks[0].remount()?;
         self.simulate_reboot()?;
         for [first, second] in [config.directory_names(), config.state_names()] {
@@ -462,10 +470,15 @@ impl Rig {
         Ok(())
     }
 
-    /// Returns the counters of the simulated disks of `configuration`, beginning with the primary's.
-    pub fn read_disk_counters(&mut self, configuration: BenchConfig) -> Result<Vec<Counters>> {
+    /// Returns an ID and the counters of each simulated disk of `configuration`, beginning with the primary's.
+    pub fn read_disk_counters(
+        &mut self,
+        configuration: BenchConfig,
+    ) -> Result<Vec<(u32, Counters)>> {
         let nodes = self.disks.get_mut(&configuration).into_iter().flatten();
-        nodes.map(|node| Ok(node.disk.read_counters()?)).collect()
+        nodes
+            .map(|node| Ok((node.disk.server_pid(), node.disk.read_counters()?)))
+            .collect()
     }
 
     /// Flushes the files of `configuration`, and removes their content from the page cache of the
@@ -1040,10 +1053,10 @@ impl Pair {
             .with_context(|| format!("status has no counters: {status}"))
     }
 
-    /// Runs `understudy verify` to completion.
-    pub fn run_verify(&self, rig: &Rig) -> Result<()> {
+    /// Runs `understudy COMMAND` for this pair on the primary, and fails unless it succeeds.
+    pub fn run_command(&self, rig: &Rig, command: &str) -> Result<()> {
         run_and_capture_stdout(
-            understudy_command(rig, self.config.nodes[0]).args(["verify", "bench", "--json"]),
+            understudy_command(rig, self.config.nodes[0]).args([command, "bench", "--json"]),
         )
         .map(drop)
     }

@@ -98,13 +98,7 @@ impl Load for Tree {
         let dir = rig.working_dir(config).join(self.round.to_string());
         fs::create_dir(&dir)?;
         let start = Instant::now();
-        run_and_capture_stdout(
-            Command::new("tar")
-                .arg("-xf")
-                .arg(archive)
-                .arg("-C")
-                .arg(&dir),
-        )?;
+        unpack_archive(archive, &dir)?;
         let untar = start.elapsed();
         let start = Instant::now();
         let found = stat_all_entries(&dir)?;
@@ -128,7 +122,7 @@ impl Load for Tree {
 }
 
 /// Creates the archive, which is identical in every run.
-fn create_archive(rig: &Rig) -> Result<PathBuf> {
+pub fn create_archive(rig: &Rig) -> Result<PathBuf> {
     let (root, archive) = (
         rig.path_in_benchmark_dir("tree"),
         rig.path_in_benchmark_dir("tree.tar"),
@@ -156,6 +150,11 @@ fn create_archive(rig: &Rig) -> Result<PathBuf> {
     )?;
     fs::remove_dir_all(&root)?;
     Ok(archive)
+}
+
+pub fn unpack_archive(archive: &Path, dir: &Path) -> Result<()> {
+    let mut tar = Command::new("tar");
+    run_and_capture_stdout(tar.arg("-xf").arg(archive).arg("-C").arg(dir)).map(drop)
 }
 
 /// Walks the tree and calls `lstat` on every entry, like `find`. Returns the number of entries.

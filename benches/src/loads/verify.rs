@@ -71,7 +71,7 @@ impl Load for Verify {
             rig.pair
                 .as_ref()
                 .context("the replicated pair is not running")?
-                .run_verify(rig)?;
+                .run_command(rig, "verify")?;
         }
         let bytes = (file_count(rig) * 4096 + file_size(rig)) as f64;
         Ok(Readings::from([(

@@ -123,7 +123,7 @@ impl Load for VolumeMemory {
         let resync = pair.restart_secondary(rig)?;
         let sent = read_counter(&pair, "bytes_sent")? - sent_before;
         let verify_start = Instant::now();
-        pair.run_verify(rig)?;
+        pair.run_command(rig, "verify")?;
         let [primary, secondary] = pair.read_peak_memory()?;
         Ok(Readings::from([
             (PRIMARY_PEAK.name, primary),

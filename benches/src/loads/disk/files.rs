@@ -3,14 +3,15 @@
 use super::fio::{FILL_BYTE, JobResult, run_fio};
 use super::{Goal, Workload, measure_cold};
 use crate::loads::files::{BLOCK, LARGE, XorShift, open_read_write};
+use crate::loads::tree::{create_archive, stat_all_entries, unpack_archive};
 use crate::options::BenchConfig;
 use crate::rig::Rig;
 use crate::stats::{Bound, Metric};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tests::slow_disk::Counters;
 
@@ -253,6 +254,49 @@ impl Workload for Sequential {
             "the flush returned before every disk had received {size} bytes"
         );
         Ok(vec![read, write])
+    }
+}
+
+/// The `disk-untar` benchmark.
+#[derive(Default)]
+pub struct SmallFiles {
+    archive: Option<PathBuf>,
+    runs: u64,
+}
+
+impl Workload for SmallFiles {
+    const DESCRIPTION: &str = "the archive of `tree` is unpacked and flushed";
+    const GOALS: &[Goal] = &[Goal {
+        metric: Metric {
+            name: "untar and flush",
+            unit: "files/s",
+        },
+        target: None,
+    }];
+
+    fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
+        if self.archive.is_none() {
+            self.archive = Some(create_archive(rig)?);
+        }
+        Ok(())
+    }
+
+    fn run(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Vec<f64>> {
+        let archive = self.archive.as_ref().context("there is no archive")?;
+        self.runs += 1;
+        let dir = rig.working_dir(config).join(self.runs.to_string());
+        fs::create_dir(&dir)?;
+        let (elapsed, _) = measure_cold(rig, config, |rig| {
+            let start = Instant::now();
+            unpack_archive(archive, &dir)?;
+            match rig.find_pair(config) {
+                // syncfs(2) does not reach a FUSE server.
+                Some(pair) if config == BenchConfig::Fsync => pair.run_command(rig, "sync")?,
+                _ => rustix::fs::syncfs(File::open(&dir)?)?,
+            }
+            Ok(start.elapsed())
+        })?;
+        Ok(vec![stat_all_entries(&dir)? as f64 / elapsed.as_secs_f64()])
     }
 }
 

@@ -14,6 +14,7 @@ use crate::options::BenchConfig;
 use crate::rig::{Needs, Rig};
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::Result;
+use std::collections::BTreeMap;
 use tests::slow_disk::Counters;
 
 const REPLICATED_CONFIGS: [BenchConfig; 2] = [BenchConfig::Fsync, BenchConfig::Volume];
@@ -31,6 +32,7 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
         ),
         ("disk-sequential", build_load(files::Sequential)),
         ("disk-cache", build_load(files::CacheOccupancy)),
+        ("disk-untar", build_load(files::SmallFiles::default())),
         ("disk-pgbench", build_load(databases::Pgbench::default())),
         ("disk-sysbench", build_load(databases::Sysbench::default())),
         ("disk-recovery", build_load(databases::Recovery::default())),
@@ -47,8 +49,8 @@ pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
 /// A metric with its target, which applies to both the directory and the volume.
 struct Goal {
     metric: Metric,
-    reference: Reference,
-    bound: Bound,
+    /// `None` if the metric is only reported.
+    target: Option<(Reference, Bound)>,
 }
 
 impl Goal {
@@ -56,16 +58,14 @@ impl Goal {
     const fn relative_to_plain(name: &'static str, unit: &'static str, ratio: f64) -> Goal {
         Goal {
             metric: Metric { name, unit },
-            reference: Reference::To(BenchConfig::Plain),
-            bound: Bound::AtLeast(ratio),
+            target: Some((Reference::To(BenchConfig::Plain), Bound::AtLeast(ratio))),
         }
     }
 
     const fn absolute(metric: Metric, bound: Bound) -> Goal {
         Goal {
             metric,
-            reference: Reference::Itself,
-            bound,
+            target: Some((Reference::Itself, bound)),
         }
     }
 }
@@ -92,10 +92,11 @@ struct DiskLoad<W> {
 fn build_load<W: Workload + 'static>(workload: W) -> Box<dyn Load> {
     let memory = [PRIMARY_PEAK, SECONDARY_PEAK].map(|metric| Goal::absolute(metric, PEAK_BOUND));
     let goals = || W::GOALS.iter().chain(&memory);
-    let targets = goals().flat_map(|goal| {
+    let bounded = goals().filter_map(|goal| Some((goal.metric.name, goal.target?)));
+    let targets = bounded.flat_map(|(name, (reference, bound))| {
         REPLICATED_CONFIGS.map(|configuration| Target {
             configuration,
-            ..Target::for_fsync_ack_mode(goal.metric.name, goal.reference, goal.bound)
+            ..Target::for_fsync_ack_mode(name, reference, bound)
         })
     });
     Box::new(DiskLoad {
@@ -171,13 +172,14 @@ fn measure_cold_without_checks<T>(
     work: impl FnOnce(&mut Rig) -> Result<T>,
 ) -> Result<(T, Vec<Counters>)> {
     rig.evict_page_caches(config)?;
-    let before = rig.read_disk_counters(config)?;
+    // A failover changes the order of the disks.
+    let before = BTreeMap::from_iter(rig.read_disk_counters(config)?);
     rig.set_latency_enabled(config, true)?;
     let result = work(rig);
     rig.set_latency_enabled(config, false)?;
     let after = rig.read_disk_counters(config)?;
-    let requests: Vec<_> = (after.into_iter().zip(before))
-        .map(|(after, before)| after.since(before))
+    let requests: Vec<_> = (after.into_iter())
+        .map(|(disk, after)| after.since(before[&disk]))
         .collect();
     for (node, counters) in ["primary", "secondary"].into_iter().zip(&requests) {
         eprintln!(

@@ -182,7 +182,7 @@ impl Workload for FirstCopy {
         let (verify, _) = measure_cold(rig, config, |rig| {
             let start = Instant::now();
             let pair = rig.find_pair(config).context("the pair is not running")?;
-            pair.run_verify(rig).map(|()| start.elapsed())
+            pair.run_command(rig, "verify").map(|()| start.elapsed())
         })?;
         let rate = |elapsed: Duration| ideal_seconds / elapsed.as_secs_f64();
         Ok(vec![rate(copy), rate(verify)])
