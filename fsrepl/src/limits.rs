@@ -139,6 +139,8 @@ pub const FUSE_THREADS_EXTRA: usize = 2;
 pub const IO_THREADS: usize = 64;
 /// Maximum threads that read the inodes or the data of one batch.
 pub const OVERLAPPED_REQUESTS: usize = IO_THREADS / 2;
+/// A read from the page cache is faster than this, even at the largest size.
+pub const CACHED_READ_TIME: Duration = Duration::from_millis(1);
 /// A call that takes this long has probably waited for the disk.
 pub const BLOCKED_CALL: Duration = Duration::from_micros(150);
 /// The number of threads that each such call adds to a batch.

@@ -15,7 +15,7 @@ use crate::id::ObjectId;
 use crate::io::activity::{PendingRequest, REQUESTS};
 use crate::io::page_cache;
 use crate::io::pattern::ReadPlan;
-use crate::limits::{FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
+use crate::limits::{CACHED_READ_TIME, FUSE_MAX_WRITE, IO_THREADS, KERNEL_TTL};
 use crate::objects::{FlushKind, OpenObject};
 use crate::sys::Sys;
 use fuser::{
@@ -29,7 +29,7 @@ use std::cell::RefCell;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 /// The FUSE capabilities to enable. These are omitted on purpose:
 /// - the writeback cache, because it reorders writes;
@@ -616,13 +616,16 @@ impl Filesystem for Device {
         let span = enter_request_span(request, ino);
         let file = self.bridge.replicated_dir.objects.get_if_open(target.id);
         if let Some(file) = &file {
+            let began = Instant::now();
             if let Err(err) = self.bridge.begin_read(target, file, size) {
                 return reply.error(to_fuse_errno(err));
             }
             let mut buffer = READ_BUFFER.take();
             buffer.resize(buffer.len().max(size), 0);
             if let Some(length) = page_cache::read_cached(&**file, offset, &mut buffer[..size]) {
-                let (file, plan) = (file.clone(), plan(file, true));
+                // If this thread was preempted, its own prefetch may have completed meanwhile.
+                let was_cached = began.elapsed() < CACHED_READ_TIME;
+                let (file, plan) = (file.clone(), plan(file, was_cached));
                 reply.data(&buffer[..length]);
                 READ_BUFFER.set(buffer);
                 drop(span);
