@@ -56,9 +56,10 @@ pub fn inject_fault_at(name: &str) {
 /// Marks a step that changes or flushes the disk. Call it directly before the system call, and
 /// handle its error like that call's.
 ///
-/// `UNDERSTUDY_TEST_STEP=NAME:COUNT:FAULT` fails the COUNTth step called NAME, once. FAULT is
-/// `crash`, `enospc` or `eio`. With any value, every step is printed to standard error, so a test
-/// can list the steps of a procedure with `UNDERSTUDY_TEST_STEP=trace`.
+/// `UNDERSTUDY_TEST_STEP=NAME:COUNT:FAULT` fails the COUNTth step called NAME, once. A COUNT such as
+/// `3,4` fails several steps. FAULT is `crash`, `enospc` or `eio`. With any value, every step is
+/// printed to standard error, so a test can list the steps of a procedure with
+/// `UNDERSTUDY_TEST_STEP=trace`.
 ///
 /// `UNDERSTUDY_TEST_STEP_FILE=FILE` takes the same setting from FILE, so that a test can arm a
 /// running process. Steps are counted only while the file exists, and the file is removed when the
@@ -86,7 +87,8 @@ pub fn inject_disk_fault_at(name: &str) -> Result<(), Errno> {
     let [wanted, count, fault] = setting.split(':').collect::<Vec<_>>()[..] else {
         return Ok(());
     };
-    if wanted != name || count.parse() != Ok(SEEN.fetch_add(1, SeqCst) + 1) {
+    let is_selected = |step: u64| count.split(',').any(|count| count.parse() == Ok(step));
+    if wanted != name || !is_selected(SEEN.fetch_add(1, SeqCst) + 1) {
         return Ok(());
     }
     print(format!("test fault: {setting}\n"));
