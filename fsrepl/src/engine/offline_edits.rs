@@ -299,7 +299,7 @@ impl EditRecord {
                 };
                 Marker::Unscanned.create_for_periods(&meta_dir, &[span])?;
             }
-            rustix::fs::syncfs(&root)?;
+            crate::io::flush_file_system(&root)?;
         }
         Ok(is_recreated)
     }

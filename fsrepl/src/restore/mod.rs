@@ -411,7 +411,7 @@ impl Restorer {
 
     fn flush(&self, host: &mut dyn Host) -> io::Result<()> {
         // The file system of a volume has a cache of its own.
-        (self.areas.values()).try_for_each(|area| rustix::fs::syncfs(&area.root))?;
+        (self.areas.values()).try_for_each(|area| crate::io::flush_file_system(&area.root))?;
         host.flush()
     }
 }

@@ -180,11 +180,11 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
     }
     rollback.restore_attributes(&saved.attributes)?;
     inject_disk_fault_at("rollback-flush")?;
-    sys::syncfs(root)?;
+    crate::io::flush_file_system(root)?;
     log.set_stage_after_data_is_flushed(Stage::Prepared, &boot_id().unwrap_or_default())?;
     rollback.report.crash_consistent = log.header().consistency == Consistency::Crash;
     rollback.delete_files_moved_out_of_tree(meta_dir)?;
-    sys::syncfs(root)?;
+    crate::io::flush_file_system(root)?;
     Ok(rollback.report)
 }
 

@@ -232,7 +232,7 @@ fn copy_files(
         )?;
     }
     // Unlike the unmount, this reports write errors.
-    sys::syncfs(root)?;
+    crate::io::flush_file_system(root)?;
     Ok(target.unmount(UnmountFlags::empty())?)
 }
 
