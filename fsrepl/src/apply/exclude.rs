@@ -142,6 +142,12 @@ impl Exclude {
         path.ancestors().any(|ancestor| self.matches_path(ancestor))
     }
 
+    /// Returns true if every entry of the directory `path` is excluded. A pattern such as `/cache/**` covers
+    /// them, but not the directory.
+    pub fn is_content_excluded(&self, path: &Path) -> bool {
+        self.is_path_excluded(&path.join("*"))
+    }
+
     /// Returns true if moving a directory from `from` to `to` cannot change which of its
     /// descendants are excluded. Returns false if that cannot be determined.
     pub fn move_preserves_exclusions(&self, from: &Path, to: &Path) -> bool {

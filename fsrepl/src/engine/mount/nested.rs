@@ -81,9 +81,8 @@ fn select_unreplicated_mounts(table: &[Mount], replica: &Mount, exclude: &Exclud
         let below_mount = path.strip_prefix(&mount.mount_point).unwrap_or(path);
         let in_file_system: PathBuf = mount.root.iter().chain(below_mount).collect();
         let in_replica = in_file_system.strip_prefix(&replica.root);
-        // A pattern such as `/cache/**` covers every entry of a directory, but not the directory.
-        let is_excluded = |path: &Path| exclude.is_path_excluded(&path.join("*"));
-        (mount.device == replica.device).then(|| !in_replica.is_ok_and(is_excluded))
+        (mount.device == replica.device)
+            .then(|| !in_replica.is_ok_and(|path| exclude.is_content_excluded(path)))
     };
     let mut unvisited: Vec<&Mount> = table.iter().collect();
     let (mut parents, mut found) = (vec![replica.id], Vec::new());

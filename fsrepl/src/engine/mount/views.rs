@@ -22,8 +22,12 @@ const MAX_NAME_BYTES: usize = 100;
 /// directories. Such a node ignores the host and its other copies.
 pub fn list_writable_views(directories: &[DirectoryOptions]) -> Vec<(usize, String)> {
     let own = LazyCell::new(|| mountinfo::list_mounts().unwrap_or_default());
+    let own_root = LazyCell::new(|| find_root(&own));
     let covers = LazyCell::new(|| {
-        let find = |(index, directory)| Some((index, find_cover(&own, directory)?));
+        let find = |(index, directory)| {
+            let cover = find_cover(&own, directory)?;
+            Some((index, cover, list_writable_paths(&own, cover, directory)))
+        };
         Vec::from_iter(directories.iter().enumerate().filter_map(find))
     });
     let [of_init, of_thread] =
@@ -31,16 +35,15 @@ pub fn list_writable_views(directories: &[DirectoryOptions]) -> Vec<(usize, Stri
     let mut views = Vec::new();
     for process in list_mount_namespaces().skip(1) {
         let table = mountinfo::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
-        let is_copy_of_host = find_root(&table) == find_root(&own);
+        let is_copy_of_host = find_root(&table) == *own_root;
         if is_copy_of_host && of_thread != of_init {
             continue;
         }
-        for (index, cover) in covers.iter() {
-            let list_paths =
-                |table: &[Mount]| list_writable_paths(table, cover, &directories[*index]);
+        for (index, cover, own_paths) in covers.iter() {
+            let paths = list_writable_paths(&table, cover, &directories[*index]);
             // If the directory is a bind mount, the host and every copy of it show the source too.
-            let is_new = |path: &PathBuf| !is_copy_of_host || !list_paths(&own).contains(path);
-            if let Some(path) = list_paths(&table).into_iter().find(is_new) {
+            let is_new = |path: &PathBuf| !is_copy_of_host || !own_paths.contains(path);
+            if let Some(path) = paths.into_iter().find(is_new) {
                 views.push((*index, describe_view(&process, &path)));
             }
         }
@@ -56,11 +59,12 @@ fn list_writable_paths(
 ) -> Vec<PathBuf> {
     let exclude = LazyCell::new(|| Exclude::new(&directory.exclude).unwrap_or_default());
     let is_writable = |mount: &Mount| {
-        // A pattern such as `/cache/**` covers every entry of a directory, but not the directory.
-        let is_excluded = |path: &Path| exclude.is_path_excluded(&path.join("*"));
         mount.device == cover.device
             && !mount.read_only
-            && !mount.root.strip_prefix(&cover.root).is_ok_and(is_excluded)
+            && !mount
+                .root
+                .strip_prefix(&cover.root)
+                .is_ok_and(|path| exclude.is_content_excluded(path))
     };
     let mut paths = find_visible_paths(
         &(cover.device.clone(), cover.root.clone()),

@@ -120,10 +120,9 @@ pub(crate) struct Secondary {
     /// True while the pre-resync snapshot is being restored. No primary is admitted during that
     /// time.
     restoring: AtomicBool,
-    /// True if no engine had changed the replica since the host booted, when this one started.
-    is_first_use_since_boot: bool,
-    /// The number of replication sessions that have begun.
-    sessions: AtomicU64,
+    /// The number of replication sessions that have begun since the host booted. It is unknown if an earlier
+    /// engine has changed the replica in that time.
+    sessions_since_boot: Option<AtomicU64>,
     /// True once no primary is admitted any more, because the old session must not continue after a
     /// new generation has begun.
     quiesced: AtomicBool,
@@ -156,8 +155,7 @@ impl Secondary {
         let is_first_use_since_boot = (identity.as_ref())
             .is_some_and(|identity| identity_store.is_unused_since_reboot(identity));
         Arc::new(Secondary {
-            is_first_use_since_boot,
-            sessions: AtomicU64::new(0),
+            sessions_since_boot: is_first_use_since_boot.then(AtomicU64::default),
             options,
             directories,
             identity_store,
@@ -429,7 +427,7 @@ impl Secondary {
         stream: TcpStream,
         established: Established,
     ) -> io::Result<()> {
-        self.sessions.fetch_add(1, SeqCst);
+        self.count_session();
         let (link, receiver) =
             transport::open_link(stream, self.options.transport, ReaderThread::Fixed)?;
         let objects = (self
@@ -560,8 +558,15 @@ impl Secondary {
     /// cut thus reads each block once, instead of once for each digest and again for the snapshot.
     fn may_have_stale_pages(&self) -> bool {
         let cache = (self.identity()).and_then(|identity| identity.state.page_cache_state());
-        let is_cache_fresh = self.is_first_use_since_boot && self.sessions.load(SeqCst) <= 1;
+        let is_cache_fresh =
+            (self.sessions_since_boot.as_ref()).is_some_and(|count| count.load(SeqCst) <= 1);
         cache == Some(Cache::Lost) && !is_cache_fresh
+    }
+
+    fn count_session(&self) {
+        if let Some(count) = &self.sessions_since_boot {
+            count.fetch_add(1, SeqCst);
+        }
     }
 
     fn activate_snapshots(&self, session: &Session) -> Result<(), rollback::ActivateError> {

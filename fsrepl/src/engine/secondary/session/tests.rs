@@ -23,7 +23,6 @@ use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
@@ -267,7 +266,7 @@ fn page_cache_is_bypassed_after_its_loss_except_in_the_first_session_since_a_reb
         store.store(&identity).unwrap();
         let secondary = replica.build_secondary();
         for expected in [in_first_session, true] {
-            secondary.sessions.fetch_add(1, SeqCst);
+            secondary.count_session();
             assert_eq!(
                 secondary.may_have_stale_pages(),
                 expected,
