@@ -392,6 +392,8 @@ pub const VERIFY_SELECTION_BYTES: usize = 768 * 1024;
 pub const VERIFY_RECHECKS: usize = 5;
 /// How long a repair waits for the pair to be in sync again.
 pub const VERIFY_REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The time for which an operator's verify waits for an automatic one to stop.
+pub const VERIFY_STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Alignment of direct reads, in memory and in the file.
 pub const DIRECT_ALIGN: usize = 4096;
 /// Timeout for connecting to the secondary.

@@ -228,7 +228,7 @@ pub struct VerifyArgs {
     /// Maximum read rate on each server, such as 50MiB/s [default: unlimited]
     #[arg(long, value_name = "SIZE/s", value_parser = parse_rate)]
     pub max_rate: Option<u64>,
-    /// Do not wait for completion; `understudy status` shows the progress
+    /// Do not wait for completion; `understudy status` shows when it has ended
     #[arg(long, conflicts_with = "stop")]
     pub no_wait: bool,
     /// Stop the running verify

@@ -285,8 +285,24 @@ fn render_detail_lines(module: &ModuleStatus, now: SystemTime) -> Vec<String> {
             module.node
         ));
     }
+    lines.extend(format_verify_state(module, now));
     lines.extend(format_farm_client_shares(module));
     lines
+}
+
+fn format_verify_state(module: &ModuleStatus, now: SystemTime) -> Option<String> {
+    let mut reachable = module.nodes.iter().filter(|on| on.reachable);
+    let verify = reachable.find_map(|on| on.verify.as_ref())?;
+    let last = (verify.verified_at.as_ref())
+        .map(|at| format!("last result from {} ago", format_age_since(at, now)));
+    let parts = Vec::from_iter(
+        verify
+            .running
+            .then(|| "running".to_owned())
+            .into_iter()
+            .chain(last),
+    );
+    (!parts.is_empty()).then(|| format!("  verify    {}", parts.join("; ")))
 }
 
 /// Formats the replication transport (io_uring or plain sockets) of the reachable nodes. It is

@@ -189,6 +189,7 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         replicate,
         is_dataless,
         resync_max_rate,
+        verify_interval,
         snapshot_budget,
         low_latency,
         transport,
@@ -220,6 +221,12 @@ pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
         "start_after_power_cut",
         start_after_power_cut,
         &new.start_after_power_cut,
+        DaemonRestart,
+    );
+    found.compare(
+        "verify_interval",
+        verify_interval,
+        &new.verify_interval,
         DaemonRestart,
     );
     found.compare_optional("alike", drift_check, &new.drift_check, DaemonRestart);

@@ -39,6 +39,8 @@ pub struct Module {
     pub is_dataless: bool,
     /// The maximum resync rate in bytes per second. `None` means unlimited.
     pub resync_max_rate: Option<u64>,
+    /// The time between automatic comparisons of the copies. `None` disables them.
+    pub verify_interval: Option<Duration>,
     /// The maximum size of the secondary's pre-resync snapshot in bytes. 0 disables the snapshot,
     /// and `None` selects the default.
     pub snapshot_budget: Option<u64>,

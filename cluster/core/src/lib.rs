@@ -9,6 +9,7 @@
 //! - [`quorum`]: which node may continue without its peer;
 //! - [`failover`]: the state machine of one module on one node, as a table;
 //! - [`maintenance`]: what the maintenance of a node means for each module;
+//! - [`verification`]: when the copies were last compared, and when that is due again;
 //! - [`controller`]: combines the above for one module.
 
 pub mod controller;
@@ -18,6 +19,7 @@ pub mod maintenance;
 pub mod node_health;
 pub mod quorum;
 pub mod replica;
+pub mod verification;
 
 use serde::{Deserialize, Serialize};
 

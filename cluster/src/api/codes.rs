@@ -85,6 +85,7 @@ pub enum HealthCode {
     CheckUnconfirmed,
     ChecksOff,
     CopiesDiffer,
+    CopiesUnverified,
     DiskFull,
     #[strum(serialize = "farm_trouble")]
     FarmFailure,
@@ -123,6 +124,7 @@ pub enum FindingCode {
     WritesUnconfirmed,
     FlushFailed,
     CopiesDiffer,
+    CopiesUnverified,
     DaemonOutdated,
     EngineOutdated,
     FarmConflict,

@@ -290,6 +290,9 @@ pub struct ModuleState {
     /// On a primary, the number of differences that the last verify found and did not repair.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unrepaired_differences: Option<u64>,
+    /// On a primary, the state of the comparisons of both copies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verify: Option<VerifyState>,
     /// On a primary, true if a flush has failed, so that its disk may lack acknowledged writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub flush_failed: bool,
@@ -334,6 +337,7 @@ pub struct ModuleState {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stale_devices: Vec<String>,
     /// A process and a path in each of the first containers that can modify a directory without replication.
+    /// The texts are empty for a viewer.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub writable_views: Vec<String>,
     /// True if the module is in maintenance on this node, so that its application is not managed.
@@ -356,6 +360,22 @@ pub struct ModuleState {
     pub engine_version: String,
     /// Whether the engine still runs the version from before an upgrade.
     pub engine_outdated: bool,
+}
+
+/// The state of the comparisons of a mirror's copies.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct VerifyState {
+    /// True while a verify or repair is running.
+    pub running: bool,
+    /// The time since which every directory has been verified (RFC 3339), if each has been.
+    pub verified_at: Option<String>,
+    /// True if the copies have not been compared since a container could modify them.
+    pub required: bool,
+    /// True if the copies have not been compared for twice the `verify_interval`.
+    pub overdue: bool,
+    /// True if the last verify could not read the primary's data.
+    pub failed: bool,
 }
 
 impl ModuleState {
@@ -573,6 +593,7 @@ impl ModuleStatus {
                 failure.path = None;
             }
             state.unreplicated_mounts.values_mut().for_each(Vec::clear);
+            state.writable_views.iter_mut().for_each(String::clear);
         }
     }
 

@@ -49,7 +49,7 @@ fn audit_scripts(node: &Node) {
 fn audit_mount_namespaces(node: &Node) {
     let found = find_writable_views(node);
     let previous = std::mem::replace(&mut *node.writable_views.lock(), found.clone());
-    // The status forgets a container when it exits, but its writes remain.
+    // The status names a container only until it exits.
     for (module, views) in found
         .iter()
         .filter(|(name, _)| !previous.contains_key(*name))
@@ -57,8 +57,7 @@ fn audit_mount_namespaces(node: &Node) {
         tracing::warn!(
             module,
             view = views[0],
-            "a container or mount namespace can modify the files without replication; stop it, and \
-             run `understudy verify`"
+            "a container or mount namespace can modify the files without replication; stop it"
         );
     }
 }

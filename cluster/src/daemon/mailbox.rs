@@ -19,6 +19,7 @@ use cluster_core::node_health::{Component, Condition};
 use cluster_core::quorum::lease::{self, LeaseMessage};
 use cluster_core::quorum::{ConsentRequest, ConsentResponse, witness};
 use cluster_core::replica::Generation;
+use cluster_core::verification::VerifyRecord;
 use crossbeam::channel::Sender;
 use fsrepl::engine::control::api::{ConflictCopyInfo, Directory, RestoreResponse, Resync};
 use fsrepl_types::report::{Failure, OpenEnum};
@@ -243,6 +244,9 @@ pub struct ModuleSnapshot {
     pub drift_values: DriftValues,
     /// The digest of the configuration with which this node runs, or would run, the module.
     pub config: String,
+    /// What this node knows about the comparisons of a mirror's copies.
+    #[serde(skip_serializing_if = "VerifyRecord::is_empty")]
+    pub verify_record: VerifyRecord,
 }
 
 impl Deref for ModuleSnapshot {

@@ -11,6 +11,7 @@ use crate::module::output::{OutputLine, OutputSource};
 use cluster_config::Module;
 use cluster_core::NodeId;
 use cluster_core::failover::{AdvertisedState, Command, ReasonCode, State};
+use cluster_core::verification::VerifyRecord;
 use fsrepl::durable;
 use fsrepl::engine::options::Ack;
 use fsrepl_types::report::OpenEnum;
@@ -60,6 +61,9 @@ pub struct DesiredState {
     /// The progress of a restore, during which the module is treated as in maintenance.
     #[serde(default, skip_serializing_if = "RestoreState::is_none")]
     pub restore: RestoreState,
+    /// The last comparisons of a mirror's copies.
+    #[serde(default, skip_serializing_if = "VerifyRecord::is_empty")]
+    pub verify_record: VerifyRecord,
 }
 
 fn default_true() -> bool {
@@ -78,6 +82,7 @@ impl Default for DesiredState {
             guard: true,
             maintenance: false,
             restore: RestoreState::None,
+            verify_record: VerifyRecord::default(),
         }
     }
 }
@@ -94,6 +99,8 @@ struct ModuleEntry {
     /// False while `status` is the placeholder from before the module's thread has reported.
     has_published: bool,
     desired: DesiredState,
+    /// False while `desired` holds the defaults, because its file was missing or damaged.
+    has_desired_file: bool,
     /// Writes the newest desired state to disk.
     desired_writer: Arc<IoQueue<DesiredState>>,
     log: Option<Arc<EventLog>>,
@@ -272,13 +279,14 @@ impl StatusStore {
         mut snapshot: ModuleSnapshot,
     ) -> DesiredState {
         // A reloaded module keeps its writers, because their files may not be current yet.
-        let previous = self
-            .inner
-            .lock()
-            .local
-            .get(module)
-            .map(|entry| (entry.desired.clone(), entry.desired_writer.clone()));
-        let (desired, desired_writer) = previous.unwrap_or_else(|| self.open_desired_state(module));
+        let previous = self.inner.lock().local.get(module).map(|entry| {
+            (
+                entry.has_desired_file.then(|| entry.desired.clone()),
+                entry.desired_writer.clone(),
+            )
+        });
+        let (stored, desired_writer) = previous.unwrap_or_else(|| self.open_desired_state(module));
+        let (has_desired_file, desired) = (stored.is_some(), stored.unwrap_or_default());
         let log = self.event_log(module).or_else(|| {
             EventLog::open(
                 &self.log_file(module),
@@ -302,6 +310,7 @@ impl StatusStore {
                 status,
                 has_published: false,
                 desired: desired.clone(),
+                has_desired_file,
                 desired_writer,
                 log,
                 restarts: 0,
@@ -315,9 +324,12 @@ impl StatusStore {
     }
 
     /// Reads the stored desired state of a module, and creates the writer for its changes.
-    fn open_desired_state(&self, module: &str) -> (DesiredState, Arc<IoQueue<DesiredState>>) {
+    fn open_desired_state(
+        &self,
+        module: &str,
+    ) -> (Option<DesiredState>, Arc<IoQueue<DesiredState>>) {
         let (module, path) = (module.to_owned(), self.desired_state_path(module));
-        let stored = self.read_desired_state(&module).unwrap_or_default();
+        let stored = self.read_desired_state(&module);
         let writer = IoQueue::new(1, move |desired: DesiredState, _| {
             let written = serde_json::to_vec(&desired)
                 .map_err(io::Error::other)
@@ -622,13 +634,26 @@ impl StatusStore {
         if desired == entry.desired {
             return;
         }
-        entry.desired = desired.clone();
+        (entry.desired, entry.has_desired_file) = (desired.clone(), true);
         // Queue the write under the lock, so that concurrent changes reach the disk in order.
         let writer = entry.desired_writer.clone();
         writer.push(desired);
         drop(inner);
         if !writer.flush(SAVE_TIMEOUT) {
             log_unsaved_desired_state(module, &io::ErrorKind::TimedOut.into());
+        }
+    }
+
+    /// Stores `record` with the desired state, without waiting for the disk. A missing or damaged file is
+    /// not written, because it would then record a stop ([`StatusStore::is_stop_recorded`]).
+    pub fn save_verify_record(&self, module: &str, record: &VerifyRecord) {
+        if let Some(entry) = self.inner.lock().local.get_mut(module)
+            && entry.desired.verify_record != *record
+        {
+            entry.desired.verify_record = record.clone();
+            if entry.has_desired_file {
+                entry.desired_writer.push(entry.desired.clone());
+            }
         }
     }
 

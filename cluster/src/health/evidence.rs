@@ -18,11 +18,12 @@ pub(super) fn describe_problem(code: HealthCode) -> Option<&'static str> {
         HealthCode::CheckUnconfirmed => "a check is not confirmed to pass",
         HealthCode::ChecksOff => "its checks are disabled",
         HealthCode::CopiesDiffer => "its copies differ",
+        HealthCode::CopiesUnverified => "its copies are not known to be equal",
         HealthCode::DiskFull => "its disk is full",
         HealthCode::FarmFailure => "some clients may not be served",
         HealthCode::FlushFailed => "a flush of its disk has failed",
         HealthCode::RequestsBlocked => "its file system requests are blocked",
-        HealthCode::UnreplicatedMount => "some of its files are not replicated",
+        HealthCode::UnreplicatedMount => "some of its files may not be replicated",
         HealthCode::WritesUnconfirmed => "its writes may be blocked",
         _ => return None,
     })

@@ -85,7 +85,12 @@ pub fn evaluate_module_health(
     // These findings cast doubt on the data, so the summary must not state that it is complete.
     let is_data_in_doubt = matches!(
         finding.code.known(),
-        Some(FindingCode::FlushFailed | FindingCode::CopiesDiffer | FindingCode::UnreplicatedMount)
+        Some(
+            FindingCode::FlushFailed
+                | FindingCode::CopiesDiffer
+                | FindingCode::CopiesUnverified
+                | FindingCode::UnreplicatedMount
+        )
     );
     HealthSummary {
         level: finding.level,
@@ -915,8 +920,8 @@ fn add_module_health_findings(module: &ModuleStatus, found: &mut Findings) {
             FindingCode::CopiesDiffer,
             format!(
                 "the copies of {name} differ (differences found by the last verify: {count}), \
-                 and either may be the damaged one; choose the source with `understudy verify \
-                 {name} --repair --source NODE`"
+                 and either may be the damaged one; list them with `understudy verify {name}`, and \
+                 then choose the source with `understudy verify {name} --repair --source NODE`"
             ),
         );
     }

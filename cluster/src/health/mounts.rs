@@ -1,4 +1,4 @@
-//! The findings about unreplicated mounts, writable views and stale loop devices.
+//! The findings about unreplicated mounts, writes that may have bypassed replication, and stale loop devices.
 
 use crate::api::codes::FindingCode;
 use crate::api::status::{Finding, Level, ModuleStatus};
@@ -15,7 +15,9 @@ pub(super) fn list_mount_problems(module: &ModuleStatus) -> Vec<Finding> {
             text,
         });
     };
-    for status in module.nodes.iter().filter(|status| status.reachable) {
+    let reachable = || module.nodes.iter().filter(|status| status.reachable);
+    let is_exposed = reachable().any(|status| !status.writable_views.is_empty());
+    for status in reachable() {
         let node = &status.node;
         for (directory, mounts) in &status.unreplicated_mounts {
             // The mount points are file names, which only administrators see.
@@ -30,14 +32,34 @@ pub(super) fn list_mount_problems(module: &ModuleStatus) -> Vec<Finding> {
             );
             add_warning(FindingCode::UnreplicatedMount, text);
         }
-        if !status.writable_views.is_empty() {
+        if let Some(first) = status.writable_views.first() {
+            let processes = match first.is_empty() {
+                true => String::new(),
+                false => format!(" ({})", status.writable_views.join(", ")),
+            };
             let text = format!(
                 "on {node}, a container or mount namespace can modify the files of {name} without \
-                 replication ({}); stop it or make that mount read-only, and then run `understudy \
-                 verify {name}`",
-                status.writable_views.join(", ")
+                 replication{processes}; stop it or make that mount read-only"
             );
             add_warning(FindingCode::UnreplicatedMount, text);
+        }
+        let verify = status.verify.clone().unwrap_or_default();
+        let unverified = [
+            (
+                verify.failed,
+                format!("because the data on {node} cannot be read"),
+            ),
+            (
+                verify.required && !is_exposed,
+                "since a container or mount namespace could modify them without replication".into(),
+            ),
+            (verify.overdue, "for twice the `verify_interval`".into()),
+        ];
+        if let Some((_, cause)) = unverified.iter().find(|(applies, _)| *applies) {
+            let text = format!(
+                "the copies of {name} have not been compared {cause}; run `understudy verify {name}`"
+            );
+            add_warning(FindingCode::CopiesUnverified, text);
         }
         for device in &status.stale_devices {
             let text = format!(

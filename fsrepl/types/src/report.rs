@@ -502,6 +502,16 @@ pub fn hint_for_io_error<'a>(err: &io::Error, path_hint: &'a str) -> &'a str {
     }
 }
 
+/// The outcome of a verify of one directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VerifyOutcome {
+    /// The number of differences that were found and not repaired.
+    pub differences: u64,
+    /// The start of the comparison on the primary's clock, in milliseconds since the Unix epoch.
+    pub started_at_ms: u64,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

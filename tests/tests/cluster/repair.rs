@@ -1,11 +1,12 @@
 //! `verify --repair --source` in a cluster, while clients write.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
 use tests::cluster::site::REACTION_TIMEOUT;
-use tests::cluster::{MODULE, Setup, Site};
+use tests::cluster::{MODULE, Node, Setup, Site};
+use tests::engine::poll_until_some;
 use tests::files::{corrupt_file_preserving_mtime, patterned_bytes};
 use tests::lab::run_scenario;
 
@@ -185,5 +186,62 @@ fn failback_waits_until_repair_from_the_other_node_completes() {
                 .contains(&"failback".to_owned())
         );
         assert!(fs::read(site.nodes[0].mounted_dir().join("victim")).expect("read") == content);
+    });
+}
+
+#[test]
+fn automatic_verify_gives_way_to_the_operator_and_to_a_switchover() {
+    run_scenario("c-verify-auto", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let primary = &site.nodes[0];
+        let file = primary.mounted_dir().join("large");
+        fs::write(file, patterned_bytes(32 << 20)).expect("write");
+        let start_endless_verify = || {
+            let args = json!({"automatic": true, "max_rate": 1000});
+            let request = json!({"module": MODULE, "verb": "verify", "args": args});
+            primary.send_daemon_request("engine", &request)
+        };
+        start_endless_verify().expect("the first verify starts");
+        start_endless_verify().expect_err("an automatic verify replaces none");
+        assert_eq!(run_verify(&site, 1, &[]).0, Some(0));
+        start_endless_verify().expect("the next verify starts");
+        site.nodes[1].wait_for_status("aware of the verify", REACTION_TIMEOUT, |status| {
+            status["nodes"][0]["verify"]["running"] == true
+        });
+        primary.run_cli(["swap", MODULE]);
+        site.wait_in_sync_with_primary(1);
+    });
+}
+
+/// Regression test: the status was OK again when the verify was stopped.
+#[test]
+fn differences_of_an_interrupted_verify_survive_a_switchover() {
+    run_scenario("c-verify-stopped", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let [a, b] = &site.nodes;
+        // The damaged file and the large one must be compared in different batches.
+        for number in 0..2000 {
+            fs::write(a.mounted_dir().join(number.to_string()), "data").expect("write");
+        }
+        fs::write(a.mounted_dir().join("large"), patterned_bytes(32 << 20)).expect("write");
+        a.run_cli(["sync", MODULE]);
+        corrupt_file_preserving_mtime(&b.backing_dir().join("0"), 1);
+        a.run_cli(["verify", MODULE, "--no-wait", "--max-rate", "10KiB/s"]);
+        poll_until_some(WORK_TIMEOUT, || {
+            let request = json!({"module": MODULE, "verb": "verify-look", "args": {}});
+            let status = a.send_daemon_request("engine", &request).expect("a status");
+            (!status.to_string().contains("\"difference_count\":0")).then_some(())
+        })
+        .expect("the verify finds the difference");
+        a.run_cli(["verify", MODULE, "--stop"]);
+        let wait_for_warning = |node: &Node| {
+            node.wait_for_status("aware of the difference", REACTION_TIMEOUT, |status| {
+                status["verdict"]["code"] == "copies_differ"
+            })
+        };
+        wait_for_warning(b);
+        a.run_cli(["swap", MODULE]);
+        site.wait_in_sync_with_primary(1);
+        wait_for_warning(a);
     });
 }

@@ -45,6 +45,10 @@ pub fn run_verify_command(args: &VerifyArgs, global: &Global) -> Result<ExitCode
             replica.send_request(Request::VerifyStop {}, REQUEST_TIMEOUT, global)?;
         if global.json {
             output::print_json(&json!({ "name": name, "stopped": stopped }));
+        } else if stopped {
+            output::print_text(&format!("stopping the verify of {name}\n"));
+        } else {
+            output::print_text(&format!("no verify of {name} is running\n"));
         }
         return Ok(ExitCode::SUCCESS);
     }
@@ -288,6 +292,10 @@ impl Verification<'_> {
         let mut status =
             self.run_verify_on_node(Side::Primary, self.build_first_verify_request())?;
         if args.no_wait {
+            let name = &self.subject.name;
+            self.print_text(&format!(
+                "started; `understudy status {name}` shows when it has ended\n"
+            ));
             self.print_json(&status);
             return Ok(ExitCode::SUCCESS);
         }

@@ -30,7 +30,7 @@ const COMMON_KEYS: [&str; 10] = [
 ];
 
 /// The keys that are valid only for a mirror.
-const MIRROR_KEYS: [&str; 12] = [
+const MIRROR_KEYS: [&str; 13] = [
     "backup",
     "preferred_node",
     "failback",
@@ -38,6 +38,7 @@ const MIRROR_KEYS: [&str; 12] = [
     "replicate",
     "volume",
     "resync_max_rate",
+    "verify_interval",
     "keep_budget",
     "low_latency",
     "transport",
@@ -46,7 +47,8 @@ const MIRROR_KEYS: [&str; 12] = [
 ];
 
 /// The keys that make promises about data, and therefore contradict `replicate = []`.
-const DATA_KEYS: [&str; 3] = ["ack", "backup", "start_after_power_cut"];
+const DATA_KEYS: [&str; 4] = ["ack", "backup", "start_after_power_cut", "verify_interval"];
+const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_secs(7 * 86_400);
 
 /// The keys that are valid only for a farm.
 const FARM_KEYS: [&str; 2] = ["load_balancing", "farm"];
@@ -132,6 +134,7 @@ pub(super) fn read_module(
         replicate: mirror.replicate,
         is_dataless: mirror.is_dataless,
         resync_max_rate: mirror.resync_max_rate,
+        verify_interval: mirror.verify_interval,
         snapshot_budget: mirror.keep_budget,
         low_latency: mirror.low_latency,
         idmap: mirror.idmap,
@@ -225,6 +228,7 @@ struct MirrorKeys {
     replicate: Vec<crate::ReplicateConfig>,
     is_dataless: bool,
     resync_max_rate: Option<u64>,
+    verify_interval: Option<Duration>,
     keep_budget: Option<u64>,
     low_latency: bool,
     idmap: bool,
@@ -250,6 +254,7 @@ fn read_mirror_settings(
             replicate: Vec::new(),
             is_dataless: false,
             resync_max_rate: None,
+            verify_interval: None,
             keep_budget: None,
             low_latency: false,
             idmap: false,
@@ -285,6 +290,14 @@ fn read_mirror_settings(
     let resync_max_rate = root
         .get("resync_max_rate")
         .map(|value| value.parse_with(parse::RATE, parse::parse_rate));
+    // Only root can open the image of a volume, so no user can make its copies differ.
+    let has_directories = !is_dataless && replicate.iter().any(|entry| entry.volume.is_none());
+    let verify_interval = match root.get("verify_interval") {
+        Some(value) => value
+            .parse_duration(true)
+            .filter(|interval| !interval.is_zero()),
+        None => has_directories.then_some(DEFAULT_VERIFY_INTERVAL),
+    };
     let keep_budget = root
         .get("keep_budget")
         .map(|value| value.parse_with(parse::BUDGET, parse::parse_size_limit));
@@ -300,6 +313,7 @@ fn read_mirror_settings(
         replicate,
         is_dataless,
         resync_max_rate: resync_max_rate.unwrap_or_default(),
+        verify_interval,
         keep_budget: keep_budget.unwrap_or_default(),
         low_latency: low_latency?,
         idmap: idmap?,

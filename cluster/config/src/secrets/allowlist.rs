@@ -12,7 +12,8 @@ const PUBLIC_KEYS: [(&str, &str); 17] = [
     (
         "",
         "schema name key_file profile kind nodes boot alike depends_on preferred_node failback \
-         ack resync_max_rate keep_budget transport idmap low_latency start_after_power_cut",
+         ack resync_max_rate keep_budget transport idmap low_latency start_after_power_cut \
+         verify_interval",
     ),
     ("node", "name addresses serial removed"),
     ("node.addresses", "bind advertise roles"),

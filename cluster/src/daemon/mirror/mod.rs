@@ -26,6 +26,7 @@
 //! - `stale` handles application instances that predate the mount.
 //! - `state_probe` detects that the state directory hangs together with a replicated disk.
 //! - `stray` removes virtual IPs that belong on the peer.
+//! - `verification` compares the copies periodically, and remembers the results.
 //! - `volumes` stops the processes that use a block volume.
 //! - `withdrawal` gives up the virtual IPs while a suspended primary may have been superseded.
 
@@ -52,6 +53,7 @@ mod secondary_probe;
 mod stale;
 mod state_probe;
 mod stray;
+mod verification;
 mod volumes;
 mod withdrawal;
 
@@ -104,6 +106,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
+use verification::Verification;
 use withdrawal::Withdrawal;
 
 /// A promotion request in flight. Dropping it cancels the request.
@@ -175,6 +178,7 @@ pub struct Mirror {
     /// `None` while an engine is running or the write protection is switched off.
     protection_check: Option<MountCheck>,
     mount_problems: MountProblems,
+    verification: Verification,
     /// A dependency of this module that is not serving.
     missing_dependency: Option<String>,
     last_published: Option<(Phase, ReasonCode, String)>,
@@ -293,6 +297,9 @@ impl Mirror {
             guarded: node.status_store.desired_state(&module.name).guard,
             protection_check: None,
             mount_problems: MountProblems::default(),
+            verification: Verification::new(
+                node.status_store.desired_state(&module.name).verify_record,
+            ),
             missing_dependency: None,
             last_published: None,
             next_attempt: NextAttempt::default(),
@@ -381,6 +388,7 @@ impl Mirror {
         self.reconcile_write_protection();
         self.reconcile_scratch_layers();
         self.update_mount_problems();
+        self.start_verify_if_due();
         self.remove_stray_addresses();
         self.track_pauses();
         self.reconcile_address_withdrawal();
@@ -449,6 +457,7 @@ impl Mirror {
 
     fn publish_status(&mut self) {
         self.update_evidence();
+        self.update_verify_record();
         let machine = self.controller.failover_state_machine();
         let serves = machine
             .decision_inputs()
@@ -510,6 +519,7 @@ impl Mirror {
         self.add_address_conflicts_to_status(&mut snapshot);
         self.add_evidence_to_status(&mut snapshot);
         self.add_mount_problems_to_status(&mut snapshot);
+        self.add_verification_to_status(&mut snapshot);
         snapshot.checks_on = self.checks_on;
         snapshot.maintenance = machine.decision_inputs().is_in_maintenance;
         if snapshot.maintenance == self.maintenance.is_desired() {
@@ -655,9 +665,6 @@ fn build_module_status(
         congestion: view.and_then(|view| view.congestion),
         flush_failed: view.is_some_and(|view| view.flush_failed),
         resync_failure: view.and_then(|view| view.resync_failure.clone()),
-        unrepaired_differences: view
-            .map(|view| view.unrepaired_differences)
-            .filter(|count| *count > 0),
         health: health.worst().clone(),
         service: serves.then(Service::default),
         engine_version: view.map_or_else(String::new, |view| view.program_version.clone()),

@@ -11,7 +11,7 @@ use fsrepl_types::volume::device_path;
 use std::collections::BTreeMap;
 
 /// The maximum number of paths in each list, because the status is sent to the other nodes.
-const MAX_LISTED_PATHS: usize = 3;
+pub(super) const MAX_LISTED_PATHS: usize = 3;
 
 /// The result of the last inspection.
 #[derive(Default)]
@@ -22,14 +22,11 @@ pub(super) struct MountProblems {
 }
 
 impl Mirror {
-    /// Adds the results of the last inspection, and those of the daemon's audit.
+    /// Adds the results of the last inspection.
     pub(super) fn add_mount_problems_to_status(&self, status: &mut ModuleState) {
         let problems = &self.mount_problems;
         (status.unreplicated_mounts).clone_from(&problems.unreplicated_mounts);
         status.stale_devices.clone_from(&problems.stale_devices);
-        let views = self.node.writable_views.lock();
-        let processes = views.get(&self.module.name).into_iter().flatten();
-        status.writable_views = processes.take(MAX_LISTED_PATHS).cloned().collect();
     }
 
     /// Repeats the inspection if the phase or the mount table has changed.

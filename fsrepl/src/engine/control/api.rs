@@ -13,7 +13,7 @@ use crate::verify::{Difference, Side};
 use fsrepl_net::transport::TransportStatus;
 use fsrepl_types::identity::{Identity, IdentityChange, Role};
 use fsrepl_types::report::{
-    Cause, DataState, EngineNotice, EngineReason, Failure, OpenEnum, State,
+    Cause, DataState, EngineNotice, EngineReason, Failure, OpenEnum, State, VerifyOutcome,
 };
 use fsrepl_types::volume::{Filesystem, VolumeOptions};
 use schemars::JsonSchema;
@@ -220,6 +220,9 @@ pub struct VerifyRequest {
     pub preserve: Preserve,
     /// With `repair`: waits until the pair is in sync, and ends with a resync of everything.
     pub full: bool,
+    /// No operator has requested the verify. It gives way to any other one, and does not delay a failback.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub automatic: bool,
 }
 
 impl VerifyRequest {
@@ -321,13 +324,22 @@ pub struct EngineView {
     /// cannot keep up.
     #[serde(default)]
     pub congestion: Option<Lag>,
-    /// Differences that the last verify found and did not repair.
+    /// Differences that the last verify has found so far and has not repaired.
     #[serde(default)]
     pub unrepaired_differences: u64,
     /// A flush of the primary's file system has failed, so its disk may lack acknowledged writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flush_failed: bool,
-    /// A verify or repair is running.
+    /// The outcome of the last verify of each directory, by name, if it is conclusive.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub verified: BTreeMap<String, VerifyOutcome>,
+    /// The last verify has failed because the primary could not read its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verify_failed: bool,
+    /// An automatic verify is running.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub verifying_automatically: bool,
+    /// An operator's verify or repair is running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub verifying: bool,
     /// The reason why the secondary declines the resync. Unlike `reason`, it does not change

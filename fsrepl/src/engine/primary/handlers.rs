@@ -1,6 +1,7 @@
 //! The primary's handlers for requests on the control socket.
 
 use super::supervise::{PrimaryDirectory, PrimaryShared};
+use super::verify_job::VerifyJob;
 use super::write_probe::WriteProbe;
 use crate::engine::control::api::{
     AddressedRequest, ConflictCopies, DONE, EngineView, Lag, MergeResponses, RecordResponse,
@@ -229,7 +230,6 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
     let (backlog, age) = shared.primary.backlog();
     let congested = line.state == State::Prim && shared.primary.is_congested();
     let all: Vec<usize> = (0..shared.directories.len()).collect();
-    let verify = shared.verify.summary(&all);
     let resync_failure = shared.resync_failure.lock().current();
     let mut view = EngineView {
         congestion: congested.then_some(Lag {
@@ -242,7 +242,14 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
             .filter_map(|&index| shared.verify.summary(&[index])))
         .map(|verify| verify.left_count.unwrap_or(verify.difference_count))
         .sum(),
-        verifying: verify.is_some_and(|verify| verify.running),
+        verified: shared.verify.list_outcomes(),
+        verify_failed: shared.verify.has_job(VerifyJob::has_read_error),
+        verifying_automatically: shared
+            .verify
+            .has_job(|job| job.is_running() && job.request.automatic),
+        verifying: shared
+            .verify
+            .has_job(|job| job.is_running() && !job.request.automatic),
         role: Role::Primary.into(),
         serving: shared.mounted.load(SeqCst),
         is_mount_disconnected: shared.is_mount_disconnected.load(SeqCst),

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering::Relaxed, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// Starts verifying `directories`. Fails if a verify is already running or, except for a full
+/// Starts verifying `directories`. Fails if an operator's verify is running or, except for a full
 /// resync, if the pair is not in sync.
 pub(crate) fn start_verify_job(
     shared: &Arc<PrimaryShared>,
@@ -41,11 +41,17 @@ pub(crate) fn start_verify_job(
             "try again when `understudy status` shows that the nodes are in sync",
         ));
     }
+    if !request.automatic {
+        shared.verify.stop_automatic_jobs();
+    }
     let mut slot = shared.verify.jobs.lock();
     if slot.iter().any(|job| job.is_running()) {
         return Err(build_cannot_verify_error(
             "a verify or a full resync is already running",
-            "wait for it to finish, or stop it with `understudy verify NAME --stop`",
+            &format!(
+                "wait for it to finish, or stop it with `understudy verify {} --stop`",
+                shared.options.name
+            ),
         ));
     }
     let new_job = |&index: &usize| {

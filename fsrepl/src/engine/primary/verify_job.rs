@@ -2,13 +2,15 @@
 //! [`super::verify`].
 
 use crate::engine::control::api::{self, MergeResponses, VerifyPhase as Phase};
-
+use crate::limits::VERIFY_STOP_TIMEOUT;
 use crate::op::PreserveFailure;
 use crate::verify::{Difference, VerifyError, VerifyProgress};
-use fsrepl_types::report::{Failure, FailureKind};
+use fsrepl_types::report::{Failure, FailureKind, VerifyOutcome};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Holds the current or most recent verify job of each directory.
 #[derive(Default)]
@@ -21,6 +23,7 @@ pub(crate) struct VerifyState {
     /// The error message, if the job failed.
     pub(crate) reason: Option<String>,
     pub(crate) reason_code: Option<PreserveFailure>,
+    has_read_error: bool,
     pub(crate) conflict_copies: Vec<api::ConflictCopy>,
     pub(crate) listed: Vec<Difference>,
     pub(crate) count: u64,
@@ -37,7 +40,7 @@ pub(crate) struct VerifyJob {
     pub(crate) request: api::VerifyRequest,
     pub(crate) progress: VerifyProgress,
     pub(crate) stop: AtomicBool,
-
+    started_at: SystemTime,
     pub(crate) state: Mutex<VerifyState>,
 }
 
@@ -51,6 +54,7 @@ impl VerifyJob {
             phase: Phase::Comparing,
             reason: None,
             reason_code: None,
+            has_read_error: false,
             conflict_copies: Vec::new(),
             listed: Vec::new(),
             count: 0,
@@ -63,12 +67,17 @@ impl VerifyJob {
             directory_name,
             progress: VerifyProgress::default(),
             stop: AtomicBool::new(false),
+            started_at: SystemTime::now(),
             state: Mutex::new(state),
         }
     }
 
     pub(crate) fn is_running(&self) -> bool {
         self.state.lock().phase.is_running()
+    }
+
+    pub(crate) fn has_read_error(&self) -> bool {
+        self.state.lock().has_read_error
     }
 
     pub(crate) fn finish(&self, outcome: &Result<(), VerifyError>) {
@@ -79,12 +88,24 @@ impl VerifyJob {
             Err(VerifyError::Stopped) => state.phase = Phase::Stopped,
             Err(error) => {
                 state.phase = Phase::Failed;
+                state.has_read_error = matches!(error, VerifyError::Local(..));
                 state.reason = Some(error.to_string());
                 if let VerifyError::Preserve(_, err) = error {
                     state.reason_code = Some(err.code);
                 }
             }
         }
+    }
+
+    /// Returns `None` unless the job has completed or has found differences. Those count even if the job is
+    /// interrupted.
+    fn outcome(&self) -> Option<VerifyOutcome> {
+        let (state, found) = (self.state.lock(), self.progress.differences.load(Relaxed));
+        let started_at = self.started_at.duration_since(UNIX_EPOCH);
+        (state.phase == Phase::Done || found > 0).then(|| VerifyOutcome {
+            differences: state.remaining.unwrap_or(found),
+            started_at_ms: started_at.unwrap_or_default().as_millis() as u64,
+        })
     }
 
     /// Returns the status without the list of differences.
@@ -153,6 +174,28 @@ impl VerifySlot {
                     "start one with `understudy verify NAME`",
                 )
             })
+    }
+
+    /// Returns the conclusive outcomes, by the name of the directory.
+    pub(crate) fn list_outcomes(&self) -> BTreeMap<String, VerifyOutcome> {
+        let name_outcome =
+            |job: &Arc<VerifyJob>| Some((job.directory_name.clone(), job.outcome()?));
+        self.jobs.lock().iter().filter_map(name_outcome).collect()
+    }
+
+    pub(crate) fn has_job(&self, condition: impl Fn(&VerifyJob) -> bool) -> bool {
+        self.jobs.lock().iter().any(|job| condition(job))
+    }
+
+    /// Stops an automatic verify, and waits a limited time for its end.
+    pub(crate) fn stop_automatic_jobs(&self) {
+        let jobs = self.jobs.lock().clone();
+        let automatic = || jobs.iter().filter(|job| job.request.automatic);
+        automatic().for_each(|job| job.stop.store(true, SeqCst));
+        let deadline = Instant::now() + VERIFY_STOP_TIMEOUT;
+        while automatic().any(|job| job.is_running()) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 
     fn merge_statuses(

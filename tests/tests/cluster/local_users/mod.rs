@@ -9,6 +9,7 @@ use crate::volumes::{isolate_device_nodes, move_directory_into_volume};
 use std::fs;
 use std::sync::Arc;
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
+use tests::files::corrupt_file_preserving_mtime;
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
 
@@ -27,6 +28,7 @@ fn create_site(lab: &Arc<Lab>) -> Site {
     let on_boot = move |host: &Host| drop(host.run(["sh", "-ec", &prepare]));
     let setup = Setup {
         witness: true,
+        times: "settle = \"2s\"",
         ..Setup::DEFAULT
     };
     let site = Site::create_with_directories(
@@ -166,7 +168,8 @@ fn user_below_the_covers_does_not_prevent_a_takeover() {
     });
 }
 
-/// Regression test: the status was OK while an idle container could write to the backing directory.
+/// Regression test: the status was OK while an idle container could write to the backing directory, and
+/// again after it had done so and exited.
 #[test]
 fn container_below_the_covers_is_reported() {
     run_scenario("c-user-container", SCENARIO_TIMEOUT, |lab| {
@@ -199,12 +202,62 @@ fn container_below_the_covers_is_reported() {
                 &format!("echo {name} > /proc/{pid}/root{view}/stray; kill {pid}"),
             );
         }
-        wait_until(a, "understudy status --check");
+        wait_until(
+            a,
+            "(understudy status || :) | grep -w -e copies_differ -e 'OK .in_sync.'",
+        );
+        run(
+            a,
+            "fails 1 'copies of ledger differ' understudy status --check",
+        );
         run(
             a,
             "fails 5 /stray understudy verify ledger --repair --source a",
         );
         run(b, "grep copy $DATA/stray; understudy verify ledger");
+    });
+}
+
+/// Regression test: a write that no check can see was never reported, and a switchover or a restart erased
+/// the result of `verify`.
+#[test]
+fn hidden_write_is_found_and_reported_until_its_repair() {
+    run_scenario("c-user-hidden", SCENARIO_TIMEOUT, |lab| {
+        let mut site = create_site(lab);
+        let set_interval = |node: &Node, interval: &str| {
+            run(node, &format!(
+                "sed -i -e '/^verify_interval/d' -e '1i verify_interval = \"{interval}\"' $CONFIG/modules/ledger/module.toml
+                 understudy config apply --yes"
+            ));
+        };
+        site.perform_first_start();
+        let [a, b] = &site.nodes;
+        set_interval(a, "1s");
+        wait_until(a, "understudy status --check");
+        corrupt_file_preserving_mtime(&b.backing_dir().join("user/text"), 1);
+        let differs = "(understudy status || :) | grep -w copies_differ";
+        wait_until(b, differs);
+        run(a, "understudy log ledger | grep 'the copies differ'");
+        set_interval(a, "0");
+        run(a, "understudy swap ledger");
+        site.wait_in_sync_with_primary(1);
+        wait_until(a, differs);
+        run(a, "understudy stop ledger");
+        for node in &mut site.nodes {
+            node.stop_daemon();
+        }
+        site.nodes.iter_mut().for_each(|node| node.start_daemon());
+        let [a, b] = &site.nodes;
+        wait_until(a, "understudy start ledger");
+        wait_until(a, differs);
+        run(
+            a,
+            "fails 5 /user/text understudy verify ledger --repair --source a",
+        );
+        wait_until(
+            b,
+            "understudy status | grep 'OK .in_sync.' && grep -x old $DATA/user/text",
+        );
     });
 }
 

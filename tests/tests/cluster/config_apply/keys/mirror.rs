@@ -122,6 +122,18 @@ pub(super) const SUITE: Suite = Suite {
             },
         },
         Case {
+            keys: "module.verify_interval",
+            class: Live,
+            change: |rig| rig.set_module("verify_interval = '1s'"),
+            observe: |rig| {
+                let primary = &rig.site.nodes[rig.primary()];
+                crate::backup::wait_until(
+                    primary,
+                    "understudy status ledger | grep 'verify .*last result'",
+                );
+            },
+        },
+        Case {
             keys: "module.start_after_power_cut",
             class: Live,
             change: |rig| rig.set_module("start_after_power_cut = true"),

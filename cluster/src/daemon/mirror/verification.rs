@@ -1,0 +1,199 @@
+//! Compares the copies periodically and after an exposure, and remembers the results (ADR 125).
+//!
+//! A node is exposed while the daemon's audit finds a container that can modify its replica without replication.
+
+use super::Mirror;
+use super::mount_problems::MAX_LISTED_PATHS;
+use crate::api::codes::FindingCode;
+use crate::api::status::VerifyState;
+use crate::daemon::mailbox::{ModuleSnapshot, format_rfc3339};
+use cluster_core::failover::{Phase, ReasonCode};
+use cluster_core::verification::VerifyRecord;
+use fsrepl::engine::control::api::{Request, VerifyRequest, VerifyStatus};
+use fsrepl_types::report::{OpenEnum, VerifyOutcome};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// The time after which an automatic verify is started again if it has not completed.
+const RETRY_DELAY: Duration = Duration::from_secs(3600);
+/// The time for which the result of a verify is not replaced, so that the operator's command can read it.
+const RESULT_LIFETIME: Duration = Duration::from_secs(60);
+/// The module's thread must not wait long for an engine that hangs.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
+/// The year 10000, from which RFC 3339 cannot express a time.
+const MAX_TIME_MS: u64 = 253_402_300_800_000;
+
+pub(super) struct Verification {
+    record: VerifyRecord,
+    /// The containers that expose this node.
+    writable_views: Vec<String>,
+    /// The time since which neither node is known to have been exposed. `None` while one is.
+    protected_since_ms: Option<u64>,
+    /// The engine's outcomes that are already in the record.
+    recorded: BTreeMap<String, VerifyOutcome>,
+    /// True if the last verify that has ended could not read the data.
+    has_failed: bool,
+    /// The earliest start of the next automatic verify.
+    not_before: Instant,
+}
+
+impl Verification {
+    pub(super) fn new(record: VerifyRecord) -> Verification {
+        Verification {
+            record,
+            writable_views: Vec::new(),
+            protected_since_ms: None,
+            recorded: BTreeMap::new(),
+            has_failed: false,
+            not_before: Instant::now(),
+        }
+    }
+
+    fn postpone(&mut self, delay: Duration, interval: Option<Duration>) {
+        self.not_before = Instant::now() + delay.min(interval.unwrap_or(delay));
+    }
+}
+
+fn read_clock_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.unwrap_or_default().as_millis() as u64
+}
+
+impl Mirror {
+    /// Adds the peer's record, new exposures and the engine's results to the record, and saves it.
+    pub(super) fn update_verify_record(&mut self) {
+        let Some(set) = (self.disk.replica_set_id()).filter(|_| !self.module.is_dataless) else {
+            return;
+        };
+        let (state, config) = (&mut self.verification, &self.node.config);
+        let directories = Vec::from_iter(self.module.replicate.iter().map(|entry| &*entry.name));
+        if state.record.select_replica_set(set) {
+            state.writable_views.clear();
+        }
+        let log = |code: FindingCode, text: &str| {
+            let code = OpenEnum::<ReasonCode>::from_name(code.into());
+            self.status_store.log_notice(&self.module.name, text, code);
+        };
+        let known_exposures = state.record.count_exposures();
+        let remote = self.status_store.remote_status(self.peer);
+        let peer = (remote.as_ref()).and_then(|remote| remote.modules.get(&self.module.name));
+        state.record.merge(
+            peer.map_or(&VerifyRecord::default(), |peer| {
+                &peer.snapshot.verify_record
+            }),
+            &[config.node_name(), config.cluster.node_name(self.peer)],
+            &directories,
+        );
+
+        let views = self
+            .node
+            .writable_views
+            .lock()
+            .get(&self.module.name)
+            .cloned();
+        if views.is_some() && state.writable_views.is_empty() {
+            state.record.record_exposure(config.node_name());
+            let text = format!(
+                "a container or mount namespace on {} can modify the files without replication",
+                config.node_name()
+            );
+            log(FindingCode::UnreplicatedMount, &text);
+        }
+        let is_exposed =
+            views.is_some() || peer.is_some_and(|peer| !peer.snapshot.writable_views.is_empty());
+        state.writable_views = views.unwrap_or_default();
+        // An exposure of the peer may have begun and ended since the last update.
+        let is_unchanged = state.record.count_exposures() == known_exposures;
+        let since = state.protected_since_ms.filter(|_| is_unchanged);
+        state.protected_since_ms = (!is_exposed).then(|| since.unwrap_or_else(read_clock_ms));
+
+        if let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) {
+            for directory in directories.iter().filter(|_| view.in_sync) {
+                state.record.record_first_copy(directory, read_clock_ms());
+            }
+            let were_equal = state.record.count_differences() == 0;
+            for (directory, &outcome) in &view.verified {
+                if state.recorded.insert(directory.clone(), outcome) != Some(outcome) {
+                    (state.record).record_outcome(directory, outcome, state.protected_since_ms);
+                    state.postpone(RESULT_LIFETIME, self.module.verify_interval);
+                }
+            }
+            if were_equal && state.record.count_differences() > 0 {
+                log(
+                    FindingCode::CopiesDiffer,
+                    "verify has found that the copies differ",
+                );
+            }
+            // The retry of a failed verify must not end the warning, but only its completion.
+            let is_running = view.verifying || view.verifying_automatically;
+            state.has_failed = view.verify_failed || state.has_failed && is_running;
+        }
+        (self.status_store).save_verify_record(&self.module.name, &state.record);
+    }
+
+    /// Starts an automatic verify if one is due, and if the peer has been reachable for the `settle` time.
+    pub(super) fn start_verify_if_due(&mut self) {
+        let (Some(interval), Some((_, engine))) = (self.module.verify_interval, &self.engine)
+        else {
+            return;
+        };
+        let (state, machine) = (
+            &mut self.verification,
+            self.controller.failover_state_machine(),
+        );
+        let inputs = machine.decision_inputs();
+        if inputs.is_verifying {
+            return state.postpone(RESULT_LIFETIME, Some(interval));
+        }
+        let is_ready = machine.phase() == Phase::Prim
+            && inputs.peer_is_stable
+            && !inputs.is_in_maintenance
+            && Instant::now() >= state.not_before;
+        let has_exposure_ended =
+            state.record.has_unverified_exposure() && state.protected_since_ms.is_some();
+        if !is_ready || !(has_exposure_ended || state.record.is_due(interval, read_clock_ms())) {
+            return;
+        }
+        state.postpone(RETRY_DELAY, Some(interval));
+        let request = Request::Verify(VerifyRequest {
+            automatic: true,
+            ..VerifyRequest::default()
+        });
+        // The engine refuses the request while an earlier verify is running.
+        let module = &self.module.name;
+        match engine.call::<VerifyStatus>(&request, REQUEST_TIMEOUT) {
+            Ok(_) => tracing::info!(module, "started an automatic verify"),
+            Err(cause) => tracing::debug!(module, %cause, "cannot start an automatic verify"),
+        }
+    }
+
+    pub(super) fn add_verification_to_status(&self, status: &mut ModuleSnapshot) {
+        let Verification {
+            record,
+            writable_views,
+            ..
+        } = &self.verification;
+        status.writable_views =
+            Vec::from_iter(writable_views.iter().take(MAX_LISTED_PATHS).cloned());
+        status.verify_record = record.clone();
+        // Only the primary draws conclusions, because the secondary learns of a new result later.
+        let Some(view) = self.view.as_ref().filter(|view| view.is_primary()) else {
+            return;
+        };
+        let differences = record.count_differences().max(view.unrepaired_differences);
+        status.unrepaired_differences = Some(differences).filter(|count| *count > 0);
+        let format_time = |ms| format_rfc3339(UNIX_EPOCH + Duration::from_millis(ms));
+        let verify = VerifyState {
+            running: view.verifying || view.verifying_automatically,
+            verified_at: record
+                .verified_at_ms()
+                .filter(|ms| *ms < MAX_TIME_MS)
+                .map(format_time),
+            required: record.has_unverified_exposure(),
+            overdue: (self.module.verify_interval)
+                .is_some_and(|interval| record.is_overdue(interval, read_clock_ms())),
+            failed: self.verification.has_failed,
+        };
+        status.verify = Some(verify).filter(|verify| *verify != VerifyState::default());
+    }
+}
