@@ -52,7 +52,7 @@ impl VerifyRecord {
         is_new
     }
 
-    /// Adds what the peer knows about the `nodes` and `directories` of the module, and forgets all others.
+    /// Merges the peer's entries for the module's `nodes` and `directories`, and removes all other entries.
     pub fn merge(&mut self, peer: &VerifyRecord, nodes: &[&str], directories: &[&str]) {
         if self.set == peer.set {
             merge_maxima(&mut self.exposures, &peer.exposures, nodes);

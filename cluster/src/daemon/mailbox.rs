@@ -244,7 +244,7 @@ pub struct ModuleSnapshot {
     pub drift_values: DriftValues,
     /// The digest of the configuration with which this node runs, or would run, the module.
     pub config: String,
-    /// What this node knows about the comparisons of a mirror's copies.
+    /// This node's record of the comparisons of a mirror's copies.
     #[serde(skip_serializing_if = "VerifyRecord::is_empty")]
     pub verify_record: VerifyRecord,
 }

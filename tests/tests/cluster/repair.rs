@@ -190,7 +190,7 @@ fn failback_waits_until_repair_from_the_other_node_completes() {
 }
 
 #[test]
-fn automatic_verify_gives_way_to_the_operator_and_to_a_switchover() {
+fn automatic_verify_is_cancelled_by_the_operator_and_by_a_switchover() {
     run_scenario("c-verify-auto", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         let primary = &site.nodes[0];

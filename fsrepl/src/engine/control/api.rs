@@ -220,7 +220,7 @@ pub struct VerifyRequest {
     pub preserve: Preserve,
     /// With `repair`: waits until the pair is in sync, and ends with a resync of everything.
     pub full: bool,
-    /// No operator has requested the verify. It gives way to any other one, and does not delay a failback.
+    /// Marks a verify that the daemon has scheduled. An operator's verify cancels it, and it does not delay a failback.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub automatic: bool,
 }
